@@ -3,10 +3,12 @@
 Always holds:
 - Each change is one row of a table below; a form that asks for anything else is refused.
 - Forms name disks by id, so a concurrent rename cannot redirect a change to another disk.
+- Forms name backup targets that an admin has added, never a path or a server.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
@@ -15,12 +17,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
+from console.schedule_form import schedule_in
 from sheepfs.api import nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
-from sheepfs.api.backups import restoring, targets
+from sheepfs.api.backups import restoring, sending, targets
+from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
 from sheepfs.api.hosts import known_host, maintain
+from sheepfs.api.schedules import manage
 from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
@@ -69,11 +74,13 @@ class Later(NamedTuple):
         what: half a sentence: `copying vm1.raw`.
         do: runs it and reports progress; raises the same errors as any other change.
         vdi: id of the disk to be shown; 0: none.
+        is_backup: few of these run at once, and none twice.
     """
 
     what: str
     do: Callable[[OnProgress], Awaitable[Done]]
     vdi: int = 0
+    is_backup: bool = False
 
 
 class Desk(NamedTuple):
@@ -251,6 +258,35 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     return Later(f"giving {disk.name} {copies} copies", do, disk.record.id)
 
 
+async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
+    """Back up a disk as it is now."""
+    target = await targets.get(desk.client, form.get("target", ""))
+
+    async def do(on_progress: OnProgress) -> Done:
+        SHOW_PROGRESS.set(partial(_counting, on_progress))
+        try:
+            async with targets.opened(desk.client, target.name) as repository:
+                done = await sending.run(desk.client, repository, disk.record.id)
+        except DeniedError as error:
+            if getattr(error.__cause__, "errno", None) != errno.EROFS:
+                raise
+            advice = f"sheepfs-console.service may need ReadWritePaths={target.url}"
+            raise DeniedError(f"{error}; {advice}") from error
+        return Done(f"backed up {disk.name} to {target.name}: {format_size(done.data)} of data")
+
+    return Later(f"backing up {disk.name} to {target.name}", do, disk.record.id, is_backup=True)
+
+
+async def add_schedule(desk: Desk, form: Form) -> Done:
+    """Create a schedule; the scheduler service runs it."""
+    name = form.get("name", "").strip()
+    try:
+        await manage.add(desk.client, name, schedule_in(form))
+    except VdiExistsError:
+        raise VdiExistsError(f"there is a schedule {name} already: choose another name") from None
+    return Done(f"created the schedule {name}")
+
+
 async def restore_backup(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     """Restore a backup as a new disk. The form names the point, so it is the one that was shown."""
     new = name_in(form)
@@ -357,9 +393,11 @@ OF_HOSTS: Mapping[str, Callable[[Desk, str], Awaitable[Done]]] = {
 OF_ALL: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
     "create": create,
     "restore": bring_back,
+    "schedule": add_schedule,
 }
 OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]]] = {
     "copies": change_copies,
+    "backup": back_up,
     "restore-backup": restore_backup,
     "limit": limit,
     "cold": set_cold,

@@ -18,6 +18,8 @@ from sheepfs.feedback import SHOW_NOTE
 
 MOST = 20
 """Jobs running at a time; also the failures that are shown, and the successes."""
+MOST_BACKUPS = 3
+"""Each takes up to 200 MiB, and the service may have 1 GiB."""
 SHOWN_S = 60.0
 """How long a job that did not fail is still shown. A failure stays until it is dismissed: whoever
 started a long job may be away."""
@@ -44,6 +46,7 @@ class Job:
     ended_at: float = 0.0
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     notes: list[str] = field(default_factory=list)
+    is_backup: bool = False
 
     @property
     def percent(self) -> int:
@@ -79,7 +82,12 @@ class Jobs:
         assert self._nursery is not None
         if sum(not one.outcome for one in self._jobs.values()) >= MOST:
             raise UsageError("too much is under way: try again when something is done")
-        job = Job(next(self._numbers), user, later.what)
+        backups = [one.what for one in self._jobs.values() if one.is_backup and not one.outcome]
+        if later.what in backups:
+            raise UsageError(f"{later.what} is under way already")
+        if later.is_backup and len(backups) >= MOST_BACKUPS:
+            raise UsageError(f"{len(backups)} backups are under way: wait, or create a schedule")
+        job = Job(next(self._numbers), user, later.what, is_backup=later.is_backup)
         self._jobs[job.number] = job
         self._nursery.start_soon(self._do, job, later)
         return job

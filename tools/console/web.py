@@ -55,6 +55,7 @@ from console.transfers import Transfers
 from console.uploads import Uploads
 from sheepfs.api.analysis.history import pace
 from sheepfs.api.disks import say_cold_policy
+from sheepfs.api.schedules.manage import host_zone
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.feedback import SHOW_NOTE
@@ -139,6 +140,7 @@ class Web:
             Route("/works", known(self._stop_job), methods=["POST"]),
             Route("/jobs/dismiss", known(self._dismiss_job), methods=["POST"]),
             Route("/backups", known(backups), methods=["GET"]),
+            Route("/backups", known(partial(self._change_all, "schedule")), methods=["POST"]),
             Route("/hosts", known(hosts), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
@@ -347,6 +349,7 @@ class Web:
         disks = await self._outlook.disks.get()
         disk = next((one for one in disks.vdis if one["id"] == vdi), None) if disks else None
         backups = await self._outlook.last_backups.get() or {}
+        offsite = await self._outlook.backups.get()
         await self._outlook.state.get()  # Its map tells whether there is a cold pool.
         cold, cold_pools = await self._outlook.cold.of_disk(vdi) if disk else (None, ())
         return await self._page(
@@ -359,6 +362,7 @@ class Web:
             is_known=disks is not None,
             now=time.time(),
             backups=backups.get(vdi, ()),
+            targets=offsite.targets if offsite else (),
             cold=cold,
             cold_policy=say_cold_policy(cold.policy) if cold else "",
             cold_pools=cold_pools,
@@ -386,13 +390,20 @@ class Web:
         views = (self._outlook.disks,)
         return await self._page(request, "confirm.html", login, 200, views=views, **shown)
 
-    async def _backups(self, request: Request, login: Login) -> Response:
+    async def _backups(self, request: Request, login: Login, **more: Any) -> Response:
         see = self._outlook
         backups, disks = await see.backups.get(), await see.disks.get()
         last = await see.last_backups.get() or {}
         uses = pages.target_uses(backups.targets, disks, last) if backups and disks else ()
         return await self._page(
-            request, "backups.html", login, views=(see.backups,), backups=backups, targets=uses
+            request,
+            "backups.html",
+            login,
+            views=(see.backups,),
+            backups=backups,
+            targets=uses,
+            zone=host_zone(),
+            **more,
         )
 
     async def _hosts(self, request: Request, login: Login) -> Response:
@@ -432,7 +443,7 @@ class Web:
     # -- what is changed ----------------------------------------------------------------------
 
     async def _change_all(self, what: str, request: Request, login: Login) -> Response:
-        again = self._disks if what == "create" else self._trash
+        again = {"create": self._disks, "restore": self._trash, "schedule": self._backups}[what]
         return await self._change(request, login, partial(OF_ALL[what], self._desk), again)
 
     async def _change_disk(self, request: Request, login: Login) -> Response:

@@ -1,0 +1,88 @@
+"""Starting a backup and creating a schedule in the console."""
+
+import errno
+
+import pytest
+import trio
+
+from console import jobs
+from fakes.memory_console import memory_console
+from fakes.waiting import wait_until
+from sheepfs.api import console_users
+from sheepfs.api.backups import directory, sending, targets
+from sheepfs.api.schedules import status
+from sheepfs.feedback import progress
+
+BACK_UP = {"what": "backup", "target": "nas"}
+NIGHTLY = {"name": "nightly", "disks": "vm1, my vms/,", "target": "nas", "at": "2:00", "daily": "7"}
+
+
+@pytest.fixture
+async def console(monkeypatch, tmp_path):
+    monkeypatch.setattr(console_users, "_COST", 2)
+    async with memory_console() as found:
+        for name in ("vm1.raw", "vm2.raw"):
+            await found.catalog.vdis.create(name, 1 << 30, 3)
+        await targets.add(found.outlook._client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
+        yield found
+
+
+async def test_both_need_a_writer_its_token_and_a_target_by_name(console, tmp_path):
+    alice, wall = await console.user(), await console.user(is_read_only=True)
+    for path, form, title in (("/disks/2", BACK_UP, "Back up"), ("/backups", NIGHTLY, "New sch")):
+        assert title in (await alice.get(path)).text
+        assert title not in (await wall.get(path)).text
+        assert "may only look" in (await wall.send(path, **form)).text
+        assert "too old" in (await alice.post(path, form)).text
+        for place in (f"{tmp_path}/nas", f"{tmp_path}/new", "../nas"):
+            assert "no backup target" in (await alice.send(path, **form | {"target": place})).text
+    assert not console.jobs.shown()
+    assert not await status.list_all(console.outlook._client)
+    assert not (tmp_path / "new").exists()
+
+
+async def test_a_backup_shows_progress_and_failure_and_few_run_at_once(console, monkeypatch):
+    may_end = trio.Event()
+
+    async def run(*_):
+        with progress("data", 200) as moved, directory._errors("nas"):
+            moved(50)
+            await may_end.wait()
+            raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(sending, "run", run)
+    monkeypatch.setattr(jobs, "MOST_BACKUPS", 1)
+    alice = await console.user()
+    await alice.send("/disks/2", **BACK_UP)
+    assert "under way already" in (await alice.send("/disks/2", **BACK_UP)).text
+    assert "wait, or create a schedule" in (await alice.send("/disks/3", **BACK_UP)).text
+    (job,) = console.jobs.shown()
+    await wait_until(lambda: job.done)
+    assert "backing up vm1.raw to nas, 25 % done" in (await alice.get("/backups")).text
+    may_end.set()
+    await wait_until(lambda: job.is_failed)
+    assert "ReadWritePaths=" in job.outcome
+
+
+async def test_a_schedule_is_created_and_a_refused_form_keeps_its_values(console):
+    alice = await console.user()
+    page = await alice.send("/backups", **NIGHTLY, freeze="yes", standby="nas")
+    assert "You created the schedule nightly" in page.text
+    assert "backup to nas" in page.text
+    assert "no disk matches 'my vms/*' yet" in page.text
+    for wrong, why in (
+        ({}, "choose another name"),
+        ({"every": "1h"}, "either at a time"),
+        ({"every": "5", "at": ""}, "from 1m"),
+        ({"every": "1h", "at": "", "days": "sun"}, "need a time of day"),
+        ({"weekly": "-1"}, "0 or more"),
+        ({"zone": "Mars"}, "no time zone"),
+        ({"disks": " , "}, "patterns"),
+    ):
+        page = await alice.send("/backups", **NIGHTLY | {"target": "", "daily": ""} | wrong)
+        assert why in page.text
+        assert 'name="daily" value=""' in page.html
+        assert "selected>nowhere" in page.html
+    (made,) = (each.schedule for each in await status.list_all(console.outlook._client))
+    assert (made.patterns, made.at, made.keep) == ("vm1\nmy vms/*", "02:00", {"daily": "7"})
+    assert (made.backup, made.standby, made.freeze) == ("nas", "", True)
