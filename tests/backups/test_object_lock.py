@@ -266,3 +266,22 @@ def test_commands_restore_a_target_that_was_overwritten_and_emptied(make_site, t
     assert "1 of 1 points are intact" in backup("verify", as_of)
     backup("restore", "vm", "--file", str(tmp_path / "vm.raw"), as_of)
     assert (tmp_path / "vm.raw").read_bytes() == trio.run(second.image.read, 0, DISK.size)
+
+
+async def test_a_host_that_only_adds_resumes_and_all_attempts_are_locked(make_site, monkeypatch):
+    async def fail(point):
+        raise UnreachableError("the line is down")
+
+    site, image = make_site(), Blocks(2 << 20, dict.fromkeys(range(300), b"a" * BLOCK))
+    with monkeypatch.context() as patch:
+        patch.setattr(site.host, "commit", fail)
+        with pytest.raises(UnreachableError):
+            await back_up(site.host, image)
+    await prune(site.pruner, LAST)
+    point, _ = await back_up(site.host, image)
+    site.now += 100 * DAY
+    await prune(site.pruner, LAST, abandoned_after_s=-60)
+    (pack,) = [each["Key"] for each in site.versions() if "/pack-" in each["Key"]]
+    assert point.id not in pack
+    assert not site.unlocked() & {each.name for each in site.host.store.list("")}
+    assert await restored(site.host, point) == image.blocks

@@ -233,7 +233,7 @@ async def test_a_full_target_gets_its_space_back(repository, monkeypatch, may_de
             await back_up(repository, disk(b"a"))
     assert await repository.points() == []
     await prune(repository, Keep())
-    assert any("start" in name for name in store.objects) != may_delete
+    assert any("start" in name for name in store.objects)
     await prune(repository, Keep(), abandoned_after_s=-60)
     assert not any("start" in name for name in store.objects)
 

@@ -28,13 +28,15 @@ PAGE_SEGMENTS = 32
 PAGE_BYTES = PAGE_SEGMENTS * SEGMENT_BYTES
 PIECE_BLOCKS = 1024
 MAX_PIECES = 254
+MAX_OLD_PIECES = MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS
+"""This many leave room for a whole segment of new pieces."""
 _GONE = MAX_PIECES + 1
 _REQUEST_BLOCKS = 16
 """Asking for a piece costs about as much as reading this many blocks."""
 
 _SEGMENT = struct.Struct("<BB")
 _PIECE = struct.Struct("<I4sIIIHH")
-_RUN = struct.Struct("<HH")
+RUN = struct.Struct("<HH")
 _COUNT = struct.Struct("<H")
 
 Run: TypeAlias = tuple[int, int]
@@ -114,19 +116,23 @@ class Compactor:
                 break
             self._credit_blocks -= live.pop(number)
             dropped.add(number)
-        # With or without credit, there must be room for a whole segment of new pieces.
-        while len(live) > MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS:
+        while len(live) > MAX_OLD_PIECES:  # With or without credit.
             number = min(live, key=live.__getitem__)
             self._credit_blocks -= live.pop(number)
             dropped.add(number)
         for start, end in runs_of(owners.translate(bytes(n in dropped for n in range(256)))):
             mark(wanted, start, end, 1)
-        renumbered = bytearray(256)
-        for new, old in enumerate(live, 1):
-            renumbered[old] = new
-        segment.pieces = [segment.pieces[old - 1] for old in live]
-        segment.owners = owners.translate(renumbered)
+        keep_pieces(segment, list(live))
         return runs_of(wanted)
+
+
+def keep_pieces(segment: Segment, kept: Sequence[int]) -> None:
+    """Drop all pieces but those with these numbers in `owners`, which are in order."""
+    renumbered = bytearray(256)
+    for new, old in enumerate(kept, 1):
+        renumbered[old] = new
+    segment.pieces = [segment.pieces[old - 1] for old in kept]
+    segment.owners = segment.owners.translate(renumbered)
 
 
 def into_pieces(runs: Sequence[Run]) -> Iterator[list[Run]]:
@@ -174,14 +180,14 @@ def difference(new: Segment, old: Segment | None) -> tuple[bytes, list[Run]]:
 def header_bytes(contents: bytes) -> int:
     """Return where a piece's blocks begin."""
     count: int = _COUNT.unpack_from(contents)[0]
-    return _COUNT.size + count * _RUN.size
+    return _COUNT.size + count * RUN.size
 
 
 def lay_over(blocks: bytearray, contents: bytes, block_bytes: int = BLOCK_SIZE) -> None:
     """Copy what a piece holds into the blocks of its segment."""
     at = header_bytes(contents)
     with memoryview(contents) as view, memoryview(blocks) as target:
-        for start, end in _RUN.iter_unpack(view[_COUNT.size : at]):
+        for start, end in RUN.iter_unpack(view[_COUNT.size : at]):
             length = (end - start) * block_bytes
             target[start * block_bytes : end * block_bytes] = view[at : at + length]
             at += length
@@ -192,7 +198,7 @@ def lay_over(blocks: bytearray, contents: bytes, block_bytes: int = BLOCK_SIZE) 
 
 def piece_header(runs: Sequence[Run]) -> bytes:
     """Return what precedes the blocks in a piece."""
-    return _COUNT.pack(len(runs)) + b"".join(_RUN.pack(*run) for run in runs)
+    return _COUNT.pack(len(runs)) + b"".join(RUN.pack(*run) for run in runs)
 
 
 def encode_page(page: Page) -> bytes:

@@ -14,7 +14,7 @@ import trio
 from sheepfs.api.backups.index import Piece
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import DATA, IN_FLIGHT, Repository, pack_name, page_name
-from sheepfs.api.backups.store import DamagedError, MissingError
+from sheepfs.api.backups.store import DamagedError, Listed, MissingError
 from sheepfs.core.errors import SheepError
 from sheepfs.feedback import note
 from sheepfs.tasks import for_each
@@ -58,12 +58,16 @@ class Inventory:
         self._sizes: dict[str, int] = {}
         self._marked: set[str] = set()
         self._listed: set[str] = set()
+        self._listing = trio.Lock()
         self._pages: dict[str, dict[str, str]] = {}
 
     async def _list(self, folder: str) -> None:
-        if folder in self._listed:
-            return
-        for each in await self._repository.objects(folder):
+        async with self._listing:
+            if folder not in self._listed:
+                self._add(folder, await self._repository.objects(folder))
+
+    def _add(self, folder: str, objects: Iterable[Listed]) -> None:
+        for each in objects:
             self._sizes[each.name] = each.size_bytes
             if _MARK in each.name:
                 self._marked.add(marked_by(each.name))

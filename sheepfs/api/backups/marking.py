@@ -23,13 +23,13 @@ from sheepfs.api.text import command
 from sheepfs.tasks import for_each
 
 _OURS = re.compile(
-    rf"{DATA}{ID}/(damaged-)?(page|pack)-\d+(\.[0-9a-f]{{8}}\.part)?"
+    rf"{DATA}{ID}/((damaged-)?(page|pack)|sent-\d+-\d+)-\d+(\.[0-9a-f]{{8}}\.part)?"
     rf"|{BACKUPS}{ID}\.[0-9a-f]{{16}}\.point"
 )
 
 
 def is_ours(name: str) -> bool:
-    """Return whether a name is that of a manifest, a page, a pack or a note of damage."""
+    """Return whether a name is that of a manifest, a page, a pack, a receipt or a mark."""
     return bool(_OURS.fullmatch(name))
 
 
@@ -73,8 +73,10 @@ class Marks:
         self._running.add(backup)
         # If its base cannot be read, it fails too; or it has finished, and is listed next time.
         with suppress(DamagedError):
-            if base := await self._repository.base_of(backup):
-                await self.add_point(base)
+            marker = await self._repository.marker(backup)
+            self._running.update(marker.resumes)
+            if marker.base:
+                await self.add_point(marker.base)
 
     async def _add_listed(self, backup: str, manifest: str) -> None:
         try:

@@ -13,6 +13,7 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -30,6 +31,7 @@ from sheepfs.api.backups.repository import (
     pack_name,
     page_name,
 )
+from sheepfs.api.backups.resuming import RECEIPT
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import (
     Bucket,
@@ -46,6 +48,9 @@ from sheepfs.feedback import note, progress
 
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""
+RESUMABLE_S = 7 * 86400.0
+"""Attempts that get no more data through keep what was sent for this long."""
+_PACK = re.compile(r"/pack-\d+$")
 _DELETE_AT_ONCE = 1000
 
 
@@ -75,6 +80,7 @@ async def prune(
     abandoned_after_s: float = ABANDONED_AFTER_S,
     dry_run: bool = False,
     within_s: float = 0.0,
+    patient: bool = False,
 ) -> Pruned:
     """Forget each disk's points that `keep` does not keep, never its newest; then free space.
 
@@ -82,6 +88,7 @@ async def prune(
         schedule, cluster, names: only points of this schedule, this cluster id, these disks.
         period: see `retention.surplus`.
         within_s: also keep each point that the target got in this time before now.
+        patient: spare a backup that can be resumed for `RESUMABLE_S`, even if it is silent.
 
     Raises:
         DamagedError: a point that should stay is damaged; the disk's older ones are kept.
@@ -109,7 +116,7 @@ async def prune(
     try:
         if not dry_run and not overwritten:
             await repository.delete([marker_name(point.id) for point in forgotten])
-            garbage = await _sweep(repository, data, abandoned_after_s)
+            garbage = await _sweep(repository, data, abandoned_after_s, patient)
     except (DamagedError, DeniedError) as error:
         failure = failure or error
     try:
@@ -236,12 +243,12 @@ async def forget(repository: Repository, backups: Sequence[str]) -> None:
 
 
 async def _sweep(
-    repository: Repository, data: list[Listed], abandoned_after_s: float
+    repository: Repository, data: list[Listed], abandoned_after_s: float, patient: bool
 ) -> list[Listed]:
     listing = await repository.listing()
     if not listing.objects:
         return []  # Nothing to free; or a copy of the target that has not got that far.
-    await _forget_abandoned(repository, listing, data, time.time() - abandoned_after_s)
+    await _forget_abandoned(repository, listing, data, time.time() - abandoned_after_s, patient)
     marks = Marks(repository)
     known: set[str] = set()
     while True:
@@ -261,9 +268,19 @@ async def _sweep(
 
 
 async def _forget_abandoned(
-    repository: Repository, listing: Listing, data: list[Listed], before: float
+    repository: Repository, listing: Listing, data: list[Listed], before: float, patient: bool
 ) -> None:
     """Delete the markers of dead backups. One that lives after all notices it, and fails."""
     lively = {backup_of(each) for each in (*data, *listing.objects) if each.modified > before}
-    dead = listing.started.keys() - listing.finished.keys() - lively
+    since = min(before, time.time() - RESUMABLE_S)
+    # Not by the receipts' times: a full target may take those, and no pack.
+    advanced = {
+        backup_of(each) for each in data if each.modified > since and _PACK.search(each.name)
+    }
+    if patient:
+        lively |= advanced & {backup_of(each) for each in data if RECEIPT.fullmatch(each.name)}
+    for backup, marker in (await repository.markers(lively & listing.unfinished)).items():
+        if not advanced.isdisjoint((backup, *marker.resumes)):
+            lively.update(marker.resumes)
+    dead = listing.unfinished - lively
     await repository.delete([marker_name(backup) for backup in sorted(dead)])

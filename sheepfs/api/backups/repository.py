@@ -5,7 +5,8 @@ Always holds:
 - A point is listed only while both its start marker and its manifest exist. The marker is written
   before all its data and the manifest after; deleting the marker forgets it in one step.
 - A backup checks that its base is listed only after its own marker, which names that base, is
-  written. So either it sees that the base is forgotten, or prune sees the marker.
+  written. So either it sees that the base is forgotten, or prune sees the marker. The same goes
+  for the interrupted backups that it resumes.
 - No object that is added hides a point, or keeps a later one from being listed.
 Source: docs/internals/backup-targets.md.
 """
@@ -20,6 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from typing import NamedTuple
 
 from sheepfs.api.backups.index import Page, Piece, backup_id, decode_page
 from sheepfs.api.backups.points import Point, oldest_first
@@ -71,6 +73,17 @@ def piece_label(backup: str, segment: int, first: int) -> str:
     return f"{DATA}{backup}/piece-{segment}-{first}"
 
 
+class Marker(NamedTuple):
+    """What a backup says as it starts."""
+
+    base: str
+    """The name of the manifest that it builds on; empty for a full one."""
+    disk: str
+    """`cluster/vdi`; empty from earlier versions."""
+    resumes: Sequence[str]
+    """The interrupted backups whose packs it may take over."""
+
+
 @dataclass(frozen=True, slots=True)
 class Listing:
     """The backups of a target, as its names show them."""
@@ -84,6 +97,11 @@ class Listing:
     """Further manifests with those ids. No backup writes one."""
     reached: int = 0
     """The number of a real point that `next_id` would otherwise take for a stray."""
+
+    @property
+    def unfinished(self) -> set[str]:
+        """The backups that run, or were interrupted."""
+        return self.started.keys() - self.finished.keys()
 
     def next_id(self) -> str:
         """Return an id that sorts after all others, except strays that leave no room for more."""
@@ -102,6 +120,7 @@ class Repository:
         self.store = store
         self.key = key
         self.name = name or store.url
+        self._markers: dict[str, Marker] = {}
 
     # -- the target itself ----------------------------------------------------------------------
 
@@ -172,7 +191,8 @@ class Repository:
         """Return whether the store has no object at all."""
         return await in_thread(lambda: next(self.store.list(""), None) is None)
 
-    async def _unsealed(self, name: str) -> bytes:
+    async def unsealed(self, name: str) -> bytes:
+        """Read what `put_sealed` has written."""
         return await in_thread(lambda: self.key.unseal(name, self.store.get(name), name))
 
     async def page(self, point: Point, number: int) -> Page:
@@ -180,7 +200,7 @@ class Repository:
         if number not in point.pages:
             return {}
         name = page_name(point.pages[number], number)
-        data = await self._unsealed(name)
+        data = await self.unsealed(name)
         with _parsing(name):
             return decode_page(number, data)
 
@@ -233,7 +253,7 @@ class Repository:
 
     async def manifest(self, name: str) -> Point:
         """Read a manifest, even that of a forgotten point."""
-        data = await self._unsealed(name)
+        data = await self.unsealed(name)
         with _parsing(name):
             point = Point.decode(data)
             # With another's id, it would have prune forget that one.
@@ -287,19 +307,37 @@ class Repository:
         points, _ = await self.read_points(listing, fitting)
         return [point for point in points if point.identity == identity]
 
-    async def begin(self, backup: str, base: Point | None) -> None:
-        """Write a backup's start marker, which protects its data and its base's from prune."""
-        name = self.manifest_name(base.id, base.identity) if base else ""
-        await self.put_sealed(marker_name(backup), json.dumps({"base": name}).encode())
+    async def begin(
+        self, backup: str, base: Point | None, disk: str = "", resumes: Sequence[str] = ()
+    ) -> None:
+        """Write a backup's start marker, which protects its data and what it names from prune."""
+        marker = Marker(self.manifest_name(base.id, base.identity) if base else "", disk, resumes)
+        await self.put_sealed(marker_name(backup), json.dumps(marker._asdict()).encode())
+
+    async def marker(self, backup: str) -> Marker:
+        """Read a backup's start marker."""
+        data = await self.unsealed(marker_name(backup))
+        with _parsing(marker_name(backup)):
+            raw = json.loads(data)
+            base = str(raw["base"])
+            if base and not _NAME.fullmatch(base):
+                raise ValueError(base)
+            return Marker(base, str(raw.get("disk", "")), [*map(str, raw.get("resumes", ()))])
+
+    async def markers(self, backups: Iterable[str]) -> dict[str, Marker]:
+        """Return those that can be read. Each is read once for all disks of a run."""
+
+        async def read(backup: str) -> None:
+            with suppress(DamagedError):
+                self._markers[backup] = await self.marker(backup)
+
+        wanted = set(backups)
+        await for_each(read, sorted(wanted - self._markers.keys()), IN_FLIGHT)
+        return {backup: self._markers[backup] for backup in wanted & self._markers.keys()}
 
     async def base_of(self, backup: str) -> str:
         """Return the name of the manifest that a backup builds on; empty for a full one."""
-        data = await self._unsealed(marker_name(backup))
-        with _parsing(marker_name(backup)):
-            base = str(json.loads(data)["base"])
-            if base and not _NAME.fullmatch(base):
-                raise ValueError(base)
-        return base
+        return (await self.marker(backup)).base
 
     async def commit(self, point: Point) -> None:
         """Make a point appear, once all its data is stored."""

@@ -75,6 +75,7 @@ async def run(
     """Back up a snapshot, or a disk as it is now.
 
     Of the snapshots that this takes, the last good one stays, as the base of the next increment.
+    That of a failed backup goes: the next one resumes by content.
     """
     found = await snapshots.get_either(client, item)
     if isinstance(found, SnapshotInfo):
@@ -180,7 +181,9 @@ class _Backup:
         found = self._found
         mine = (self._access.cluster, found.snapshot, found.created, self._schedule)
         is_same = (point.cluster, point.snapshot, point.created, point.schedule) == mine
-        return is_same and point.digest in ("", found.attributes.get(digests.DIGEST, point.digest))
+        # One without a digest may have been built on a base that only had the right id.
+        noted = found.attributes.get(digests.DIGEST, point.digest)
+        return is_same and point.digests is not None and point.digest == noted
 
     async def _write(
         self, listing: Listing, siblings: Sequence[ImageInfo], on: tuple[ImageInfo, Point] | None
@@ -222,8 +225,9 @@ class _Backup:
                 show(count)
 
             point = await write_point(
-                self._repository, draft, source, base, moved, finish, lambda: source.digests
-            )
+                self._repository, draft, source, base, moved, finish, lambda: source.digests,
+                sums=source.sums, skipped=show, listing=listing,
+            )  # fmt: skip
         return BackedUp(point, True, on[0].tag if on else "", self._data)
 
 

@@ -95,6 +95,13 @@ class Source:
         """Read from the image."""
         return await self._image.read(offset, length)
 
+    async def sums(self, segment: int) -> bytes:
+        """Return the checksums of a segment's blocks."""
+        page, within = divmod(segment, index.PAGE_SEGMENTS)
+        count = PAGE_OBJECTS // index.PAGE_SEGMENTS
+        mask = (1 << count) - 1 << within * count
+        return b"".join((await digests.tables_of(self._image, page, mask)).values())
+
     async def extents(self) -> AsyncGenerator[tuple[int, int]]:
         """Yield the ranges that hold data, for a full backup."""
         self._anew = set(await digests.touched(self._image))

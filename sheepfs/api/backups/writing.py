@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import trio
@@ -12,23 +13,22 @@ import trio
 from sheepfs.api.backups import index
 from sheepfs.api.backups.index import PAGE_SEGMENTS, SEGMENT_BLOCKS, Page, Piece, Run, Segment
 from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import (
-    DATA,
-    Repository,
-    marker_name,
-    pack_name,
-    page_name,
-    piece_label,
-)
+from sheepfs.api.backups.repository import Listing, Repository, pack_name, page_name, piece_label
+from sheepfs.api.backups.resuming import Leftovers, Sent, SumsOf, receipt
 from sheepfs.api.backups.store import DamagedError
+from sheepfs.api.transfer.digests import SUM_BYTES, sums_of
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.feedback import Moved
 from sheepfs.tasks import for_each, in_order, plain_errors
 from sheepfs.volume.stored_image import Change, Image
 
 PACK_BYTES = 7 << 20
 """A pack is sent once it has this much: with two whole pieces, or more that compress."""
+_PACK_BLOCKS = 1 << 15
+"""Or this many blocks, however well they compress: that bounds its receipt."""
+_RECEIPT_BLOCKS = 256
+"""A pack with fewer is not worth a receipt."""
 _PIECES_IN_FLIGHT = 3
 _READS_IN_FLIGHT = 16
 _UPLOADS_IN_FLIGHT = 2
@@ -89,52 +89,71 @@ async def write_point(
     moved: Moved = lambda _count: None,
     check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     digests: Callable[[], Mapping[int, int] | None] = lambda: None,
+    *,
+    sums: SumsOf | None = None,
+    skipped: Moved = lambda _count: None,
+    listing: Listing | None = None,
 ) -> Point:
-    """Store an image, and return its point.
+    """Store an image, and return its point. What interrupted backups have sent is not sent again.
 
     Args:
         draft: the point, with a new id, but without its index.
         check: may raise to keep the point from appearing, after everything was read.
         digests: gives the point's digests at that time.
+        sums: saves reading the image to compare it with what was sent.
+        skipped: gets the bytes of the image that were sent before, as `moved` gets those read.
+        listing: a recent one, which saves making another.
 
     Raises:
         BaseLostError: try again without this base.
         SheepError: the image cannot be read, or the target written.
 
-    Cancellation: its objects are deleted if the target allows that; otherwise prune does it.
+    Cancellation: as after an error, its objects stay for the next attempt, or for prune.
     """
-    try:
-        await repository.begin(draft.id, base.point if base else None)
-        if base and not await repository.is_listed(base.point.id):
-            raise BaseLostError(f"point {base.point.id} was just pruned")
-        point = await _Writer(repository, draft, image, base, moved).write()
-        await check()
-        point = replace(point, digests=digests())
-    except BaseException:
-        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
-            await repository.delete([marker_name(draft.id)])
-            own = await repository.objects(f"{DATA}{draft.id}/")
-            await repository.delete([each.name for each in own])
-        raise
-    # Nothing is deleted from here on: the manifest may arrive despite an error, and be built on.
+    leftovers = Leftovers(repository, draft, sums or partial(_read_sums, image), skipped)
+    await leftovers.begin(listing or await repository.listing(), base.point if base else None)
+    if base and not await repository.is_listed(base.point.id):
+        raise BaseLostError(f"point {base.point.id} was just pruned")
+    point = await _Writer(repository, draft, image, base, moved, leftovers).write()
+    await check()
+    await leftovers.check()
+    point = replace(point, digests=digests())
     await repository.commit(point)
+    with trio.move_on_after(_CLEAN_UP_S), suppress(SheepError):  # Or else prune does it.
+        await repository.delete(leftovers.receipts)
     return point
+
+
+async def _read_sums(image: Contents, segment: int) -> bytes:
+    start = segment * index.SEGMENT_BYTES
+    end, sums = min(start + index.SEGMENT_BYTES, image.size), b""
+    for at in range(start, end, OBJECT_SIZE):
+        sums += sums_of(await image.read(at, min(OBJECT_SIZE, end - at)))
+    return sums.ljust(SEGMENT_BLOCKS * SUM_BYTES, b"\0")
 
 
 class _Writer:
     """Reads, seals and sends pieces, several at a time, and updates the index in their order."""
 
     def __init__(
-        self, repository: Repository, draft: Point, image: Contents, base: Base | None, moved: Moved
+        self,
+        repository: Repository,
+        draft: Point,
+        image: Contents,
+        base: Base | None,
+        moved: Moved,
+        leftovers: Leftovers,
     ) -> None:
         self._repository = repository
         self._draft = draft
         self._image = image
         self._base = base
         self._moved = moved
+        self._leftovers = leftovers
         self._pages = dict(base.point.pages) if base else {}
         self._pack: list[bytes] = []
-        self._pack_bytes = self._packs = self._stored = 0
+        self._sent: list[Sent] = []
+        self._pack_bytes = self._pack_blocks = self._packs = self._stored = 0
         self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
 
     async def write(self) -> Point:
@@ -143,15 +162,16 @@ class _Writer:
                 trio.open_nursery() as nursery,
                 in_order(self._seal, self._plan(), _PIECES_IN_FLIGHT) as results,
             ):
-                async for job, sealed in results:
+                async for job, sealed, sums in results:
                     if isinstance(job, _NewPage):
                         await self._send_page(nursery, job)
                     else:
-                        self._add(job, sealed)
-                    if self._pack_bytes >= PACK_BYTES:
+                        self._add(job, sealed, sums)
+                    if self._pack_bytes >= PACK_BYTES or self._pack_blocks >= _PACK_BLOCKS:
                         await self._send_pack(nursery)
                 await self._send_pack(nursery)
-        return replace(self._draft, pages=self._pages, stored=self._stored)
+        stored = self._stored + self._leftovers.taken_bytes
+        return replace(self._draft, pages=self._pages, stored=stored)
 
     async def _plan(self) -> AsyncGenerator[_NewPiece | _NewPage]:
         """Yield the pieces to store, and after those of each page that page."""
@@ -164,8 +184,10 @@ class _Writer:
                     if current is not None:
                         yield current
                     current = _NewPage(number, await self._old_page(number))
+                    await self._leftovers.turn_to(number)
                 segment = current.page.setdefault(changed.number, Segment())
                 wanted = compactor.plan(segment, changed.written, changed.zeroed)
+                wanted = await self._leftovers.take(changed.number, segment, wanted)
                 for runs in index.into_pieces(wanted):
                     yield _NewPiece(changed.number, segment, runs)
         if current is not None:
@@ -195,9 +217,9 @@ class _Writer:
         except DamagedError as error:
             raise BaseLostError(f"point {self._base.point.id}: {error}") from error
 
-    async def _seal(self, job: _NewPiece | _NewPage) -> tuple[_NewPiece | _NewPage, bytes]:
+    async def _seal(self, job: _NewPiece | _NewPage) -> tuple[_NewPiece | _NewPage, bytes, bytes]:
         if isinstance(job, _NewPage):
-            return job, b""
+            return job, b"", b""
         parts = dict.fromkeys(job.runs, b"")
 
         async def read(run: Run) -> None:
@@ -212,15 +234,18 @@ class _Writer:
         contents = b"".join((index.piece_header(job.runs), *parts.values()))
         parts.clear()
         label = piece_label(self._draft.id, job.number, job.runs[0][0])
-        return job, await trio.to_thread.run_sync(self._repository.key.seal, label, contents)
+        sums = sums_of(memoryview(contents)[index.header_bytes(contents) :])
+        return job, await trio.to_thread.run_sync(self._repository.key.seal, label, contents), sums
 
-    def _add(self, job: _NewPiece, sealed: bytes) -> None:
+    def _add(self, job: _NewPiece, sealed: bytes, sums: bytes) -> None:
         blocks = sum(end - start for start, end in job.runs)
         place = (self._packs, self._pack_bytes, len(sealed))
         piece = Piece(self._draft.id, *place, job.runs[0][0], blocks)
         index.add_piece(job.segment, piece, job.runs)
         self._pack.append(sealed)
         self._pack_bytes += len(sealed)
+        self._sent.append(Sent(job.number, piece, job.runs, sums))
+        self._pack_blocks += blocks
 
     async def _send_page(self, nursery: trio.Nursery, job: _NewPage) -> None:
         self._pages.pop(job.number, None)
@@ -234,11 +259,19 @@ class _Writer:
     async def _send_pack(self, nursery: trio.Nursery) -> None:
         if self._pack:
             name, data = pack_name(self._draft.id, self._packs), b"".join(self._pack)
+            sent = self._sent if self._pack_blocks >= _RECEIPT_BLOCKS else []
             self._pack, self._pack_bytes, self._packs = [], 0, self._packs + 1
-            await self._send(nursery, name, data)
+            self._sent, self._pack_blocks = [], 0
+            await self._send(nursery, name, data, sent)
 
-    async def _send(self, nursery: trio.Nursery, name: str, data: bytes) -> None:
+    async def _send(
+        self, nursery: trio.Nursery, name: str, data: bytes, sent: Sequence[Sent] = ()
+    ) -> None:
         async def upload() -> None:
+            if sent:  # First, so that every pack that arrives can be taken over.
+                label, contents = receipt(sent)
+                self._leftovers.receipts.append(label)
+                await self._repository.put_sealed(label, contents)
             await self._repository.put(name, data)
             self._uploads.release()
 
