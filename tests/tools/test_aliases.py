@@ -38,12 +38,12 @@ GONE_MODULES = {
 """Those that only served a file for each object."""
 
 
-def released_modules():
+def released_modules(release=RELEASE, packages=PACKAGES):
     done = subprocess.run(
-        ["git", "archive", RELEASE, *PACKAGES], cwd=REPOSITORY, capture_output=True
+        ["git", "archive", release, *packages], cwd=REPOSITORY, capture_output=True
     )
     if done.returncode:
-        pytest.skip(f"not applicable: this checkout does not have {RELEASE}")
+        pytest.skip(f"not applicable: this checkout does not have {release}")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         for file in archive:
             if file.name.endswith(".py"):
@@ -69,6 +69,15 @@ def test_every_released_name_imports():
         for name in public_names(tree)
         if not hasattr(importlib.import_module(module), name)
     } == {f"{module}:{name}" for module, names in GONE.items() for name in names.split()}
+
+
+def test_every_released_name_of_the_api_imports():
+    assert not [
+        f"{module}:{name}"
+        for module, tree in released_modules("31ff734b", ["sheepfs/api"])
+        for name in public_names(tree)
+        if not hasattr(importlib.import_module(module), name)
+    ]
 
 
 def test_an_old_path_is_the_new_module_itself():
