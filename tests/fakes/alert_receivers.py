@@ -6,9 +6,13 @@ import email
 import email.policy
 import json
 import socketserver
+import ssl
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
+
+from sheepfs.identity.authority import Authority
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 
 
 class _Server(socketserver.ThreadingTCPServer):
@@ -60,8 +64,10 @@ class _Mail(socketserver.StreamRequestHandler):
 
 
 @contextmanager
-def _serving(handler):
+def _serving(handler, tls=None):
     with _Server(handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:
@@ -71,8 +77,16 @@ def _serving(handler):
             thread.join()
 
 
-def webhook():
-    return _serving(_Webhook)
+def private_tls(directory):
+    """Return a context for servers on loopback, and the file of the new CA that vouches for it."""
+    Authority.create("private").issue("node-1", "server", directory, addresses=["127.0.0.1"])
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(directory / CERTIFICATE, directory / KEY)
+    return tls, directory / AUTHORITY
+
+
+def webhook(tls=None):
+    return _serving(_Webhook, tls)
 
 
 def mail_server():

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from fakes.alert_receivers import mail_server, webhook
+from fakes.alert_receivers import mail_server, private_tls, webhook
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepfs.api.alerts import delivery, status
@@ -104,6 +104,20 @@ def test_a_webhook_gets_its_path_and_query_and_failures_are_explained(sheepctl):
         closed.bind(("127.0.0.1", 0))
         sheepctl.good(f"alert add http://127.0.0.1:{closed.getsockname()[1]}/{SECRET} --name x")
         assert sheepctl("alert test x").out == "x: the connection was refused\n"
+
+
+@pytest.mark.parametrize("store", ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"])
+def test_a_webhook_is_verified_with_the_host_s_ca_store(sheepctl, monkeypatch, tmp_path, store):
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    tls, authority = private_tls(tmp_path / "server")
+    monkeypatch.setenv("SSL_CERT_FILE", str(private_tls(tmp_path / "other")[1]))
+    with webhook(tls) as hook:
+        for scheme in ("https", "jsons"):
+            sheepctl.good(f"alert add {scheme}://{hook.address}/{SECRET}")
+        assert sheepctl("alert test").out.count("certificate is not trusted") == 2
+        monkeypatch.setenv(store, str(authority))
+        assert sheepctl.good("alert test").out.count("sent") == 2
 
 
 def test_mail_is_sent_and_a_refused_login_is_explained(sheepctl):

@@ -8,7 +8,9 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import os
 import re
+import ssl
 import threading
 import warnings
 from collections.abc import Callable
@@ -114,7 +116,18 @@ def _load(url: str) -> Apprise | None:
             plugin = _plugin(url, notifier.asset)
         except Exception:  # As above.
             return None
-        return notifier if plugin is not None and notifier.add(plugin) else None
+        if plugin is None:
+            return None
+        # Plugins pass this on as `verify=` of requests, which also takes a path.
+        plugin.verify_certificate = plugin.verify_certificate and _authorities()
+        return notifier if notifier.add(plugin) else None
+
+
+def _authorities() -> str | bool:
+    """Return the host's CA store, to which its operator adds; True leaves it to requests."""
+    if os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE"):
+        return True
+    return ssl.get_default_verify_paths().cafile or True
 
 
 def _plugin(url: str, asset: AppriseAsset) -> NotifyBase | None:
