@@ -57,6 +57,9 @@ class Keys:
         self.backups = self.root + "backups/"
         self.schedules = self.root + "schedules/"
         self.schedule_runs = self.root + "schedule-runs/"
+        self.freezers = self.schedule_runs + "freezers/"
+        self.freeze_requests = self.schedule_runs + "requests/"
+        self.frozen = self.schedule_runs + "frozen/"
         self.alerts = self.root + "alerts/"
         secrets = f"/sheepfs-secrets/{cluster}/"
         """Kept apart, because whoever can read them can impersonate anybody."""
@@ -76,6 +79,7 @@ class Keys:
             *(self.vdis, self.vdi_names, self.entries, self.moving, self.locks, self.holders),
             *(self.layers, self.trash, self.snapshots, self.retired, self.requests, self.building),
             *(self.reclaim, self.reserved, self.pools, self.events),
+            *(self.freezers, self.freeze_requests, self.frozen),
             *map(self.counter, ("vdi", "layer", "event")),
         )
 

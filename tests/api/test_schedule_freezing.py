@@ -1,13 +1,21 @@
 """Finding and freezing guests, with a fake agent and the test driver built into virsh."""
 
+import socket
 from types import SimpleNamespace
 
 import pytest
 from tools.test_guest_agent import running
 
+from api.test_operations import simulated
+from api.test_schedule_runs import keys_of_problems
 from harness.prerequisites import needs
 from sheepfs.api.hypervisor.guest_agent import GuestAgentError
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
+from sheepfs.api.schedules.freezing import FREEZE, Freezer
+from sheepfs.api.schedules.records import FrozenRecord
+from sheepfs.core.errors import UsageError
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import RequestRecord
 
 
 def test_a_disk_belongs_to_the_socket_with_the_longest_name(tmp_path):
@@ -78,3 +86,25 @@ async def test_a_virsh_that_fails_is_told(tmp_path, monkeypatch, script, told):
         (tmp_path / "virsh").chmod(0o755)
     with pytest.raises(GuestAgentError, match=told):
         await Hypervisor("test:///default").in_libvirt([])
+
+
+@simulated
+async def test_requests_and_records_that_no_service_wrote_do_nothing(client, two):
+    thawed, keys = [], client.session.keys
+
+    async def thaw(guest):
+        thawed.append(guest.uuid or guest.socket)
+
+    freezer = Freezer(client, "ours", SimpleNamespace(thaw=thaw))
+    for more in ({}, {"disks": "["}, {"disks": "1"}):
+        request = RequestRecord(FREEZE, {"schedule": "s", "tag": "t", **more})
+        with pytest.raises(UsageError, match="invalid"):
+            await freezer.serve("ours", request, None)
+    for at, where in enumerate([("1-a", ""), ("1; list", ""), ("", "a.qga"), ("", "a.qmp")]):
+        record = FrozenRecord(socket.gethostname(), "dead", "vm", *where)
+        await client.session.store.commit(
+            Transaction([], [Put(f"{keys.frozen}{at}", record.encode())])
+        )
+    await freezer.thaw_leftovers()
+    assert thawed == ["1-a", "a.qga"]
+    assert not await keys_of_problems(client)

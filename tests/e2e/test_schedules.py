@@ -64,11 +64,14 @@ def read(site: Mounted, name: str, length: int) -> bytes:
 
 
 @contextmanager
-def service(site: Mounted, directory, *options: str):
+def service(site: Mounted, directory, *options: str, identity=None, stderr=None):
     """Run a scheduler that finds its guests, and its virsh, in `directory`."""
-    where = [*site.cluster.options, "schedule", "serve", "--agents", str(directory)]
+    cluster = site.cluster.options_as(identity) if identity else site.cluster.options
+    where = [*cluster, "schedule", "serve", "--agents", str(directory)]
     line = [sys.executable, "-m", "sheepctl", *where, "--libvirt", "test:///default", *options]
-    process = subprocess.Popen(line, env=os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"})
+    process = subprocess.Popen(
+        line, stderr=stderr, env=os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"}
+    )
     try:
         yield process
     finally:
@@ -76,16 +79,16 @@ def service(site: Mounted, directory, *options: str):
         process.wait()
 
 
-def small_site(directory):
+def small_site(directory, secure=SECURE):
     """One node is enough here, and starts faster."""
     if reason := missing_for_mount():
         pytest.skip(reason)
-    return running(QuickCluster(directory / "data", 1, secure=SECURE), directory / "mnt")
+    return running(QuickCluster(directory / "data", 1, secure=secure), directory / "mnt")
 
 
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory):
-    with small_site(tmp_path_factory.mktemp("home")) as site:
+    with small_site(tmp_path_factory.mktemp("home"), secure=True) as site:
         yield site
 
 
@@ -145,6 +148,35 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
             second.terminate()
             assert second.wait(WAIT_S) == 0
     ask(mounted, "schedule remove s")
+
+
+def test_a_host_with_the_role_mount_freezes_its_guests_and_runs_no_schedule(
+    mounted: Mounted, libvirt
+) -> None:
+    disk = mounted.create("guest", "4M", copies=1)
+    (libvirt / "domain.xml").write_text(
+        "<domain><name>vm</name><uuid>1234</uuid>"
+        f"<devices><disk><source file='{disk}'/></disk></devices></domain>"
+    )
+    ask(mounted, f"schedule add m guest {not_soon()} --freeze")
+    identity, log = mounted.cluster.mount_identity, libvirt / "log"
+    with (
+        disk.open("r+b", buffering=0) as file,
+        log.open("w") as stderr,
+        service(mounted, libvirt, identity=identity, stderr=stderr),
+    ):
+        file.write(b"data")
+        wait_for(lambda: "only freezes" in log.read_text(), WAIT_S, "the service")
+        with mounted.cluster.start_sheepctl("schedule", "run", "m") as runner:
+            wait_for((libvirt / "frozen").exists, WAIT_S, "the freeze")
+            problems = mounted.cluster.sheepctl("schedule", "list").stderr
+            (libvirt / "go").touch()
+            runner.communicate(timeout=WAIT_S)
+    assert "no host runs" in problems
+    assert "still be frozen" not in problems
+    assert schedule(mounted, "m")["last_run"]["outcome"] == "ok"
+    assert (libvirt / "calls").read_text().split() == ["freeze", "thaw"]
+    ask(mounted, "schedule remove m")
 
 
 def has_service(site: Mounted) -> bool:

@@ -5,12 +5,14 @@ Always holds:
   another host leaves nothing frozen.
 - A guest is recorded in etcd before it is frozen. If the service dies, or the thaw fails, the next
   service on that host thaws it, and `status.problems` reports it until then.
+- The role `mount` suffices. So any host may have written a request, or the record of a guest.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 import secrets
 import socket
 from collections import defaultdict
@@ -54,13 +56,15 @@ async def ask_host(
     keys, store = ScheduleKeys(client.session.keys), client.session.store
 
     async def is_gone(service: str) -> bool:
-        return await store.get(keys.services + service) is None
+        return not (
+            await store.get(keys.services + service) or await store.get(keys.freezers + service)
+        )
 
     ids = json.dumps([disk.id for disk in disks])
     arguments = {"schedule": taker.name, "tag": taker.tag, "disks": ids}
     request = RequestRecord(FREEZE if freeze else SNAPSHOT, arguments)
     # After a crash, the host is also listed under its dead service, until that lease ends.
-    for service, there in (await status.services(client)).items():
+    for service, there in (await status.freezers(client)).items():
         if there == host:
             requests = f"{keys.requests}{service}/"
             try:
@@ -72,6 +76,13 @@ async def ask_host(
                 if not await is_gone(service):
                     raise
     raise UnreachableError(f"sheepfs-scheduler does not run on {host}")
+
+
+def _is_guest(record: FrozenRecord) -> bool:
+    """Return whether a service can have written it: virsh would run what follows a semicolon."""
+    if record.socket:
+        return record.socket.endswith(".qga") and record.socket.isprintable()
+    return bool(re.fullmatch(r"[0-9a-f][0-9a-f-]*", record.uuid))
 
 
 class Freezer:
@@ -92,9 +103,13 @@ class Freezer:
             return False
         if request.what not in (SNAPSHOT, FREEZE):
             raise UsageError(f"the scheduler of {self._host} is too old to do {request.what!r}")
-        wanted = set(json.loads(request.arguments["disks"]))
+        try:
+            name, tag = request.arguments["schedule"], request.arguments["tag"]
+            wanted = set(json.loads(request.arguments["disks"]))
+        except (KeyError, TypeError, ValueError, RecursionError) as error:
+            raise UsageError(f"the request is invalid: {error!r}") from error
         async with self._client.connected() as client:
-            taker = Taker(client, request.arguments["schedule"], request.arguments["tag"])
+            taker = Taker(client, name, tag)
             disks = [disk for disk in await vdis.list_all(client) if disk.id in wanted]
             for guest, its in self._hypervisor.with_sockets(disks).items():
                 await self._take(taker, guest, its, freeze=request.what == FREEZE)
@@ -159,12 +174,13 @@ class Freezer:
             if record.host != self._host or self._turns[guest].locked():
                 continue
             is_ours = record.service == self._service
-            if not is_ours and record.service in await status.services(self._client):
+            if not is_ours and record.service in await status.freezers(self._client):
                 continue
             key = self._frozen + ident
             async with self._turns[guest]:
                 try:
-                    await self._hypervisor.thaw(guest)
+                    if _is_guest(record):
+                        await self._hypervisor.thaw(guest)
                 except SheepError as error:
                     if not record.error:
                         log.error("%s may still be frozen: %s", guest.name, error)

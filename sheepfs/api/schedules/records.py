@@ -25,8 +25,9 @@ class ScheduleKeys:
         self.runs = keys.schedule_runs + "last/"
         self.claims = keys.schedule_runs + "claims/"
         self.services = keys.schedule_runs + "services/"
-        self.requests = keys.schedule_runs + "requests/"
-        self.frozen = keys.schedule_runs + "frozen/"
+        self.freezers = keys.freezers
+        self.requests = keys.freeze_requests
+        self.frozen = keys.frozen
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +115,7 @@ class RunRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class HostRecord(Record):
-    """Leased: `schedule-runs/claims/<name>`, a runner, and `schedule-runs/services/<id>`."""
+    """Leased: `schedule-runs/claims/<name>`, a runner; `services/<id>` and `freezers/<id>`."""
 
     host: str
 

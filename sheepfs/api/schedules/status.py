@@ -137,9 +137,15 @@ async def list_all(client: Client) -> list[Status]:
 
 
 async def services(client: Client) -> dict[str, str]:
-    """Return the host of each running service, by its id."""
+    """Return the host of each service that runs schedules, by its id."""
     found = await read_named(client, ScheduleKeys(client.session.keys).services, HostRecord)
     return {service: record.host for service, record in found.items()}
+
+
+async def freezers(client: Client) -> dict[str, str]:
+    """Return `services`, and those whose role only lets them freeze their host's guests."""
+    found = await read_named(client, ScheduleKeys(client.session.keys).freezers, HostRecord)
+    return await services(client) | {service: record.host for service, record in found.items()}
 
 
 async def problems(client: Client, now: float) -> list[Problem]:
@@ -150,8 +156,9 @@ async def problems(client: Client, now: float) -> list[Problem]:
         text = "no host runs the schedules"
         found.insert(0, Problem("schedules:no-service", text, f"on each host: {START_SERVICE}"))
     frozen = await read_named(client, ScheduleKeys(client.session.keys).frozen, FrozenRecord)
+    alive = await freezers(client) if frozen else {}
     for ident, guest in frozen.items():
-        if guest.error or guest.service not in running:
+        if guest.error or guest.service not in alive:
             why = guest.error or "its scheduler has died"
             text = f"{guest.name} on {guest.host} may still be frozen: {why}"
             remedy = f"on {guest.host}: {START_SERVICE}; or virsh domfsthaw, or reset the guest"

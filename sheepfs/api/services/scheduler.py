@@ -3,6 +3,7 @@
 Always holds:
 - Each schedule runs in a task of its own, so a long backup delays no other schedule.
 - It outlasts an outage of etcd: its runs stop with their leases, and are finished afterwards.
+- With the role `mount` it runs no schedule, and only freezes and snapshots its host's guests.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from sheepfs.api.schedules.status import Status
 from sheepfs.cluster.holder_requests import RequestServer
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors, sleep_about
@@ -48,6 +50,7 @@ class Scheduler:
         self._statuses: list[Status] = []
         self._backups: list[tuple[str, history.LastBackup]] = []
         self._alerts = 0
+        self._may_run = True
         self._busy: set[str] = set()
         self._seen: dict[str, float] = {}
         """See `planning.is_due`."""
@@ -75,16 +78,27 @@ class Scheduler:
                     await sleep_about(POLL_S)
 
     async def _announce(self) -> None:
-        store, record = self._client.session.store, HostRecord(socket.gethostname())
         while True:
             try:
-                async with leases.leased(store) as lease:
-                    put = Put(self._keys.services + self._id, record.encode(), lease)
-                    await store.commit(Transaction([], [put]))
+                async with leases.leased(self._client.session.store) as lease:
+                    try:
+                        await self._register(self._keys.services, lease)
+                        self._may_run = True
+                    except DeniedError:
+                        self._may_run = False
+                        await self._register(self._keys.freezers, lease)
+                        log.info("this host's role runs no schedules: it only freezes its guests")
                     await trio.sleep_forever()
+            except DeniedError as error:
+                remedy = "after an upgrade, run sheepctl cluster upgrade on a storage host"
+                self._complain(f"cannot announce this service ({remedy})", error)
             except SheepError as error:
                 self._complain("cannot announce this service", error)
             await sleep_about(POLL_S)
+
+    async def _register(self, prefix: str, lease: int) -> None:
+        put = Put(prefix + self._id, HostRecord(socket.gethostname()).encode(), lease)
+        await self._client.session.store.commit(Transaction([], [put]))
 
     async def _thaw(self) -> None:
         while True:
@@ -112,7 +126,7 @@ class Scheduler:
         except UsageError as error:
             self._complain(f"schedule {name}", error)
             return False
-        if schedule.paused or each.running_on or name in self._busy:
+        if schedule.paused or each.running_on or name in self._busy or not self._may_run:
             return False
         is_due = planning.is_due(schedule, run, now, self._seen.get(name))
         return is_due or planning.is_unfinished(run, now)
