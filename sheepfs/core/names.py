@@ -17,11 +17,15 @@ DELETED = ".deleted/"
 MAX_TAG_BYTES = 64
 DEFAULT_COPIES = 3
 MAX_ATTRIBUTES_BYTES = 80 << 10
-"""All attributes of a VDI or snapshot together, names and values: the 50 tags that EC2 allows."""
+"""All user attributes of a VDI or snapshot, names and values: the 50 tags that EC2 allows."""
 HANDOVER = "sheepfs.handover"
 """A setting of a VDI or folder, `on` or `off`: other hosts may ask the holder for the VDI."""
 INTERNAL = "sheepfs."
 """Prefix of internal attributes, which a copy of a VDI or snapshot does not inherit."""
+PARTIAL = INTERNAL + "partial"
+"""Attribute of the temporary VDI of a restore that can be resumed: its checkpoint."""
+_INTERNAL_BYTES = 4 << 10
+"""Room for internal attributes that users cannot use up: backups and restores need it."""
 DIGEST = INTERNAL + "digest"
 """Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
 
@@ -90,11 +94,13 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
     for name in attributes:
         if not name or len(name) > 200 or not name.isprintable():
             raise UsageError(f"attribute name {name!r}: use 1 to 200 printable characters")
-    size = sum(size_of(name) + size_of(text) for name, text in attributes.items())
-    if size > MAX_ATTRIBUTES_BYTES:
-        raise UsageError(
-            f"attributes of {size} bytes: all together may have {MAX_ATTRIBUTES_BYTES}"
-        )
+    for some, most in (
+        (user_attributes(attributes), MAX_ATTRIBUTES_BYTES),
+        (attributes, MAX_ATTRIBUTES_BYTES + _INTERNAL_BYTES),
+    ):
+        size = sum(size_of(name) + size_of(text) for name, text in some.items())
+        if size > most:
+            raise UsageError(f"attributes of {size} bytes: all together may have {most}")
 
 
 def is_internal(attribute: str) -> bool:

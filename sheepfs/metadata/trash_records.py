@@ -19,6 +19,7 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
+from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import DELETED, check_tag, check_vdi_name, snapshot_file, split_name
 from sheepfs.core.records import (
     AgesRecord,
@@ -28,11 +29,19 @@ from sheepfs.core.records import (
     TrashRecord,
     VdiRecord,
 )
+from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.vdi_names import VdiNames
 
 TRASH_KEEP_S = 3600
 """How long a deleted VDI or snapshot can be restored."""
+PARTIAL_KEEP_S = 3 * 86400
+"""How long an interrupted restore from a backup can be resumed: over a weekend."""
+
+
+def _file_and_id(kv: KeyValue) -> tuple[str, int]:
+    item = TrashRecord.decode(kv.value)
+    return snapshot_file(item.name, item.tag) if item.tag else item.name, item.id
 
 
 class TrashRecords:
@@ -42,6 +51,11 @@ class TrashRecords:
         self._records = records
         self._keys = records.keys
         self._names = names
+        self._followed = Followed(records, self._keys.trash, _file_and_id)
+
+    async def vdis_named(self, name: str) -> list[int]:
+        """Return the ids of the VDIs that had a name. Asking often reads only what has changed."""
+        return [item for file, item in await self._followed.all() if file == name]
 
     async def all(self) -> list[tuple[TrashRecord, int]]:
         """All that can still be restored, by time, as (record, mod_revision)."""

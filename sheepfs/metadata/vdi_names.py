@@ -80,6 +80,27 @@ class VdiNames:
                 f" ({command('sheepctl snapshot list', name)}), or take another name"
             )
 
+    async def rename_retired(self, name: str, new: str) -> None:
+        """Free a name that only the snapshots of a deleted VDI keep, by giving them another.
+
+        Raises: see `take`.
+        """
+        check_vdi_name(new)
+        keys = self._keys
+
+        async def decide(draft: Draft) -> None:
+            retired = await draft.get(keys.retired_name(name), RetiredRecord)
+            if retired is None:
+                return
+            await self.take(new, draft)
+            named = await draft.get(keys.vdi_name(retired.vdi), NameRecord)
+            renamed = NameRecord(named.name, new) if named and named.former else NameRecord(new)
+            draft.delete(keys.retired_name(name))
+            draft.put(keys.retired_name(new), retired)
+            draft.put(keys.vdi_name(retired.vdi), renamed)
+
+        await self._records.commit(decide)
+
     async def _join(self, folder: str, draft: Draft) -> None:
         if not folder:
             return

@@ -18,6 +18,7 @@ from sheepfs.core.geometry import copies_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import (
     DELETED,
+    PARTIAL,
     check_attributes,
     check_copies,
     check_vdi_name,
@@ -38,7 +39,7 @@ from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.layer_records import LayerRecords
 from sheepfs.metadata.snapshot_records import check_deletable
 from sheepfs.metadata.transactions import Draft, Records
-from sheepfs.metadata.trash_records import TRASH_KEEP_S, TrashRecords
+from sheepfs.metadata.trash_records import PARTIAL_KEEP_S, TRASH_KEEP_S, TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
 
 SNAPSHOTS_AT_ONCE = 50
@@ -337,8 +338,10 @@ class VdiRecords:
             record = await draft.get(key, VdiRecord)
             if record is not None:
                 draft.delete(key)
-                name = await self._former_name(vdi)
-                await self._remove(name, record, TRASH_KEEP_S, draft, lives_on=False)
+                named = await draft.get(self._keys.vdi_name(vdi), NameRecord)
+                name = named.shown if named else f"vdi-{vdi}"
+                keep_s = PARTIAL_KEEP_S if PARTIAL in record.attributes else TRASH_KEEP_S
+                await self._remove(name, record, keep_s, draft, lives_on=False)
 
         await self._records.commit(decide)
 

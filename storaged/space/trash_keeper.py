@@ -12,11 +12,13 @@ from contextlib import suppress
 
 import trio
 
-from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
+from sheepfs.core.names import PARTIAL
 from sheepfs.metadata.catalog import Catalog
 from storaged.space.ages import Ages
 
 SAVE_EVERY_S = 60.0
+BURY_EVERY_S = 3600.0
 
 
 class TrashKeeper:
@@ -26,9 +28,11 @@ class TrashKeeper:
         self._catalog = catalog
         self._ages = Ages()
         self._saved = float("-inf")
+        self._bury_at = 0.0
 
     async def look(self) -> None:
         """Purge expired items. Raises SheepError: the rest stays for the next time."""
+        await self._bury_partials()
         # A record that was restored and deleted again has another revision.
         items = {
             f"{record.id}.{at}": (record, at) for record, at in await self._catalog.trash.all()
@@ -44,3 +48,15 @@ class TrashKeeper:
         if now >= self._saved + SAVE_EVERY_S:
             await self._catalog.trash.save_ages(self._ages.encoded())
             self._saved = now
+
+    async def _bury_partials(self) -> None:
+        """Let the disks of killed restores expire also where no mount runs, as at a standby."""
+        now = trio.current_time()
+        self._bury_at = self._bury_at or now + BURY_EVERY_S
+        if now < self._bury_at:
+            return
+        self._bury_at = now + BURY_EVERY_S
+        for _, record in await self._catalog.vdis.deleted():
+            if PARTIAL in record.attributes:
+                with suppress(HeldElsewhereError):
+                    await self._catalog.vdis.bury(record.id)

@@ -8,9 +8,12 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeServer
+from fakes.snapshot_taker import put
 from sheepfs.core.keys import Keys
+from sheepfs.core.kv import Delete, Transaction
+from sheepfs.core.names import PARTIAL
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.metadata.trash_records import PARTIAL_KEEP_S, TRASH_KEEP_S
 from storaged.space.trash_keeper import TrashKeeper
 
 KEYS = Keys("x")
@@ -58,3 +61,23 @@ async def test_a_new_leader_goes_on_from_what_others_have_seen(autojump_clock: M
     # Of each leader's time, a minute at most was not saved.
     await watch(TrashKeeper(catalog(server)), 13 * 60)
     assert await mount.trash.all() == []
+
+
+async def test_the_disk_of_a_killed_restore_expires_without_a_mount(autojump_clock) -> None:
+    site = catalog(FakeServer())
+    record = await site.vdis.create("incoming.raw", 1 << 30, attributes={PARTIAL: "1"})
+    await put(site.store, KEYS.lock(record.id), b"held")
+    await site.vdis.delete("incoming.raw", lives_on=True)
+    keeper = TrashKeeper(site)
+
+    async def after(hours: int) -> tuple[int, int]:
+        for _ in range(hours * 60):
+            await keeper.look()
+            await trio.sleep(60)
+        return len(await site.vdis.deleted()), len(await site.trash.all())
+
+    assert await after(2) == (1, 0)
+    await site.store.commit(Transaction([], [Delete(KEYS.lock(record.id))]))
+    assert await after(3) == (0, 1)
+    ((item, _),) = await site.trash.all()
+    assert round(item.until - item.deleted) == PARTIAL_KEEP_S

@@ -183,11 +183,16 @@ def header_bytes(contents: bytes) -> int:
     return _COUNT.size + count * RUN.size
 
 
+def runs_in(contents: bytes) -> Iterator[Run]:
+    """Return the runs of blocks that a piece holds."""
+    return RUN.iter_unpack(contents[_COUNT.size : header_bytes(contents)])
+
+
 def lay_over(blocks: bytearray, contents: bytes, block_bytes: int = BLOCK_SIZE) -> None:
     """Copy what a piece holds into the blocks of its segment."""
     at = header_bytes(contents)
     with memoryview(contents) as view, memoryview(blocks) as target:
-        for start, end in RUN.iter_unpack(view[_COUNT.size : at]):
+        for start, end in runs_in(contents):
             length = (end - start) * block_bytes
             target[start * block_bytes : end * block_bytes] = view[at : at + length]
             at += length

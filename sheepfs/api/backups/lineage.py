@@ -53,6 +53,23 @@ class Lineage:
             return False
         return await is_same(self.access, disk, last)
 
+    async def was_replaced(self, disk: ImageInfo) -> bool:
+        """Return whether the disk is an unchanged copy of one that had the point's name before."""
+        point = self.point
+        restored = [each for each in await self.access.snapshots(disk) if each.is_restored]
+        if not restored:
+            return False
+        identity = self.access.identity(last := max(restored, key=_id))
+        cluster, vdi, snapshot = identity.rsplit("/", 2)
+        if cluster != point.cluster or int(vdi) == point.vdi:
+            return False
+        if held := await self.repository.points_of(await self.repository.listing(), identity):
+            is_heir = held[0].name == point.name and held[0].id < point.id
+        else:
+            is_later = point.snapshot > int(snapshot) or point.created > last.created
+            is_heir = disk.name == point.name and is_later
+        return is_heir and await is_same(self.access, disk, last)
+
     def _includes(self, snapshot: ImageInfo) -> bool:
         return includes(versions_of([self.access.identity(snapshot)], {}), self.point.identity)
 

@@ -7,6 +7,7 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 - Nothing is swept while the index of a listed point cannot be read.
 - A disk's points are not forgotten while one that would stay lacks an object, or the newest needs
   one that is marked as damaged.
+- Retention forgets no point that a restore has pinned.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
 - Locks are renewed also if damage, or a lack of rights, stops the deleting.
 """
@@ -19,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from sheepfs.api.backups import locking, retention
+from sheepfs.api.backups import locking, pins, retention
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point, by_disk
@@ -112,6 +113,7 @@ async def prune(
             forgotten += old
         except DamagedError as error:
             failure = failure or error
+    forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
     done, garbage = Pruned(tuple(forgotten), 0, 0), []
     try:
         if not dry_run and not overwritten:
@@ -259,6 +261,7 @@ async def _sweep(
         await marks.add(listing, known)
         known |= names
     garbage = [each for each in (*data, *listing.objects) if not marks.needs(each)]
+    garbage += pins.expired(listing, abandoned_after_s)
     with progress(f"pruning {repository.name}", len(garbage), things=True) as moved:
         for start in range(0, len(garbage), _DELETE_AT_ONCE):
             batch = garbage[start : start + _DELETE_AT_ONCE]

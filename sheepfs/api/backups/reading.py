@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
-from functools import partial
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from typing import NamedTuple, TypeAlias
 
 import trio
 
-from sheepfs.api.backups import index
+from sheepfs.api.backups import index, pins
+from sheepfs.api.backups.checkpoints import NOTHING, Checkpoint, Reached
 from sheepfs.api.backups.index import PAGE_BYTES, SEGMENT_BYTES, Page, Piece, Run, Segment
 from sheepfs.api.backups.inventory import mark
 from sheepfs.api.backups.points import Point
@@ -18,7 +18,7 @@ from sheepfs.api.backups.verifying import mismatch
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import chunks
 from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, split
 from sheepfs.tasks import gather, in_order
 
 _BATCHES_IN_FLIGHT = 4
@@ -30,20 +30,18 @@ Punch: TypeAlias = Callable[[int, int], Awaitable[None]]
 """Takes the offset and length of a range that becomes zeros."""
 
 
-class _Fetch(NamedTuple):
+class _Job(NamedTuple):
     """A batch of up to 4 MiB. Small pieces come together, or latency would set the pace."""
 
     segment: int
     pieces: list[Piece]
-
-
-class _Emit(NamedTuple):
-    """All pieces of a segment are there."""
-
-    segment: int
-    pieces: list[Piece]
+    """All of the segment."""
     owners: bytes
     """Of the blocks to write."""
+    batch: list[int]
+    """The owners to fetch."""
+    ready: Run
+    """The whole objects that this batch completes."""
     zeroed: list[Run]
 
 
@@ -68,22 +66,21 @@ async def read_point(
         DamagedError: an object is missing or altered, or the data is not that of its source.
         VdiNotFoundError: the point was pruned meanwhile.
     """
-    reader = _Reader(repository, point, may_skip=skipped is not None)
-    try:
-        total = await reader.read(write, since, emptied)
-    except DamagedError as error:
-        await reader.report()
-        raise DamagedError(f"point {point.id} ({point}) cannot be restored: {error}") from error
-    if skipped is not None and reader.skipped:
-        await reader.report()
-        for start, end in sorted(reader.skipped):
-            follows = skipped and skipped[-1][1] == start
-            skipped.append((skipped.pop()[0] if follows else start, end))
+    reader = Reader(repository, point, may_skip=skipped is not None)
+    base, punch = since or (None, None)
+    async with pins.pinned(repository, [point.id, base.id] if base else [point.id]):
+        total = await reader.read(write, punch, base, emptied)
+    if skipped is not None:
+        skipped += reader.skipped
     return total
 
 
-class _Reader:
-    """One pass over a point."""
+class Reader:
+    """One pass over a point, which the caller pins.
+
+    Attributes:
+        skipped: the ranges [start, end) of damage, in bytes.
+    """
 
     def __init__(self, repository: Repository, point: Point, may_skip: bool) -> None:
         self.skipped: list[tuple[int, int]] = []
@@ -94,42 +91,70 @@ class _Reader:
         self._bad_objects: set[str] = set()
         self._bad_pieces: set[Piece] = set()
 
-    async def report(self) -> None:
+    async def read(
+        self,
+        write: Write,
+        punch: Punch | None = None,
+        base: Point | None = None,
+        emptied: Collection[int] = (),
+        start: Checkpoint = NOTHING,
+        reached: Reached | None = None,
+    ) -> int:
+        """See `read_point`. With `base` or `start`, the caller compares the digests."""
+        point = self._point
+        hasher = None if base or start.stages or point.digests is None else digests.Hasher()
+        try:
+            jobs = self._plan(base, emptied, start)
+            total = await self._run(jobs, write, punch, hasher, reached)
+            wrong = digests.unequal(hasher.finish(), point.digests or {}) if hasher else set()
+            for number in sorted(wrong - {first // PAGE_BYTES for first, _ in self.skipped}):
+                self._skip_page(number, DamagedError(mismatch(number)))
+        except DamagedError as error:
+            await self._report()
+            raise DamagedError(f"point {point.id} ({point}) cannot be restored: {error}") from error
+        if self.skipped:
+            await self._report()
+        merged: list[tuple[int, int]] = []
+        for first, end in sorted(self.skipped):
+            follows = merged and merged[-1][1] == first
+            merged.append((merged.pop()[0] if follows else first, end))
+        self.skipped = merged
+        return total
+
+    async def _report(self) -> None:
         """Mark what was found damaged. Raises VdiNotFoundError if a prune explains it."""
         if not await self._repository.is_listed(self._point.id):
             raise VdiNotFoundError(f"point {self._point.id} was pruned while it was read")
         await mark(self._repository, self._bad_objects)
 
-    async def read(
-        self, write: Write, since: tuple[Point, Punch] | None, emptied: Collection[int]
+    async def _run(
+        self,
+        jobs: AsyncGenerator[_Job],
+        write: Write,
+        punch: Punch | None,
+        hasher: digests.Hasher | None,
+        reached: Reached | None,
     ) -> int:
-        """See `read_point`."""
-        # Never cleared: only blocks that a piece has just covered are taken from it.
-        blocks = bytearray(SEGMENT_BYTES)
-        point, total = self._point, 0
-        hasher = None if since or point.digests is None else digests.Hasher()
-        jobs = self._plan(since[0] if since else None, emptied)
+        blocks, size, total = _Blocks(), self._point.size, 0
         async with in_order(self._fetch, jobs, _BATCHES_IN_FLIGHT) as results:
-            async for result in results:
-                if isinstance(result, list):
-                    while result:
-                        index.lay_over(blocks, result.pop(0))
-                    continue
-                for start, end in _places(result.segment, self._good_runs(result), point.size):
+            async for job, fetched in results:
+                while fetched:
+                    blocks.add(job.owners, *fetched.pop())
+                for start, end in _places(job.segment, job.zeroed, size):
+                    assert punch
+                    await punch(start, end - start)
+                for start, end in _places(job.segment, self._good_runs(job), size):
                     for first, last in chunks(start, end):
-                        at = first % SEGMENT_BYTES
-                        data = memoryview(blocks)[at : at + last - first]
+                        data = blocks.get(first % SEGMENT_BYTES, last - first)
                         if hasher:
                             hasher.add(first, data)
-                        await write(first, bytes(data))
+                        await write(first, data)
                     total += end - start
-                if since:
-                    for start, end in _places(result.segment, result.zeroed, point.size):
-                        await since[1](start, end - start)
-        if hasher:
-            wrong = digests.unequal(hasher.finish(), point.digests or {})
-            for number in sorted(wrong - {start // PAGE_BYTES for start, _ in self.skipped}):
-                self._skip_page(number, DamagedError(mismatch(number)))
+                blocks.release(job.ready[1])
+                # Without digests, a later attempt would not notice what this one has skipped.
+                if reached and not (self.skipped and self._point.digests is None):
+                    end = job.segment * SEGMENT_BYTES + job.ready[1] * BLOCK_SIZE
+                    await reached(min(end, size), total)
         return total
 
     def _skip(self, name: str, error: DamagedError) -> None:
@@ -142,18 +167,18 @@ class _Reader:
         self._skip(page_name(point.pages.get(number, point.id), number), error)
         self.skipped.append((number * PAGE_BYTES, min((number + 1) * PAGE_BYTES, point.size)))
 
-    def _good_runs(self, job: _Emit) -> list[Run]:
-        """Leave out the blocks of bad pieces: an older piece's data must not show through."""
-        bad = {n for n, piece in enumerate(job.pieces, 1) if piece in self._bad_pieces}
-        lost = index.runs_of(job.owners.translate(bytes(n in bad for n in range(256))))
-        self.skipped += _places(job.segment, lost, self._point.size)
-        return index.runs_of(job.owners.translate(bytes(n * (n not in bad) for n in range(256))))
+    def _good_runs(self, job: _Job) -> list[Run]:
+        """Return the blocks that are ready, less those of bad pieces."""
+        owners = bytes(job.ready[0]) + job.owners[slice(*job.ready)]
+        if bad := {n for n, piece in enumerate(job.pieces, 1) if piece in self._bad_pieces}:
+            lost = index.runs_of(owners.translate(bytes(n in bad for n in range(256))))
+            self.skipped += _places(job.segment, lost, self._point.size)
+            owners = owners.translate(bytes(n * (n not in bad) for n in range(256)))
+        return index.runs_of(owners)
 
-    async def _fetch(self, job: _Fetch | _Emit) -> list[bytes] | _Emit:
-        if isinstance(job, _Emit):
-            return job
-        fetched = await gather(partial(self._piece, job.segment), job.pieces)
-        return [data for _, data in fetched if data]
+    async def _fetch(self, job: _Job) -> tuple[_Job, list[tuple[int, bytes]]]:
+        fetched = await gather(lambda n: self._piece(job.segment, job.pieces[n - 1]), job.batch)
+        return job, [(owner, data) for owner, data in fetched if data]
 
     async def _piece(self, segment: int, piece: Piece) -> bytes:
         try:
@@ -172,36 +197,101 @@ class _Reader:
             return {}
 
     async def _plan(
-        self, base: Point | None, emptied: Collection[int]
-    ) -> AsyncGenerator[_Fetch | _Emit]:
-        pages, old_pages = self._point.pages, base.pages if base else {}
+        self, base: Point | None, emptied: Collection[int], start: Checkpoint
+    ) -> AsyncGenerator[_Job]:
+        point = self._point
+        pages, old_pages = point.pages, base.pages if base else {}
         touched = {number // index.PAGE_SEGMENTS for number in emptied}
-        for page_number in sorted({*pages, *old_pages}):
-            if pages.get(page_number) == old_pages.get(page_number) and page_number not in touched:
+        for page in sorted({*pages, *old_pages}):
+            if pages.get(page) == old_pages.get(page) and page not in touched:
                 continue
-            new = await self._page(page_number)
-            old = await self._repository.page(base, page_number) if base else {}
+            if pages.get(page, point.id) <= start.held_at((page + 1) * PAGE_BYTES - 1):
+                continue
+            new = await self._page(page)
+            old = await self._repository.page(base, page) if base else {}
             old = {number: segment for number, segment in old.items() if number not in emptied}
-            for number in sorted({*new, *old}):
-                segment = new.get(number) or Segment()
-                if segment == old.get(number):
+            for number in range(page * index.PAGE_SEGMENTS, (page + 1) * index.PAGE_SEGMENTS):
+                is_begun = number * SEGMENT_BYTES < start.end_bytes
+                if new.get(number) == old.get(number) and (base or not is_begun):
                     continue
+                segment = new.get(number) or Segment()
                 owners, zeroed = index.difference(segment, old.get(number))
-                for batch in _batches(segment.pieces[n - 1] for n in sorted(set(owners) - {0})):
-                    yield _Fetch(number, batch)
-                yield _Emit(number, segment.pieces, owners, zeroed)
+                if is_begun:
+                    owners = _lacking(number, segment, owners, start)
+                    end = min((number + 1) * SEGMENT_BYTES, start.end_bytes)
+                    if start.held_at(end - 1) != point.id:
+                        zeroed = index.runs_of(segment.owners.translate(_only(0)))
+                for job in _jobs(number, segment.pieces, owners, zeroed):
+                    yield job
 
 
-def _batches(pieces: Iterable[Piece]) -> list[list[Piece]]:
-    batches: list[list[Piece]] = []
-    room = 0
-    for piece in pieces:
-        if piece.blocks > room:
-            batches.append([])
-            room = index.PIECE_BLOCKS
-        batches[-1].append(piece)
-        room -= piece.blocks
-    return batches
+class _Blocks:
+    """The objects of a segment that are being put together; after a full backup, one at a time."""
+
+    def __init__(self) -> None:
+        self._objects: dict[int, memoryview] = {}
+        # Never cleared: only blocks that a piece has just covered are taken from them.
+        self._spare: list[memoryview] = []
+
+    def add(self, owners: bytes, owner: int, contents: bytes) -> None:
+        """Take the blocks that a piece owns."""
+        owned, rest = owners.translate(_only(owner)), memoryview(contents)
+        at = index.header_bytes(contents)
+        for start, end in index.runs_in(contents):
+            for first, last in index.runs_of(owned[start:end]):
+                data = rest[at + first * BLOCK_SIZE : at + last * BLOCK_SIZE]
+                self._put((start + first) * BLOCK_SIZE, data)
+            at += (end - start) * BLOCK_SIZE
+
+    def _put(self, offset: int, data: memoryview) -> None:
+        for number, within, length in split(offset, len(data)):
+            if number not in self._objects:
+                spare = self._spare or [memoryview(bytearray(OBJECT_SIZE))]
+                self._objects[number] = spare.pop()
+            self._objects[number][within : within + length] = data[:length]
+            data = data[length:]
+
+    def get(self, offset: int, length: int) -> bytes:
+        """Return bytes of one object."""
+        number, within = divmod(offset, OBJECT_SIZE)
+        return bytes(self._objects[number][within : within + length])
+
+    def release(self, end: int) -> None:
+        """Forget the objects below a block."""
+        done = [number for number in self._objects if number * BLOCKS_PER_OBJECT < end]
+        self._spare += map(self._objects.pop, done)
+
+
+def _only(owner: int) -> bytes:
+    """Return the table that translates one owner to 1, and all others to 0."""
+    return bytes(owner) + b"\1" + bytes(255 - owner)
+
+
+def _lacking(number: int, segment: Segment, owners: bytes, start: Checkpoint) -> bytes:
+    """Leave out the blocks whose pieces are no newer than the point that is there already.
+
+    This needs no index of that point, which may have been pruned.
+    """
+    parts = []
+    for at, some in index.by_object(number, owners).items():
+        held = start.held_at(at * OBJECT_SIZE)
+        table = bytes((0, *(n * (each.backup > held) for n, each in enumerate(segment.pieces, 1))))
+        parts.append(some.translate(table.ljust(256, b"\0")))
+    return b"".join(parts)
+
+
+def _jobs(segment: int, pieces: list[Piece], owners: bytes, zeroed: list[Run]) -> Iterator[_Job]:
+    """Fetch pieces in the order of their first use, so that each object is written early."""
+    batch: list[int] = []
+    room, done = index.PIECE_BLOCKS, 0
+    for first, owner in sorted((owners.index(n), n) for n in set(owners) - {0}):
+        if pieces[owner - 1].blocks > room:
+            ready = first - first % BLOCKS_PER_OBJECT
+            yield _Job(segment, pieces, owners, batch, (done, ready), zeroed)
+            batch, zeroed, room, done = [], [], index.PIECE_BLOCKS, ready
+        batch.append(owner)
+        room -= pieces[owner - 1].blocks
+    yield _Job(segment, pieces, owners, batch, (done, index.SEGMENT_BLOCKS), zeroed)
 
 
 def _places(segment: int, runs: list[Run], size: int) -> list[tuple[int, int]]:

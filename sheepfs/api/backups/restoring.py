@@ -6,50 +6,54 @@ Always holds:
 - Nothing that was written to an existing disk is lost: it is refused, or kept in a snapshot.
 - Data that is left in place has been read, so a restore repairs what is damaged.
 - The result has the digest of the point's source, unless damage was to be skipped and is named.
+- A restore that is repeated resumes, also with a later point of the same disk.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Collection
+import hashlib
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+import trio
+
 from sheepfs.api import snapshots
+from sheepfs.api.backups.checkpoints import Checkpoint
+from sheepfs.api.backups.filling import fill
 from sheepfs.api.backups.index import SEGMENT_BYTES
 from sheepfs.api.backups.lineage import Lineage, holds
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.points import newest as newest
-from sheepfs.api.backups.reading import read_point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
-from sheepfs.api.transfer import digests, switching
+from sheepfs.api.transfer import digests, partial_disks, partial_files, switching
 from sheepfs.api.transfer.access import (
     Access,
     ImageInfo,
-    VolumeWriter,
     check_new,
-    without_zeros,
+    free_name,
+    incoming_name,
 )
-from sheepfs.api.transfer.files import check_target, new_file, write_at
-from sheepfs.api.transfer.images import incoming
 from sheepfs.api.transfer.switching import free_tag, is_same
-from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     ConflictError,
     SnapshotProtectedError,
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.feedback import note, progress
+from sheepfs.core.names import INTERNAL, check_tag, check_vdi_name
+from sheepfs.feedback import note
 from sheepfs.units import format_size
 
 UPDATED = switching.UPDATED
 _BY_UPDATE = {UPDATED: "1"}
+_REPLACED = INTERNAL + "replaced"
+"""Attribute of the snapshot that keeps a replaced disk, until it is replaced again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,19 +95,10 @@ async def to_file(
     skip_damaged: bool = False,
 ) -> Restored:
     """Write a point to a sparse raw file, which appears when it is complete. Needs no cluster."""
-    check_target(file, force)
-    async with new_file(file) as (fd, _):
-        os.ftruncate(fd, point.size)
-        with progress(str(point), point.allocated or None) as moved:
-
-            async def write(offset: int, data: bytes) -> None:
-                for start, part in without_zeros(offset, data):
-                    await write_at(fd, start, part)
-                moved(len(data))
-
-            skipped: list[tuple[int, int]] | None = [] if skip_damaged else None
-            data = await read_point(repository, point, write, skipped=skipped)
-            return Restored(point, file, data, damaged=tuple(skipped or ()))
+    async with partial_files.building(file, force) as built:
+        start = Checkpoint.find(built.checkpoint, point)
+        data, skipped = await fill(repository, point, built, start, may_skip=skip_damaged)
+    return Restored(point, file, data, damaged=tuple(skipped))
 
 
 async def restore(
@@ -123,7 +118,7 @@ async def restore(
 
     Raises:
         VdiExistsError: the name is taken, and not by this point, restored and unchanged.
-        DamagedError, SheepError: nothing was made.
+        DamagedError, SheepError: no disk has appeared.
     """
     name = name or point.name
     async with client.connect() as cluster:
@@ -175,14 +170,17 @@ async def update(
         async with access.open(name) as volume:
             await volume.attach()
             disk, local = await access.find_again(disk), await access.snapshots(disk)
-            keep_as = ""
+            keep_as, is_replaced = "", False
             if not await lineage.is_behind(disk):
-                if not (overwrite or await lineage.was_left_behind(disk)):
+                is_replaced = not overwrite and await lineage.was_replaced(disk)
+                if not (overwrite or is_replaced or await lineage.was_left_behind(disk)):
                     raise await _refusal(access, repository, disk, point)
                 keep_as = await free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
             data = await _switch(access, repository, disk, point, keep_as, deep)
-        for old in local:
-            if UPDATED in old.attributes and not overwrite:
+        if is_replaced:
+            await access.annotate(await access.find(disk.name, keep_as), {_REPLACED: "1"})
+        for old in () if overwrite else local:
+            if UPDATED in old.attributes or (is_replaced and _REPLACED in old.attributes):
                 with suppress(SnapshotProtectedError):
                     await snapshots.delete(client, old.snapshot, missing_ok=True)
     return Restored(point, name, data)
@@ -205,40 +203,34 @@ async def _create(
     marks: dict[str, str],
     skip_damaged: bool = False,
 ) -> Restored:
-    name = await check_new(access, name)
+    check_vdi_name(name)
+    check_tag(point.tag)
     copies = point.copies if copies is None else copies
-    skipped: list[tuple[int, int]] | None = [] if skip_damaged else None
-    async with incoming(access, name, point.size, copies) as temporary:
-        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            data = await _fill(repository, point, volume, None, skipped)
+    temporary = incoming_name(name, hashlib.sha256(name.encode()).hexdigest()[:8])
+    await partial_disks.wait_until_free(access, temporary)
+    await check_new(access, name, frees_name=True)
+    find = partial(Checkpoint.find, point=point, terms=str(copies))
+    make = partial(access.create, temporary, point.size, copies)
+    # Attached until it has its name, so that no other restore takes it for abandoned.
+    async with partial_disks.building(access, temporary, make, _fits(find)) as built:
+        start = find(built.checkpoint)
+        data, skipped = await fill(repository, point, built, start, may_skip=skip_damaged)
+        if point.digest and not skipped:
+            digests.compare(digests.total(await built.scan()), point.digest)
+            marks = marks | {digests.DIGEST: point.digest}
+        await built.link()
         await access.apply(temporary, point.settings)
         if not skipped:  # Else it is not that point, and nothing may take it for that.
             await access.snapshot_restored(temporary, point.tag, point.identity, marks)
-            await digests.check(access, point.digest, None, await access.find(temporary, point.tag))
-    return Restored(point, name, data, damaged=tuple(skipped or ()))
+        with trio.CancelScope(shield=True):
+            await free_name(access, name)
+            await access.rename(temporary, name)
+            await partial_disks.set_checkpoint(access, built.volume.record.id, "")
+    return Restored(point, name, data, damaged=tuple(skipped))
 
 
-async def _fill(
-    repository: Repository,
-    point: Point,
-    volume: OpenVolume,
-    base: _Base | None,
-    skipped: list[tuple[int, int]] | None = None,
-) -> int:
-    """Write a point to a disk that is empty, or that holds `base`; durably."""
-    writer = VolumeWriter(volume, point.name)
-    with progress(str(point), None if base else point.allocated or None) as moved:
-
-        async def write(offset: int, data: bytes) -> None:
-            for start, part in ((offset, data),) if base else without_zeros(offset, data):
-                await writer.write(start, part)
-            moved(len(data))
-
-        since = (base.point, volume.punch) if base else None
-        emptied = base.damaged if base else ()
-        data = await read_point(repository, point, write, since, emptied, skipped)
-        await writer.flush()
-    return data
+def _fits(find: Callable[[str], Checkpoint]) -> Callable[[str], bool]:
+    return lambda text: bool(find(text).stages)
 
 
 async def _refusal(
@@ -263,17 +255,23 @@ async def _switch(
     access: Access, repository: Repository, disk: ImageInfo, point: Point, keep_as: str, deep: bool
 ) -> int:
     """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
+    check_tag(point.tag)
     new = switching.NewState(point.tag, point.identity, point.settings)
 
     async def build_on(base: _Base | None) -> int:
         start = base.snapshot if base else None
         check = partial(digests.check, access, point.digest, None if deep else start)
-        async with switching.replacement(access, disk, start, new, keep_as, check) as volume:
+        since, damaged = (base.point, base.damaged) if base else (None, ())
+        lost = hashlib.sha256(repr(sorted(damaged)).encode()).hexdigest()[:16]
+        terms = f"{disk.copies}/{disk.family}/{start.snapshot if start else 0}/{lost}"
+        find = partial(Checkpoint.find, point=point, terms=terms)
+        fits = _fits(find)
+        async with switching.replacement(access, disk, start, new, keep_as, check, fits) as built:
             # Whole objects are dropped from the map; a write would need what is lost of them.
-            for segment in sorted(base.damaged) if base else ():
-                await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
-            await volume.resize(point.size)
-            return await _fill(repository, point, volume, base)
+            for segment in () if built.checkpoint else sorted(damaged):
+                await built.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
+            done = find(built.checkpoint)
+            return (await fill(repository, point, built, done, base=since, emptied=damaged))[0]
 
     if base := await _find_base(access, repository, disk, point):
         with suppress(digests.MismatchError):

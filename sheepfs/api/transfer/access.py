@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Se
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import TypeAlias
 
 import trio
@@ -44,7 +45,8 @@ from sheepfs.core.names import (
     snapshot_file,
     user_attributes,
 )
-from sheepfs.core.records import SnapshotRecord
+from sheepfs.core.records import RetiredRecord, SnapshotRecord
+from sheepfs.feedback import note
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
 from sheepfs.volume.volume import Volume
@@ -109,6 +111,11 @@ class Access:
         self.cluster = cluster.router.map.cluster
         """Its unique id."""
 
+    @property
+    def connection(self) -> Cluster:
+        """What it works through."""
+        return self._cluster
+
     async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
         if tag and self.exact_names:
@@ -154,6 +161,12 @@ class Access:
                 compares = True
         reader = ObjectReader(router, record.id)
         reader.compares = compares
+        return Image(reader, record.size, record.map, record.maps)
+
+    def flushed(self, volume: Volume) -> Image:
+        """Open what the nodes have of a VDI that is attached here, and was just flushed."""
+        record = volume.record
+        reader = ObjectReader(self._cluster.router, record.id)
         return Image(reader, record.size, record.map, record.maps)
 
     async def unreadable(self, found: ImageInfo) -> Unreadable:
@@ -306,11 +319,14 @@ def _found(info: VdiInfo | SnapshotInfo) -> ImageInfo:
     )  # fmt: skip
 
 
-async def check_new(access: Access, name: str) -> str:
+async def check_new(access: Access, name: str, *, frees_name: bool = False) -> str:
     """Return the full name for a VDI to be made.
 
+    Args:
+        frees_name: the caller will call `free_name`.
+
     Raises:
-        VdiExistsError: there is one already.
+        VdiExistsError: the name is taken.
         UsageError: the name is invalid.
     """
     name = name if access.exact_names else full_name(name)
@@ -318,13 +334,33 @@ async def check_new(access: Access, name: str) -> str:
     with suppress(VdiNotFoundError):
         found = await access.find(name)
         raise VdiExistsError(f"there is a VDI {found.name!r} already")
+    names = access.connection.catalog.names
+    if not (frees_name and await names.id_of(name)):
+        with suppress(VdiNotFoundError):  # Missing folders are made.
+            await names.check_free(name)
     note_lookalike(name, await access.names_in_use())
     return name
 
 
-def incoming_name(name: str) -> str:
+async def free_name(access: Access, name: str) -> None:
+    """Move the snapshots of a deleted VDI out of the way, if they keep a name."""
+    catalog = access.connection.catalog
+    retired = await catalog.records.get(catalog.keys.retired_name(name), RetiredRecord)
+    if retired is None:
+        return
+    folder, slash, last = name.rpartition("/")
+    stem = last.removesuffix(".raw").encode()[: MAX_NAME_BYTES - 40].decode(errors="ignore")
+    for number in count(retired.vdi):
+        new = f"{folder}{slash}{stem}-deleted-{number}.raw"
+        with suppress(VdiExistsError):
+            await catalog.names.rename_retired(name, new)
+            note(f"the snapshots of the deleted {name} are now those of {new}")
+            return
+
+
+def incoming_name(name: str, token: str = "") -> str:
     """Return a temporary name for an incomplete VDI, recognizable if a crash leaves it behind."""
-    token = secrets.token_hex(4)
+    token = token or secrets.token_hex(4)
     folder, slash, last = name.rpartition("/")
     marked = f"incoming-{token}-{last}"
     fits = size_of(marked) <= MAX_NAME_BYTES
@@ -386,10 +422,20 @@ class VolumeWriter:
     async def write(self, offset: int, data: bytes) -> None:
         """Start a write of up to 4 MiB. Raises SheepError if an earlier one failed."""
         slots = min(-(-len(data) // self._slot_bytes) or 1, IN_FLIGHT)
-        for _ in range(slots):
-            await self._slots.acquire()
-        self._check()
+        await self._take(slots)
         self._volume.write(offset, data, partial(self._done, slots))
+
+    async def _take(self, slots: int) -> None:
+        """Take slots; none if this raises, so that a flush can follow."""
+        taken = 0
+        try:
+            while taken < slots:
+                await self._slots.acquire()
+                taken += 1
+            self._check()
+        except BaseException:
+            self._done(taken, 0)
+            raise
 
     def _done(self, slots: int, code: int) -> None:
         self._code = self._code or code
@@ -398,11 +444,8 @@ class VolumeWriter:
 
     async def settle(self) -> None:
         """Wait until all writes are accepted. Raises SheepError if one failed."""
-        for _ in range(IN_FLIGHT):
-            await self._slots.acquire()
-        for _ in range(IN_FLIGHT):
-            self._slots.release()
-        self._check()
+        await self._take(IN_FLIGHT)
+        self._done(IN_FLIGHT, 0)
 
     async def flush(self) -> None:
         """Wait for all writes and make them durable. Raises SheepError."""

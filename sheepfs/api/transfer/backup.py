@@ -445,7 +445,7 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
         new = NewState(header.tag, header.identity, header.settings, stays=True)
         check = partial(digests.check, access, header.digest, start)
         async with replacement(access, found, start, new, check=check) as clone:
-            await _fill(clone, stream, base, lost)
+            await _fill(clone.volume, stream, base, lost)
     return _outcome(stream, found.name, base.tag)
 
 

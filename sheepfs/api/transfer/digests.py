@@ -190,7 +190,13 @@ class MismatchError(CorruptError):
 
 async def check(access: Access, digest: str, base: ImageInfo | None, restored: ImageInfo) -> None:
     """Raise MismatchError unless a restored snapshot has its source's digest, if that is known."""
-    if digest and (found := await compute(access, restored, base)) != digest:
+    if digest:
+        compare(await compute(access, restored, base), digest)
+
+
+def compare(found: str, digest: str) -> None:
+    """Raise MismatchError unless restored data has its source's digest."""
+    if found != digest:
         raise MismatchError(
             f"the restored data has the digest {found}, but its source had {digest}:"
             " nothing was changed"

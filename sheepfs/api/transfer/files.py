@@ -90,23 +90,28 @@ async def new_file(path: str) -> AsyncIterator[tuple[int, str]]:
         own = f"/proc/{os.getpid()}/fd/{fd}"
         try:
             yield fd, temporary if has_name else own
-            # Disks hold secrets: a new file is private, and a replacement keeps the old file's
-            # owner and mode. If this user may not set that owner, it stays private too.
-            with suppress(FileNotFoundError, PermissionError):
-                old = os.stat(path)
-                os.chown(fd, old.st_uid, old.st_gid)
-                os.chmod(fd, stat.S_IMODE(old.st_mode))
-            await trio.to_thread.run_sync(os.fsync, fd)
-            if not has_name:
-                # With a directory descriptor Python calls linkat(2), which follows the link.
-                os.link(f"/proc/self/fd/{fd}", temporary, src_dir_fd=fd)
-            await trio.to_thread.run_sync(_rename_durably, temporary, path, folder)
+            await publish(fd, temporary, path, has_name)
         except BaseException:
             with suppress(FileNotFoundError):
                 os.unlink(temporary)
             raise
         finally:
             os.close(fd)
+
+
+async def publish(fd: int, temporary: str, path: str, has_name: bool = True) -> None:
+    """Make a complete file durable, and move it from its temporary name to `path`."""
+    # Disks hold secrets: a new file is private, and a replacement keeps the old file's
+    # owner and mode. If this user may not set that owner, it stays private too.
+    with suppress(FileNotFoundError, PermissionError):
+        old = os.stat(path)
+        os.chown(fd, old.st_uid, old.st_gid)
+        os.chmod(fd, stat.S_IMODE(old.st_mode))
+    await trio.to_thread.run_sync(os.fsync, fd)
+    if not has_name:
+        # With a directory descriptor Python calls linkat(2), which follows the link.
+        os.link(f"/proc/self/fd/{fd}", temporary, src_dir_fd=fd)
+    await trio.to_thread.run_sync(_rename_durably, temporary, path, os.path.dirname(temporary))
 
 
 def _create(folder: str, temporary: str) -> tuple[int, bool]:

@@ -15,18 +15,18 @@ from typing import NamedTuple
 
 import trio
 
+from sheepfs.api.transfer import partial_disks
 from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.transfer.disk_settings import DiskSettings
-from sheepfs.core.backend import OpenVolume
+from sheepfs.api.transfer.partial_disks import PartialDisk
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
-from sheepfs.core.names import INTERNAL, is_internal
+from sheepfs.core.names import INTERNAL, PARTIAL, is_internal
 from sheepfs.feedback import note
 
 UPDATED = INTERNAL + "updated"
 """Attribute of a snapshot that an update from a target left, and that the next one removes."""
 _STAYS = INTERNAL + "stays"
 """Attribute of the temporary disk's snapshot: the disk's own is not to be marked `UPDATED`."""
-_CLEAN_UP_S = 30.0
 
 
 class NewState(NamedTuple):
@@ -53,7 +53,8 @@ async def replacement(
     new: NewState,
     keep_as: str = "",
     check: Callable[[ImageInfo], Awaitable[None]] | None = None,
-) -> AsyncIterator[OpenVolume]:
+    fits: Callable[[str], bool] = lambda checkpoint: False,
+) -> AsyncIterator[PartialDisk]:
     """Yield a temporary disk to fill, and switch `disk` to it unless the block raises.
 
     The caller has called `settle`, and keeps the disk attached so that nobody writes to it.
@@ -63,16 +64,23 @@ async def replacement(
         keep_as: the tag of a snapshot that keeps what the disk held.
         check: gets the temporary disk's snapshot, and raises to prevent the switch. The internal
             attributes that it adds pass to the disk's snapshot.
+        fits: see `partial_disks.building`.
     """
     temporary = _workspace(disk)
-    try:
+    # The switch would refuse it too, but only after all the work.
+    await access.connection.catalog.claims.check_not_open(disk.name, disk.vdi)
+
+    async def make() -> None:
         if base:
             await access.clone(base, temporary)
         else:
             await access.create_relative(disk, temporary)
         await access.assign_writes(temporary, disk)
-        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            yield volume
+
+    try:
+        async with partial_disks.building(access, temporary, make, fits) as partial:
+            yield partial
+            await partial.link()
         await access.apply(temporary, new.settings or await access.settings(disk))
         marks = {_STAYS: "1"} if new.stays else {}
         await access.snapshot_restored(temporary, new.tag, new.identity, marks)
@@ -81,10 +89,10 @@ async def replacement(
         await access.roll_to(disk, temporary, new.tag, keep_as)
         if keep_as:
             note(f"what {disk.name} held is in its snapshot {keep_as}")
-        await settle(access, disk)
-    except BaseException:
-        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
-            await settle(access, disk)
+        await _settle(access, disk, keep=False)
+    except BaseException as error:
+        with trio.move_on_after(partial_disks.CLEAN_UP_S, shield=True), suppress(SheepError):
+            await _settle(access, disk, keep=not isinstance(error, partial_disks.HOPELESS))
         raise
 
 
@@ -93,6 +101,11 @@ async def settle(access: Access, disk: ImageInfo) -> bool:
 
     Returns: whether there was such a disk.
     """
+    await partial_disks.wait_until_free(access, _workspace(disk))
+    return await _settle(access, disk, keep=True)
+
+
+async def _settle(access: Access, disk: ImageInfo, keep: bool) -> bool:
     try:
         temporary = await access.find(_workspace(disk))
     except VdiNotFoundError:
@@ -108,6 +121,7 @@ async def settle(access: Access, disk: ImageInfo) -> bool:
         disk = await access.find_again(disk)
         for built in await access.snapshots(temporary):
             if built.snapshot == disk.parent and await is_same(access, disk, built):
+                keep = False
                 await access.apply(disk.name, await access.settings(temporary))
                 tag = await free_tag(access, disk, built.tag)
                 marks = {key: text for key, text in built.attributes.items() if is_internal(key)}
@@ -115,7 +129,10 @@ async def settle(access: Access, disk: ImageInfo) -> bool:
                     marks[UPDATED] = "1"
                 await access.snapshot_restored(disk.name, tag, access.identity(built), marks)
             await access.skip_ancestor(disk, built)
-        await access.delete(temporary.name)
+        if keep and PARTIAL in temporary.attributes:
+            await partial_disks.put_aside(access, temporary.name, temporary.vdi)
+        else:
+            await access.delete(temporary.name)
     return True
 
 

@@ -22,7 +22,7 @@ from sheepfs.api.client import Client, open_client
 from sheepfs.api.names import is_incoming, mount_name
 from sheepfs.api.text import command, moment, printable
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
-from sheepfs.service import share_one_heap
+from sheepfs.service import keep_freed_memory, share_one_heap
 from sheepfs.units import format_size, parse_since
 
 _Item = TypeVar("_Item")
@@ -133,6 +133,7 @@ async def backup_list(arguments: Namespace) -> int:
 
 async def backup_restore(arguments: Namespace) -> int:
     _check_restore(arguments)
+    keep_freed_memory()
     async with AsyncExitStack() as stack:
         client = None
         if not arguments.file:

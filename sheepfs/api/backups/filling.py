@@ -1,0 +1,104 @@
+"""Writing a point to a partial disk or file, from where an earlier attempt has stopped.
+
+Always holds: what earlier attempts wrote is compared with the point's digests, if it has any, and
+each page that differs is fetched again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Protocol
+
+from sheepfs.api.backups import checkpoints, pins
+from sheepfs.api.backups.checkpoints import Checkpoint
+from sheepfs.api.backups.index import PAGE_BYTES
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.reading import Reader
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.transfer import digests
+from sheepfs.api.transfer.access import without_zeros
+from sheepfs.feedback import note, progress
+from sheepfs.units import format_size
+
+_SHORT_S = 30.0
+"""A standby's routine updates end sooner, and pin nothing."""
+
+
+class Partial(Protocol):
+    """A disk or a file that is being restored."""
+
+    place: str
+    """Tells it from all others that a target's readers write to."""
+
+    async def resize(self, size: int, kept: int) -> None:
+        """Set the size, and have zeros from the offset `kept` on."""
+
+    async def write(self, offset: int, data: bytes) -> None:
+        """Write up to 4 MiB."""
+
+    async def punch(self, offset: int, length: int) -> None:
+        """Make a range zeros."""
+
+    async def save(self, checkpoint: str) -> None:
+        """Make earlier writes durable, then store a checkpoint."""
+
+    async def scan(self) -> dict[int, int]:
+        """Return the digest of each page, as it is stored."""
+
+
+async def fill(
+    repository: Repository,
+    point: Point,
+    partial: Partial,
+    start: Checkpoint,
+    *,
+    base: Point | None = None,
+    emptied: Collection[int] = (),
+    may_skip: bool = False,
+) -> tuple[int, list[tuple[int, int]]]:
+    """Write what is missing of a point; return how many bytes, and the ranges that were skipped.
+
+    Args:
+        base: what it began as, less the segments `emptied`; None: zeros.
+
+    Raises: see `read_point`.
+    """
+    done = min(start.end_bytes, point.size)
+    kept = point.size if base else done
+    if start.stages:
+        note(f"resuming {point} at {format_size(done)} of {format_size(point.size)}")
+        if (begun := start.advanced(point, 0)) != start:
+            await partial.save(begun.encode())  # It will no longer do for the earlier point.
+    await partial.resize(point.size, kept)
+    reader = Reader(repository, point, may_skip)
+    read = [point.id, base.id] if base else [point.id]
+    after_s = _SHORT_S if base and not start.stages else 0.0
+    async with pins.pinned(repository, read, partial.place, after_s):
+        with progress(str(point), None if kept else point.allocated or None) as moved:
+
+            async def write(offset: int, data: bytes) -> None:
+                for at, part in ((offset, data),) if offset < kept else without_zeros(offset, data):
+                    await partial.write(at, part)
+                moved(len(data))
+
+            async with checkpoints.keeping(start, point, partial.save) as reached:
+                data = await reader.read(write, partial.punch, base, emptied, start, reached)
+            if not start.stages or point.digests is None:
+                return data, reader.skipped
+            wrong = digests.unequal(await partial.scan(), point.digests)
+            for number in sorted(wrong):
+                note(f"GiB {number} of {point} does not have its digest, and is fetched again")
+                await partial.punch(number * PAGE_BYTES, PAGE_BYTES)
+            kept = 0
+            # This also names the damage that an earlier attempt has skipped.
+            reader = Reader(repository, _only(point, wrong), may_skip)
+            return data + await reader.read(write), reader.skipped
+
+
+def _only(point: Point, pages: Collection[int]) -> Point:
+    return replace(
+        point,
+        pages={n: backup for n, backup in point.pages.items() if n in pages},
+        digests={n: digest for n, digest in (point.digests or {}).items() if n in pages},
+    )

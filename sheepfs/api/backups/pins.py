@@ -1,0 +1,93 @@
+"""Pins: small objects that tell a prune at any site which points are being read.
+
+Always holds:
+- A pin is advice. A restore works without one, and a forged one only delays retention.
+- A reader that is interrupted leaves its pins, so that it can resume. They expire by their age.
+Source: docs/internals/backup-targets.md.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+
+import trio
+
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import BACKUPS, ID, Listing, Repository
+from sheepfs.api.backups.store import DamagedError, Listed
+from sheepfs.core.errors import SheepError
+from sheepfs.feedback import note
+from sheepfs.tasks import plain_errors
+
+PINS = f"{BACKUPS}reading/"
+RENEW_S = 3600.0
+_RELEASE_S = 10.0
+_NAME = re.compile(rf"{PINS}({ID})\.[0-9a-f]{{16}}\.[0-9a-f]{{8}}")
+
+
+@asynccontextmanager
+async def pinned(
+    repository: Repository, backups: Sequence[str], reader: str = "", after_s: float = 0.0
+) -> AsyncIterator[None]:
+    """Keep retention from forgetting points during the block.
+
+    Args:
+        reader: the same for all attempts at one job; the last removes the pins of all.
+        after_s: a block that ends sooner writes nothing to the target.
+    """
+    ours = repository.key.fingerprint(reader or secrets.token_hex())
+    has_pins = False
+
+    async def put() -> None:
+        nonlocal has_pins
+        try:
+            for backup in backups:
+                await repository.put(f"{PINS}{backup}.{ours}.{secrets.token_hex(4)}", b"\n")
+                has_pins = True
+        except SheepError as error:
+            note(f"a prune will not know that point {backups[0]} is being read: {error}")
+
+    async def renew() -> None:
+        await trio.sleep(after_s or RENEW_S)
+        while True:
+            await put()
+            await trio.sleep(RENEW_S)
+
+    async def release() -> None:
+        with trio.move_on_after(_RELEASE_S), suppress(SheepError):
+            found = await repository.objects(PINS) if has_pins else []
+            await repository.delete([each.name for each in found if f".{ours}." in each.name])
+
+    if not after_s:
+        await put()
+    try:
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(renew)
+                yield
+                nursery.cancel_scope.cancel()
+    except DamagedError:
+        await release()
+        raise
+    await release()
+
+
+async def unpinned(repository: Repository, points: Sequence[Point], life_s: float) -> list[Point]:
+    """Return the points without a pin that is younger than `life_s`; the others get a note."""
+    found = await repository.objects(PINS) if points else []
+    young = (_NAME.match(each.name) for each in found if each.modified > time.time() - life_s)
+    read = {name[1] for name in young if name}
+    for point in points:
+        if point.id in read:
+            note(f"point {point.id} ({point}) is kept for a restore")
+    return [point for point in points if point.id not in read]
+
+
+def expired(listing: Listing, life_s: float) -> list[Listed]:
+    """Return the pins that are older than `life_s`."""
+    before = time.time() - life_s
+    return [each for each in listing.objects if _NAME.match(each.name) and each.modified <= before]
