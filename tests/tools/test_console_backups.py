@@ -16,7 +16,7 @@ from sheepfs.api.alerts.ledger import Alert, Ledger
 from sheepfs.api.alerts.receivers import ReceiverRecord
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.backups.history import LastBackup
-from sheepfs.api.schedules.records import RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.text import moment
 from sheepfs.feedback import progress
 
@@ -88,6 +88,20 @@ async def test_the_backups_page_has_targets_schedules_and_alerts_but_no_secret(c
     ):
         assert shown in page.text
     assert SECRET not in page.html
+
+
+async def test_the_overview_is_not_well_over_an_old_backup(console):
+    keys, now = ScheduleKeys(KEYS), time.time()
+    for key, value in {
+        keys.schedules + "nightly": ScheduleRecord("vm*", at="02:00", backup="offsite"),
+        keys.runs + "nightly": RunRecord(now, ended=now, succeeded=now),
+        keys.services + "x": HostRecord("a"),
+    }.items():
+        await put(console.etcd, key, value.encode())
+    text = (await (await console.user()).get("/")).text
+    assert "All is well" not in text
+    for shown in ("backups need a look", "1 of 2 disks", f"last good backup {moment(TAKEN)}"):
+        assert shown in text
 
 
 async def test_a_restore_is_a_job_with_progress(console, monkeypatch):

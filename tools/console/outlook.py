@@ -99,6 +99,7 @@ class Backups(NamedTuple):
     Attributes:
         schedules: as `sheepctl schedule list --json` has them.
         has_scheduler, has_sender: whether those services run on any host.
+        ages: how old the disks' last good backups are, in a sentence; empty without any.
     """
 
     targets: Sequence[targets.Target]
@@ -107,6 +108,8 @@ class Backups(NamedTuple):
     has_scheduler: bool
     has_sender: bool
     has_receivers: bool
+    ages: str = ""
+    problems: Sequence[schedules.Problem] = ()
 
 
 class Outlook:
@@ -137,10 +140,8 @@ class Outlook:
         self.curves = CachedView(lambda: get_history(self.session), 30.0)
         self.last_backups = CachedView(self._list_last_backups, CALM_S)
         self.backups = CachedView(self._look_at_backups, CALM_S)
-        self._client = Client(self.session, _no_connection)
-        self.cold = ColdViews(
-            Client(self.session, connect or _no_connection), lambda: bool(self.told[0].cold)
-        )
+        self._client = Client(self.session, connect or _no_connection)
+        self.cold = ColdViews(self._client, lambda: bool(self.told[0].cold))
         self._cold_settings = CachedView(lambda: read_settings(self.session, self.told[0]), CALM_S)
         self._last_backups: LastBackups = {}
         self._backups_read = (0, 0)
@@ -182,6 +183,8 @@ class Outlook:
         self._is_hurried = True
         for view in (self._members, self.state, self.disks, self.events, self.hosts):
             view.changed()
+        self.backups.changed()
+        self.last_backups.changed()
         if self.told[0].cold:
             self._cold_settings.changed()
             self.cold.disks.changed()
@@ -270,6 +273,7 @@ class Outlook:
 
     async def _look_at_backups(self) -> Backups:
         client, now = self._client, time.time()
+        report = await schedules.report(client, now)
         return Backups(
             await targets.list_all(client),
             [status.content(now) for status in await schedules.list_all(client)],
@@ -277,6 +281,8 @@ class Outlook:
             has_scheduler=bool(await schedules.services(client)),
             has_sender=bool(await alerts.service_hosts(client)),
             has_receivers=bool(await alerts.list_receivers(client)),
+            ages=str(report) if report.ages else "",
+            problems=report.problems,
         )
 
     async def _look_at_hosts(self) -> Hosts:

@@ -113,7 +113,7 @@ class Web:
     def application(self) -> ASGIApp:
         """Return the console as an ASGI application."""
         known, news, see = self._for_users, self._if_news, self._outlook
-        overview = news(self._overview, see.state, see.traffic, see.events, see.curves)
+        overview = news(self._overview, see.state, see.traffic, see.events, see.curves, see.backups)
         disk = self._measuring(
             news(
                 self._disk, see.traffic, see.disks, see.last_backups, see.cold.disks, see.cold.names
@@ -310,7 +310,8 @@ class Web:
             request,
             "overview.html",
             login,
-            views=(self._outlook.events,),
+            views=(self._outlook.events, self._outlook.backups),
+            backups=await self._outlook.backups.get(),
             sentences=pages.SENTENCES,
             recovery=pages.recovery_of(state) if state else None,
             load=pages.whole_load([pages.load_of(row) for row in rows]) if traffic else None,

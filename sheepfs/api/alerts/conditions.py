@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -64,9 +65,19 @@ def _gist(reason: str) -> str:
     return _AMOUNTS.sub("N", start).replace("does not answer", "is down")
 
 
-def of_backup(key: str, text: str, remedy: str) -> Condition:
-    """Return the condition for a problem of a schedule or backup."""
-    return Condition(BACKUP + key, text.partition(": ")[0], text, remedy)
+def of_backup(key: str, text: str, remedy: str, gist: str | None = None) -> Condition:
+    """Return the condition for a problem of a schedule or backup.
+
+    Args:
+        gist: a change of it is news; None: of anything in the text but amounts.
+    """
+    signature = digest(_AMOUNTS.sub("N", text) if gist is None else gist)
+    return Condition(BACKUP + key, text.partition(": ")[0], text, remedy, signature)
+
+
+def digest(text: str) -> str:
+    """Return a short signature for a text of any length."""
+    return text and hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
 
 
 def of_etcd(host: str, error: str) -> Condition:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from sheepfs.api.alerts.conditions import BACKUP, Condition
+from sheepfs.api.alerts.conditions import BACKUP, Condition, digest
 from sheepfs.core.records import Record
 
 KEEP_RESOLVED_S = 7 * 86400.0
@@ -212,7 +212,9 @@ def _limited(conditions: Iterable[Condition], opened: Collection[str]) -> dict[s
     """Sum up what is too many. Open alerts keep their place, or they would seem resolved."""
     ranked = sorted(conditions, key=lambda c: (c.key.startswith(BACKUP), c.key not in opened))
     kept = {condition.key: condition for condition in ranked[:MOST_ALERTS]}
-    if (more := len(ranked) - MOST_ALERTS) > 0:
-        text = f"{more} more problems with backups"
-        kept[_OVERFLOW] = Condition(_OVERFLOW, text, text, "see `sheepctl schedule list`")
+    if more := sorted(ranked[MOST_ALERTS:], key=lambda condition: condition.key):
+        title = f"{len(more)} more problems with backups"
+        text = "\n".join((title, *(each.title for each in more)))
+        gist = digest("\n".join(each.key + each.signature for each in more))
+        kept[_OVERFLOW] = Condition(_OVERFLOW, title, text, "see `sheepctl schedule list`", gist)
     return kept

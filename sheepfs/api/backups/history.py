@@ -6,12 +6,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import Record
+from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft
+
+_R = TypeVar("_R", bound=Record)
+_FOLLOWED: WeakKeyDictionary[Catalog, dict[str, Followed[Any]]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,10 +39,15 @@ class LastBackup(Record):
 
 async def all_last(client: Client) -> list[LastBackup]:
     """Return the last backups of all disks to all targets."""
-    catalog = client.catalog
-    return await catalog.records.read_all(
-        catalog.keys.backups, lambda kv: LastBackup.decode(kv.value)
-    )
+    return await followed(client, client.catalog.keys.backups, LastBackup)
+
+
+async def followed(client: Client, prefix: str, kind: type[_R]) -> list[_R]:
+    """Return the records below a prefix; a client that keeps asking fetches only changes."""
+    caches = _FOLLOWED.setdefault(client.catalog, {})
+    if prefix not in caches:
+        caches[prefix] = Followed(client.catalog.records, prefix, lambda kv: kind.decode(kv.value))
+    return await caches[prefix].all()
 
 
 async def note_success(client: Client, target: str, point: Point) -> None:

@@ -97,6 +97,11 @@ async def claim(client: Client, name: str, lease: int, plan: Plan) -> Claim | No
 
 async def release(client: Client, held: Claim, run: RunRecord) -> None:
     """Record how an attempt has ended, and give up the claim. Raises LeaseLostError."""
+    await record(client, held, run, is_last=True)
+
+
+async def record(client: Client, held: Claim, run: RunRecord, *, is_last: bool = False) -> None:
+    """Record how far an attempt has come. Raises LeaseLostError."""
     keys = ScheduleKeys(client.session.keys)
 
     async def decide(draft: Draft) -> None:
@@ -104,6 +109,7 @@ async def release(client: Client, held: Claim, run: RunRecord) -> None:
         if found is None or found.lease != held.lease:
             raise LeaseLostError
         draft.put(keys.runs + held.name, run)
-        draft.delete(keys.claims + held.name)
+        if is_last:
+            draft.delete(keys.claims + held.name)
 
     await client.catalog.records.commit(decide)

@@ -17,10 +17,16 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import leases, offsite, status
+from sheepfs.api.schedules import ages, leases, members, offsite, status
 from sheepfs.api.schedules.calendar import DAYS, parse_days, parse_times, parse_zone
 from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.schedules.records import VERIFY_EVERY_S, RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.api.schedules.records import (
+    MAX_LAG_S,
+    VERIFY_EVERY_S,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
 from sheepfs.api.schedules.running import opened
 from sheepfs.api.schedules.status import Status
 from sheepfs.core.errors import UsageError, VdiExistsError
@@ -28,8 +34,6 @@ from sheepfs.core.quoting import excerpt
 from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
 
-MAX_LAG_S = 26 * 3600
-"""The default suits a site that backs up once a day."""
 MIN_EVERY_S, MAX_EVERY_S = 60, 366 * 86400
 WAIT_POLL_S = 0.5
 
@@ -74,8 +78,8 @@ def define(
         raise UsageError("--on needs a time of day: add --at 02:00")
     if standby and (backup or freeze or keep):
         raise UsageError("a standby only applies backups: leave out --backup, --freeze and --keep")
-    if max_lag_s is not None and not (standby and max_lag_s >= 1):
-        raise UsageError("--max-lag needs --standby, and a time like 1h")
+    if max_lag_s is not None and not ((standby or backup) and max_lag_s >= 1):
+        raise UsageError("--max-lag needs --standby or --backup, and a time like 1h")
     if verify_every_s is not None and not (backup and (verify_every_s >= 1 or not verify_every_s)):
         raise UsageError("--verify-every needs --backup, and a time like 30d, or 0 for never")
     record = ScheduleRecord(
@@ -88,7 +92,7 @@ def define(
         keep={rule: str(count) for rule, count in asdict(keep or Keep()).items() if count},
         backup=backup,
         standby=standby,
-        max_lag_s=round(max_lag_s or MAX_LAG_S) if standby else 0,
+        max_lag_s=round(max_lag_s or (MAX_LAG_S if standby else 0)),
         verify_every_s=VERIFY_EVERY_S if verify_every_s is None else round(verify_every_s),
     )
     record.calendar()
@@ -123,8 +127,12 @@ async def add(
         if old and bool(old.standby) != bool(schedule.standby):
             raise UsageError(f"{name} cannot change to or from a standby: remove it first")
         if await draft.read(keys.claims + name):
-            raise leases.ClaimedError(f"{name} is running: try again when it has ended")
+            raise leases.ClaimedError(
+                f"{name} is running: pause it, and try again when it has ended"
+            )
         new = replace(schedule, paused=old.paused, promoted=old.promoted) if old else schedule
+        is_same = old and (old.patterns, old.backup) == (new.patterns, new.backup)
+        new = replace(new, since=old.since if old and is_same else time.time())
         run = await draft.get(keys.runs + name, RunRecord) or RunRecord()
         run = replace(run, slot=new.calendar().latest(time.time()))
         draft.put(keys.schedules + name, new)
@@ -182,6 +190,37 @@ async def remove(client: Client, name: str) -> None:
         await client.session.store.revoke(lease)
 
 
+async def release(client: Client, patterns: Sequence[str]) -> list[str]:
+    """Expect no more backups of disks that have left their schedules; return their names.
+
+    On a standby it applies to overdue disks, until their next backups arrive.
+
+    Raises:
+        UsageError: no such disk matches.
+    """
+    wanted, now = define(patterns, every_s=MIN_EVERY_S), time.time()
+    schedules = {each.name: each.schedule for each in await status.list_all(client)}
+    found = [
+        age
+        for age in await ages.read(client, schedules)
+        if wanted.matches(age.name)
+        and (age.is_dropped or (schedules[age.schedule].standby and age.is_overdue(now)))
+    ]
+    if not found:
+        raise UsageError(
+            "no matching disk has left its schedule, or is overdue on a standby; to take one out"
+            " of a schedule, change its patterns: sheepctl schedule add --replace"
+        )
+    pairs = {(age.target, age.vdi) for age in found}
+    records = [each for each in await members.list_all(client) if (each.target, each.vdi) in pairs]
+    await members.change(
+        client,
+        [replace(each, is_released=True) for each in records if each.received],
+        [each for each in records if not each.received],
+    )
+    return sorted({age.name for age in found})
+
+
 async def pause(client: Client, name: str) -> Status:
     """Start no more runs; one that has started goes on."""
     return await _change(client, name, paused=True)
@@ -233,7 +272,7 @@ async def promote(client: Client, name: str) -> Promoted:
         async with client.connected() as connected:
             # Once promoted, its guests may be running: nothing more is applied.
             if not schedule.promoted:
-                await offsite.apply(connected, schedule, outcome, offsite.LIST_S)
+                await offsite.apply(connected, schedule, outcome, offsite.LIST_S, name)
             behind, outcome.errors = outcome.errors, {}
             disks = await offsite.settle(connected, schedule, outcome)
         await _change(client, name, paused=True, promoted=True)

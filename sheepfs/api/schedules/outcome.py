@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import islice
 
+from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.tasks import first_error, notes_of
@@ -26,9 +27,15 @@ def reason(error: BaseException) -> str:
     return "; ".join([text, *notes_of(error)])[:MAX_REASON]
 
 
+def _first(reasons: dict[str, str]) -> dict[str, str]:
+    """Return those that are recorded: always the same, and those that concern all disks first."""
+    order = sorted(reasons, key=lambda what: (not what.startswith(("target ", "cluster")), what))
+    return {what: reasons[what] for what in order[:MOST_REASONS]}
+
+
 @dataclass(slots=True)
 class Outcome:
-    """The fields are those of `RunRecord`."""
+    """Fields of `RunRecord`, and the work under way. Overlapping runs share one."""
 
     disks: int = 0
     errors: dict[str, str] = field(default_factory=dict)
@@ -39,12 +46,41 @@ class Outcome:
     verified_to: str | None = None
     damage: str | None = None
     """For both, None means that this attempt has not looked."""
+    transfers: Lanes = field(default_factory=Lanes)
+    busy: Counter[Hashable] = field(default_factory=Counter)
+    """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
+    has_skipped: bool = False
+    """The latest run has left out work that an earlier one was still doing."""
+
+    def may_start(self, work: Hashable) -> bool:
+        """Return whether no run has reserved this; otherwise it is made up for later."""
+        self.has_skipped |= work in self.busy
+        return work not in self.busy
+
+    @contextmanager
+    def reserve(self, *work: Hashable) -> Iterator[Callable[..., None]]:
+        """Reserve work for the block; yield a function that releases some of it earlier."""
+        mine = set(work)
+
+        def release(*done: Hashable) -> None:
+            for each in mine.intersection(done):
+                mine.remove(each)
+                self.busy[each] -= 1
+                if not self.busy[each]:
+                    del self.busy[each]
+
+        self.busy.update(mine)
+        try:
+            yield release
+        finally:
+            release(*work)
 
     @contextmanager
     def step(self, what: str) -> Iterator[None]:
         """Record an error of the block instead of raising it, so that the other steps go on."""
         try:
-            yield
+            with self.reserve(what):
+                yield
         except Exception as error:
             first = first_error(error)
             if not isinstance(first, SheepError | OSError):
@@ -54,15 +90,19 @@ class Outcome:
 
     def ending(self, run: RunRecord, now: float) -> RunRecord:
         """Return the record of a run whose attempt has ended like this."""
+        # What is being tried again has not succeeded yet.
+        again = (run.errors.keys() & self.busy.keys()) - {"cluster"}
+        errors = {what: run.errors[what] for what in again} | self.errors
         return replace(
             run,
             is_open=False,
             ended=now,
-            succeeded=run.succeeded if self.errors else now,
-            failures=run.failures + 1 if self.errors else 0,
+            succeeded=run.succeeded if errors else now,
+            failures=run.failures + 1 if errors else 0,
             disks=self.disks,
-            errors=dict(islice(self.errors.items(), MOST_REASONS)),
-            warnings=dict(islice(self.warnings.items(), MOST_REASONS)),
+            errors=_first(errors),
+            warnings=_first(self.warnings),
+            failed=len(errors),
             note="; ".join(dict.fromkeys(self.notes)),
             has_conflict=self.has_conflict,
             as_of=self.as_of or run.as_of,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
 from fnmatch import fnmatchcase
+from functools import cache
 
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.names import is_incoming
@@ -15,6 +17,10 @@ from sheepfs.core.record_format import LATER, Record
 FIRST_RETRY_S = 60
 LAST_RETRY_S = 3600
 VERIFY_EVERY_S = 30 * 86400
+GRACE_S = 900
+"""A run is overdue when it has not started this long after its slot."""
+MAX_LAG_S = 26 * 3600
+"""The default suits a site that backs up once a day."""
 
 
 class ScheduleKeys:
@@ -50,6 +56,8 @@ class ScheduleRecord(Record):
     promoted: bool = False
     verify_every_s: int = field(default=VERIFY_EVERY_S, metadata=LATER)
     """In about this time its runs read all its backups back; 0: never."""
+    since: float = field(default=0.0, metadata=LATER, compare=False)
+    """When it got its patterns and its target."""
 
     def calendar(self) -> Calendar:
         """Return when it is due. Raises UsageError."""
@@ -57,6 +65,19 @@ class ScheduleRecord(Record):
             raise UsageError("say when it runs: either --at 02:00 or --every 15m")
         times, days = parse_times(self.at), parse_days(self.days)
         return Calendar(self.every_s, times, days, parse_zone(self.zone))
+
+    def deadlines(self) -> Callable[[float], float]:
+        """Return a function from the time of a backup to when the next one must be complete."""
+        if self.max_lag_s:
+            return lambda last: last + self.max_lag_s
+        try:
+            calendar, spare_s = self.calendar(), 0
+        except UsageError:  # This host lacks the time zone, which is less than a day off.
+            calendar, spare_s = replace(self, zone="UTC").calendar(), 86400
+        allowed_s = min(max(calendar.interval_s / 2, GRACE_S), 86400) + spare_s
+        following, step_s = cache(calendar.following), self.every_s or 60
+        # Between two steps there is no slot, so thousands of disks share a few results.
+        return lambda last: following(last // step_s * step_s) + allowed_s
 
     def retention(self) -> Keep:
         """Return what it keeps."""
@@ -104,6 +125,8 @@ class RunRecord(Record):
     """The tag of the last run that has verified its share."""
     damage: str = field(default="", metadata=LATER)
     """Which of its points are known to be damaged."""
+    failed: int = field(default=0, metadata=LATER)
+    """The number of errors, with those beyond the limit."""
 
     @property
     def retry_at(self) -> float | None:

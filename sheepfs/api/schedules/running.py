@@ -3,26 +3,39 @@
 Always holds:
 - An attempt does only what its run still lacks, so any host can repeat or finish it.
 - A disk that fails does not stop the others.
+- Nor does a slow one: under the same claim, later runs and retries start beside it and skip it.
 """
 
 from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+
+import trio
 
 from sheepfs.api import attachments, snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import freezing, leases, offsite, planning, taking
+from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
+from sheepfs.api.schedules.lanes import SLOW_S, Lanes
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
-from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.api.schedules.records import (
+    FIRST_RETRY_S,
+    LAST_RETRY_S,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.tasks import for_each
+from sheepfs.tasks import plain_errors
 
 GROUPS_AT_ONCE = 4
+POLL_S = 2.0
+_EXPIRING = object()
 
 
 async def run_now(client: Client, name: str) -> RunRecord:
@@ -42,7 +55,7 @@ async def run_now(client: Client, name: str) -> RunRecord:
             )
         return opened(planning.new_run(name, schedule, run, time.time(), tags))
 
-    ended = await _attempt(client, name, plan)
+    ended = await _attempt(client, name, plan, is_service=False)
     assert ended is not None
     return ended
 
@@ -63,7 +76,7 @@ async def run_if_due(client: Client, name: str, seen: float | None = None) -> Ru
             return opened(planning.new_run(name, schedule, run, now, tags))
         return opened(run) if planning.is_unfinished(run, now) else None
 
-    return await _attempt(client, name, plan)
+    return await _attempt(client, name, plan, is_service=True)
 
 
 async def _tags(client: Client) -> set[str]:
@@ -75,47 +88,163 @@ def opened(run: RunRecord) -> RunRecord:
     return replace(run, host=socket.gethostname(), started=time.time(), is_open=True)
 
 
-async def _attempt(client: Client, name: str, plan: leases.Plan) -> RunRecord | None:
+async def _attempt(
+    client: Client, name: str, plan: leases.Plan, *, is_service: bool
+) -> RunRecord | None:
     async with leases.leased(client.session.store) as lease:
         held = await leases.claim(client, name, lease, plan)
         if held is None:
             return None
-        outcome = Outcome()
-        with outcome.step("cluster"):
-            async with client.connected() as connected:
-                if held.schedule.standby:
-                    await offsite.apply(connected, held.schedule, outcome)
-                else:
-                    await _protect(connected, held, outcome)
-        ended = outcome.ending(held.run, time.time())
+        runs = _Runs(held, is_service)
+        outcome = runs.outcome
+        with outcome.step("cluster"), plain_errors():
+            async with client.connected() as connected, trio.open_nursery() as nursery:
+                await runs.keep_time(connected, nursery)
+        ended = outcome.ending(runs.record, time.time())
+        # Left open, it is finished at once; after an error, by the retry.
+        ended = replace(ended, is_open=outcome.has_skipped and not ended.errors)
         await leases.release(client, held, ended)
     return ended
 
 
+class _Runs:
+    """The claimed run, and those that become due before it ends."""
+
+    def __init__(self, held: Claim, is_service: bool) -> None:
+        self.outcome = Outcome()
+        self.record = held.run
+        self._held = held
+        self._is_service = is_service
+        self._live: list[Claim] = []
+        self._retry_s = FIRST_RETRY_S
+        self._recording = trio.Lock()
+
+    async def keep_time(self, client: Client, nursery: trio.Nursery) -> None:
+        """Start runs and retries when they are due. The last one to end cancels `nursery`."""
+        self._live.append(self._held)
+        nursery.start_soon(self._run, client, self._held, nursery)
+        await trio.sleep(SLOW_S)
+        # A command has to return, even if each run overlaps the next.
+        while self._is_service or self._held in self._live:
+            with suppress(SheepError):  # If etcd stays away, the lease ends all runs.
+                async with self._recording:
+                    if await self._open_next(client):
+                        self._live.append(replace(self._held, run=self.record))
+                        nursery.start_soon(self._run, client, self._live[-1], nursery)
+            await trio.sleep(POLL_S)
+
+    async def _open_next(self, client: Client) -> bool:
+        held, outcome, now = self._held, self.outcome, time.time()
+        is_due = planning.is_due(held.schedule, self.record, now)
+        if not (is_due or (outcome.errors and now >= self.record.started + self._retry_s)):
+            return False
+        key = ScheduleKeys(client.session.keys).schedules + held.name
+        schedule = await client.catalog.records.get(key, ScheduleRecord)
+        if schedule is None or schedule.paused:
+            return False
+        run = self._so_far(is_whole=False)
+        if is_due:
+            run = planning.new_run(held.name, schedule, run, now, await _tags(client))
+        run = opened(run)
+        await leases.record(client, held, run)
+        if not self._live:
+            return False
+        self.record = run
+        self._retry_s = FIRST_RETRY_S if is_due else min(2 * self._retry_s, LAST_RETRY_S)
+        outcome.errors, outcome.notes, outcome.verified_to = {}, [], None
+        outcome.has_skipped = outcome.has_conflict = False
+        return True
+
+    def _so_far(self, *, is_whole: bool) -> RunRecord:
+        """Return the record while work goes on. Skipping what hangs is no success."""
+        old, new = self.record, self.outcome.ending(self.record, time.time())
+        if not is_whole and not new.errors:
+            new = replace(new, ended=old.ended, succeeded=old.succeeded)
+        return replace(new, is_open=True)
+
+    async def _run(self, client: Client, held: Claim, nursery: trio.Nursery) -> None:
+        with self.outcome.step("cluster"):
+            if held.schedule.standby:
+                await offsite.apply(client, held.schedule, self.outcome, name=held.name)
+            else:
+                await _protect(client, held, self.outcome)
+        is_oldest = held is self._live[0]
+        self._live.remove(held)
+        if not self._live:
+            nursery.cancel_scope.cancel()
+            return
+        async with self._recording:
+            self.record = self._so_far(is_whole=is_oldest)
+            with suppress(SheepError):
+                await leases.record(client, held, self.record)
+
+
 async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     name, schedule = held.name, held.schedule
-    taker = taking.Taker(client, name, held.run.tag)
     disks = [disk for disk in await vdis.list_all(client) if schedule.matches(disk.name)]
     if not disks:
         outcome.errors["patterns"] = "no disk matches " + schedule.patterns.replace("\n", " ")
+    if schedule.backup:
+        await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
+    has_all = trio.Event()
+
+    async def send_early() -> None:
+        with trio.move_on_after(2 * taking.GROUP_S):
+            await has_all.wait()
+            return
+        await _send(client, held, outcome)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send_early)
+        await _take_missing(client, held, disks, outcome)
+        has_all.set()
+    await _send(client, held, outcome)
+    if outcome.may_start(_EXPIRING):
+        with outcome.reserve(_EXPIRING):
+            await taking.expire(client, name, schedule, outcome, held.run.tag)
+
+
+async def _send(client: Client, held: Claim, outcome: Outcome) -> None:
+    """Back up the run's snapshots, except those that a later run has overtaken."""
+    if held.schedule.backup:
+        newest = {each.vdi_id: each for each in await taking.made_by(client, held.name)}
+        taken = [each for each in newest.values() if each.tag == held.run.tag]
+        await offsite.back_up(client, held.name, held.schedule, taken, outcome, held.run)
+
+
+async def _take_missing(
+    client: Client, held: Claim, disks: list[VdiInfo], outcome: Outcome
+) -> None:
+    taker = taking.Taker(client, held.name, held.run.tag)
     taken = await taker.taken()
-    await _snapshot(taker, held, [disk for disk in disks if disk.id not in taken], outcome)
+    disks = [d for d in disks if d.id not in taken and outcome.may_start(("snapshot", d.id))]
+    # Apart, because the errors of backups have the same names.
+    own = Outcome(busy=outcome.busy)
+    with outcome.reserve(*(("snapshot", disk.id) for disk in disks)) as release:
+        await _snapshot(taker, held, disks, own, lambda disk: release(("snapshot", disk.id)))
     taken = await taker.taken()
     left = {disk.id for disk in await vdis.list_all(client)}
     for disk in disks:
         # Its snapshot may exist although the answer was lost; or it was deleted meanwhile.
         if disk.id in taken or disk.id not in left:
-            outcome.errors.pop(disk.name, None)
+            own.errors.pop(disk.name, None)
+    outcome.errors |= own.errors
+    outcome.notes += own.notes
     outcome.disks = len(taken)
-    for each in taken.values():
-        if flaw := each.record.attributes.get(taking.FLAW):
-            outcome.warnings[each.vdi_name] = flaw
-    if schedule.backup:
-        await offsite.back_up(client, name, schedule, list(taken.values()), outcome, held.run)
-    await taking.expire(client, name, schedule, outcome)
+    outcome.warnings = {
+        each.vdi_name: flaw
+        for each in taken.values()
+        if (flaw := each.record.attributes.get(taking.FLAW))
+    }
 
 
-async def _snapshot(taker: taking.Taker, held: Claim, disks: list[VdiInfo], out: Outcome) -> None:
+async def _snapshot(
+    taker: taking.Taker,
+    held: Claim,
+    disks: list[VdiInfo],
+    out: Outcome,
+    done: Callable[[VdiInfo], None],
+) -> None:
     """Snapshot the disks that one mount holds together, and the free ones each on its own."""
     users, freeze = await attachments.users(taker.client.catalog), held.schedule.freeze
     by_holder: dict[str, list[VdiInfo]] = {}
@@ -132,12 +261,14 @@ async def _snapshot(taker: taking.Taker, held: Claim, disks: list[VdiInfo], out:
             except SheepError as error:
                 why = reason(error)
             taken = await taker.taken()
+            for disk in group:
+                if disk.id in taken:
+                    done(disk)
             group = [disk for disk in group if disk.id not in taken]
             flaw = f"not frozen: {why}" if freeze else ""
             if len(group) > taking.MAX_GROUP:
                 out.notes.append(f"the disks of {host} were grouped by name: {why}")
-        for part in taking.split(group):
-            await taker.somehow(part, flaw, out)
+        await Lanes(1).each(lambda part: taker.somehow(part, flaw, out, done), taking.split(group))
 
     free = [[disk] for disk in disks if disk.id not in users]
-    await for_each(take, [*by_holder.values(), *free], GROUPS_AT_ONCE)
+    await Lanes(GROUPS_AT_ONCE).each(take, [*by_holder.values(), *free])

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from sheepfs.api.client import Client
+from sheepfs.api.schedules import ages
+from sheepfs.api.schedules.ages import Age
 from sheepfs.api.schedules.calendar import Calendar
 from sheepfs.api.schedules.records import (
+    GRACE_S,
     FrozenRecord,
     HostRecord,
     RunRecord,
@@ -20,9 +24,8 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.record_format import Record
 from sheepfs.units import format_duration
 
-GRACE_S = 900
-"""A run is overdue when it has not started this long after its slot."""
 START_SERVICE = "systemctl enable --now sheepfs-scheduler"
+MOST_NAMED = 10
 
 _R = TypeVar("_R", bound=Record)
 
@@ -34,6 +37,51 @@ class Problem:
     key: str
     text: str
     remedy: str
+    gist: str = ""
+    """Changes when the problem has other causes or victims, not whenever its text does."""
+
+    def content(self) -> dict[str, str]:
+        """Return it as JSON."""
+        return {"key": self.key, "text": self.text, "remedy": self.remedy}
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The state of all backups at the time `now`; `ages` has the oldest first."""
+
+    now: float
+    ages: Sequence[Age]
+    problems: Sequence[Problem]
+
+    def content(self) -> dict[str, Any]:
+        """Return it as JSON."""
+        return {
+            "disks": len({each.vdi for each in self.ages}),
+            "oldest": next((each.taken for each in self.ages if each.taken), None),
+            "overdue": [
+                {
+                    "vdi": a.name,
+                    "target": a.target,
+                    "schedule": a.schedule,
+                    "taken": a.taken or None,
+                }
+                for a in self.ages
+                if a.is_overdue(self.now)
+            ],
+            "problems": [each.content() for each in self.problems],
+        }
+
+    def __str__(self) -> str:
+        if not self.ages:
+            return "no disk has scheduled backups"
+        facts = self.content()
+        late = len({each["vdi"] for each in facts["overdue"]})
+        parts = [f"{late} of {facts['disks']} disks overdue"]
+        if lacking := len({each.vdi for each in self.ages if not each.taken}):
+            parts.append(f"{lacking} without any backup")
+        if facts["oldest"]:
+            parts.append(f"the oldest last good backup is of {moment(facts['oldest'])}")
+        return "; ".join(parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +197,18 @@ async def freezers(client: Client) -> dict[str, str]:
 
 
 async def problems(client: Client, now: float) -> list[Problem]:
-    """Return failed and overdue runs, lagging standbys, and guests that were left frozen."""
+    """Return overdue backups, failed runs, lagging standbys, and guests that were left frozen."""
+    return list((await report(client, now)).problems)
+
+
+async def report(client: Client, now: float) -> Report:
+    """Return the age of each disk's last good backup, and all problems."""
     statuses, running = await list_all(client), await services(client)
-    found = [problem for status in statuses for problem in problems_of(status, now)]
+    schedules = {each.name: each.schedule for each in statuses}
+    measured = await ages.read(client, schedules)
+    found = list(_overdue_disks(measured, schedules, now))
+    named = {problem.key for problem in found}
+    found += [p for status in statuses for p in problems_of(status, now) if p.key not in named]
     if not running and any(not status.schedule.paused for status in statuses):
         text = "no host runs the schedules"
         found.insert(0, Problem("schedules:no-service", text, f"on each host: {START_SERVICE}"))
@@ -163,11 +220,60 @@ async def problems(client: Client, now: float) -> list[Problem]:
             text = f"{guest.name} on {guest.host} may still be frozen: {why}"
             remedy = f"on {guest.host}: {START_SERVICE}; or virsh domfsthaw, or reset the guest"
             found.append(Problem(f"schedules:frozen:{ident}", text, remedy))
-    return found
+    return Report(now, measured, found)
+
+
+def _overdue_disks(
+    measured: Sequence[Age], schedules: Mapping[str, ScheduleRecord], now: float
+) -> Iterator[Problem]:
+    """Yield at most two problems for each schedule, however many disks it has."""
+    groups: dict[tuple[str, bool], list[Age]] = {}
+    for each in measured:
+        if each.is_overdue(now):
+            groups.setdefault((each.schedule, each.is_dropped), []).append(each)
+    for (name, is_dropped), late in sorted(groups.items()):
+        disks = f"{len(late)} disk{'s' * (len(late) > 1)}"
+        gist = str(sorted(each.vdi for each in late))
+        release = "if that is intended, sheepctl schedule release VDI"
+        if is_dropped:
+            kind, title = "dropped", f"schedule {name} no longer backs up {disks}"
+            remedy = f"cover them with a schedule to {late[0].target}; {release}"
+        else:
+            kind, title = "stale", f"schedule {name} has no recent backup of {disks}"
+            remedy = "see sheepctl schedule list, and journalctl -u sheepfs-scheduler"
+            if target := schedules[name].standby:
+                kind, title = "lag", f"standby {name} is behind with {disks}"
+                remedy = f"sheepctl backup list {target} shows if the other site stopped; {release}"
+            if schedules[name].paused:
+                remedy = f"it is paused: sheepctl schedule resume {name}"
+            deadlines = [each.deadline for each in late]
+            if len(late) > MOST_NAMED:
+                # Not a message for each that catches up. One that joins has a later deadline.
+                gist = f"{len(late).bit_length()} {max(deadlines) // GRACE_S}"
+            gist += _doublings(now - min(deadlines))
+        shown = {each.name: _last_good(each, now) for each in late[: MOST_NAMED + 1]}
+        text = f"{title}: {summary(shown, MOST_NAMED)}"
+        yield Problem(f"schedule:{name}:{kind}", text, remedy, gist)
+
+
+def _last_good(age: Age, now: float) -> str:
+    if not age.taken:
+        return "never backed up"
+    return f"last good backup {moment(age.taken)}" + ", by a wrong clock" * (age.taken > now)
+
+
+def _doublings(overdue_s: float) -> str:
+    """Return a text that changes after 1, 2, 4, … days."""
+    return "+" * int(max(overdue_s, 0) // 86400).bit_length()
+
+
+def _causes(reasons: Mapping[str, str]) -> str:
+    """Return what has failed and why, without the ids and amounts that differ in each attempt."""
+    return str(sorted((what, re.sub(r"\S*\d\S*", "", why)) for what, why in reasons.items()))
 
 
 def problems_of(status: Status, now: float) -> Iterator[Problem]:
-    """Yield the problems of one schedule. One that is paused has none."""
+    """Yield the problems of one schedule's runs. One that is paused has none."""
     name, schedule, run = status.name, status.schedule, status.run
     if schedule.paused:
         return
@@ -179,17 +285,25 @@ def problems_of(status: Status, now: float) -> Iterator[Problem]:
                 " --overwrite; a snapshot keeps this site's"
             )
         text = f"schedule {name} failed: {summary(run.errors)}"
-        yield Problem(f"schedule:{name}:failed", text, remedy)
+        yield Problem(
+            f"schedule:{name}:failed", text, remedy, f"{run.failed} {_causes(run.errors)}"
+        )
     if run.warnings:
         text = f"schedule {name} took snapshots as after a power failure: {summary(run.warnings)}"
         remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
-        yield Problem(f"schedule:{name}:inconsistent", text, remedy)
+        yield Problem(f"schedule:{name}:inconsistent", text, remedy, _causes(run.warnings))
     if run.damage and schedule.backup:
         remedy = (
             f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"
             " points, and this ends with the first run after they are forgotten or pruned"
         )
-        yield Problem(f"schedule:{name}:damaged", f"schedule {name}: {run.damage}", remedy)
+        text = f"schedule {name}: {run.damage}"
+        yield Problem(f"schedule:{name}:damaged", text, remedy, run.damage)
+    yield from _delays(status, now)
+
+
+def _delays(status: Status, now: float) -> Iterator[Problem]:
+    name, schedule, run = status.name, status.schedule, status.run
     calendar = status.calendar()
     due = calendar.due_since(run.slot, now) if calendar else None
     if due is not None and now - due > GRACE_S:
@@ -201,11 +315,17 @@ def problems_of(status: Status, now: float) -> Iterator[Problem]:
                 f"on {status.running_on}: journalctl -u sheepfs-scheduler; or run it less often"
             )
         yield Problem(f"schedule:{name}:overdue", text, remedy)
+    elif (last := run.ended or schedule.since) and now > schedule.deadlines()(last):
+        text = f"schedule {name} is overdue: no run has ended since {moment(last)}"
+        remedy = f"on {run.host or 'its host'}: journalctl -u sheepfs-scheduler"
+        yield Problem(f"schedule:{name}:overdue", text, remedy)
     lag_s = status.lag_s(now)
+    remedy = f"check that the other site backs up: sheepctl backup list {schedule.standby}"
     if lag_s is not None and lag_s > schedule.max_lag_s:
         text = f"standby {name} is {format_duration(lag_s)} behind"
-        remedy = f"check that the other site backs up: sheepctl backup list {schedule.standby}"
-        yield Problem(f"schedule:{name}:lag", text, remedy)
+        yield Problem(f"schedule:{name}:lag", text, remedy, _doublings(lag_s - schedule.max_lag_s))
+    elif schedule.standby and run.ended and not (run.as_of or run.disks):
+        yield Problem(f"schedule:{name}:lag", f"standby {name} has received nothing", remedy, "0")
 
 
 def summary(reasons: Mapping[str, str], most: int = 3) -> str:

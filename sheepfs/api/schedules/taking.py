@@ -8,26 +8,34 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
 
+import trio
+
 from sheepfs.api import snapshots
+from sheepfs.api.backups import in_use
 from sheepfs.api.backups.retention import surplus
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
-from sheepfs.core.errors import SheepError, SnapshotProtectedError
+from sheepfs.core.errors import SheepError, SnapshotNotFoundError, SnapshotProtectedError
 
 MADE_BY = "sheepfs.schedule"
 FLAW = "sheepfs.schedule-flaw"
 BACKED_UP = "sheepfs.schedule-backup"
 MAX_GROUP = 32
 """The disks of a group wait for each other, and one transaction publishes them."""
+GROUP_S = 120.0
+"""How long they wait."""
+_PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,17 +57,32 @@ class Taker:
             },
         )
 
-    async def somehow(self, disks: Sequence[VdiInfo], flaw: str, outcome: Outcome) -> None:
-        """Snapshot disks together; if that fails, one by one, so that one cannot stop the rest."""
+    async def somehow(
+        self,
+        disks: Sequence[VdiInfo],
+        flaw: str,
+        outcome: Outcome,
+        done: Callable[[VdiInfo], None] = lambda _: None,
+    ) -> None:
+        """Snapshot disks together; if that fails, each alone, so that one cannot stop the rest."""
         if len(disks) > 1:
+            why = f"no answer within {GROUP_S:g} s"
             try:
-                await self.together(disks, flaw)
-                return
+                with trio.move_on_after(GROUP_S):
+                    await self.together(disks, flaw)
+                    for disk in disks:
+                        done(disk)
+                    return
             except SheepError as error:
-                flaw = f"not at one instant with the other disks of its host: {reason(error)}"
-        for disk in disks:
+                why = reason(error)
+            flaw = f"not at one instant with the other disks of its host: {why}"
+
+        async def alone(disk: VdiInfo) -> None:
             with outcome.step(disk.name):
                 await self.together([disk], flaw)
+            done(disk)
+
+        await Lanes().each(alone, disks)
 
     async def taken(self) -> dict[int, SnapshotInfo]:
         """Return the run's snapshots, by the ids of their disks."""
@@ -115,8 +138,41 @@ def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[Snap
     ]
 
 
-async def expire(client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome) -> None:
-    """Put a schedule's surplus snapshots into the trash."""
-    for each in expired(await made_by(client, name), schedule):
-        with outcome.step(each.name), suppress(SnapshotProtectedError):
-            await snapshots.delete(client, each.id, missing_ok=True)
+def outlived(
+    made: Sequence[SnapshotInfo], schedule: ScheduleRecord, tag: str, now: float
+) -> list[SnapshotInfo]:
+    """Return the snapshots of deleted disks that are older than all that the rules keep.
+
+    Args:
+        made: all of the schedule, oldest first.
+        tag: of the current run.
+    """
+    keep, calendar = schedule.retention(), schedule.calendar()
+    if not keep:
+        return []
+    runs = {each.tag: each.created for each in made}
+    runs.setdefault(tag, now)
+    old = set(surplus(runs, keep, runs.__getitem__, calendar.format))
+    # Only those before all that stay: a disk's last state goes last.
+    old = set(takewhile(old.__contains__, runs))
+    # Without another disk, the runs since have left no snapshots to count.
+    reach_s = max(
+        getattr(keep, rule) * max(3600 * hours, calendar.interval_s)
+        for rule, hours in _PERIOD_HOURS.items()
+    )
+    deleted = [each for each in made if each.vdi_deleted and not each.protected]
+    return [each for each in deleted if each.tag in old or each.created < now - reach_s]
+
+
+async def expire(
+    client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome, tag: str = ""
+) -> None:
+    """Put a schedule's surplus snapshots into the trash, except those that a backup reads."""
+    made = await made_by(client, name)
+    old = [*expired(made, schedule), *outlived(made, schedule, tag, time.time())]
+    for each in {each.id: each for each in old}.values():
+        if each.id not in outcome.busy and not await in_use.is_marked(client.catalog, each.id):
+            # Not by its id alone, which would list all snapshots for each.
+            with outcome.step(each.name), suppress(SnapshotProtectedError, SnapshotNotFoundError):
+                await client.catalog.snapshots.delete(each.vdi_name, each.tag, item=each.id)
+                client.on_change()

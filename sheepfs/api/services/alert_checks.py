@@ -48,7 +48,7 @@ async def _health(client: Client) -> list[Condition]:
 
 async def _backups(client: Client) -> list[Condition]:
     found = await problems(client, client.catalog.records.clock())
-    return [conditions.of_backup(each.key, each.text, each.remedy) for each in found]
+    return [conditions.of_backup(each.key, each.text, each.remedy, each.gist) for each in found]
 
 
 async def any_daemon_answers(addresses: Sequence[str], cluster: str) -> bool:

@@ -9,6 +9,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import socket
 import time
@@ -21,7 +22,7 @@ from sheepfs.api.alerts.status import open_alerts
 from sheepfs.api.backups import history
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import leases, planning, running, status
+from sheepfs.api.schedules import ages, leases, planning, running, status
 from sheepfs.api.schedules.freezing import Freezer
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys
 from sheepfs.api.schedules.status import Status
@@ -49,6 +50,7 @@ class Scheduler:
         self._freezer = Freezer(client, self._id, hypervisor)
         self._statuses: list[Status] = []
         self._backups: list[tuple[str, history.LastBackup]] = []
+        self._ages: list[tuple[str, ages.Age]] = []
         self._alerts = 0
         self._may_run = True
         self._busy: set[str] = set()
@@ -58,6 +60,8 @@ class Scheduler:
 
     async def run(self) -> None:
         """Serve until cancelled."""
+        # Each run limits its own threads. Those stuck in one target must not use up the others'.
+        trio.to_thread.current_default_thread_limiter().total_tokens = math.inf
         store = self._client.session.store
         with plain_errors():
             async with trio.open_nursery() as nursery:
@@ -114,6 +118,10 @@ class Scheduler:
                     (labels(target=last.target, vdi=names[last.vdi]), last)
                     for last in await history.all_last(self._client)
                     if last.vdi in names
+                ]
+                self._ages = [
+                    (labels(target=age.target, vdi=age.name), age)
+                    for age in (await status.report(self._client, time.time())).ages
                 ]
                 self._alerts = len(await open_alerts(self._client))
             await sleep_about(METRICS_POLL_S)
@@ -176,6 +184,15 @@ class Scheduler:
         yield from family(
             "sheepfs_backup_failed", "gauge", "1 if a backup of the disk has failed since then.",
             [(label, int(bool(last.error))) for label, last in self._backups],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_backup_age_seconds", "gauge",
+            "Age of a scheduled disk's last good backup, if it has one.",
+            [(label, max(0.0, now - age.taken)) for label, age in self._ages if age.taken],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_backup_overdue", "gauge", "1 if a scheduled disk lacks a recent backup.",
+            [(label, int(age.is_overdue(now))) for label, age in self._ages],
         )  # fmt: skip
         yield from family("sheepfs_alerts_open", "gauge", "Open alerts.", [("", self._alerts)])
 

@@ -61,7 +61,11 @@ AREA = Area(
             help="read all its backups back in this time, a share a run (default 30d; 0: never)",
         ),
         Argument("--standby", metavar="TARGET", default="", help="apply another site's backups"),
-        Argument("--max-lag", metavar="TIME", help="a standby's tolerated lag (default 26h)"),
+        Argument(
+            "--max-lag",
+            metavar="TIME",
+            help="tolerated age of a disk's last good backup (default: by its times; standby: 26h)",
+        ),
         flag("--replace", "change the schedule of that name, if there is one"),
     ),
     Command(
@@ -113,6 +117,18 @@ AREA = Area(
           sheepctl schedule remove nightly
         """,
         NAME,
+    ),
+    Command(
+        "release",
+        """
+        Expect no more backups of VDIs that have left their schedules.
+
+          sheepctl schedule release old-vm 'archive/*'
+
+        Until then they are reported as a problem. On a standby, use it for VDIs that
+        the other site has deleted. Snapshots and backups stay.
+        """,
+        Argument("patterns", metavar="PATTERN", nargs="+", help="names of VDIs", completer=VDIS),
     ),
     Command(
         "promote",

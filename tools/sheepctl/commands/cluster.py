@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -16,8 +17,10 @@ from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
 from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
+from sheepfs.api.client import open_client
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
+from sheepfs.api.schedules.status import Report, report
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
@@ -109,7 +112,11 @@ def _without_certificate(statuses: Answers) -> list[str]:
 
 
 async def cluster_status(arguments: Namespace) -> int:
-    def show(found: ClusterStatus) -> int:
+    async def look() -> tuple[ClusterStatus, Report]:
+        return await get_status(client), await report(client, time.time())
+
+    def show(seen: tuple[ClusterStatus, Report]) -> int:
+        found, backups = seen
         if arguments.json:
             print_json(
                 {
@@ -122,15 +129,16 @@ async def cluster_status(arguments: Namespace) -> int:
                     "provisioned_raw_bytes": found.provisioned_raw_bytes,
                     "stored_bytes": found.stored_bytes,
                     "nodes": [asdict(node) for node in found.nodes],
+                    "backups": backups.content(),
                 },
                 in_one_line=arguments.watch is not None,
             )
         else:
-            _print_status(f"{arguments.cluster} ({found.uuid})", found)
+            _print_status(f"{arguments.cluster} ({found.uuid})", found, backups)
         return 1 if found.health.verdict == "down" else 0
 
-    async with open_session(arguments) as session:
-        return await watch(arguments.watch, lambda: get_status(session), show)
+    async with open_client(arguments) as client:
+        return await watch(arguments.watch, look, show)
 
 
 def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:
@@ -144,9 +152,11 @@ def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:
     return [("provisioned", promised), ("stored", stored)]
 
 
-def _print_status(cluster: str, found: ClusterStatus) -> None:
+def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
     health = found.health
     print_verdict(health.verdict, health.reasons)
+    for problem in backups.problems:
+        print(printable(f"backups: {problem.text} ({problem.remedy})"))
     hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
     print_facts(
         (
@@ -166,6 +176,7 @@ def _print_status(cluster: str, found: ClusterStatus) -> None:
                 f" {health.suspects} objects to be compared",
             ),
             ("stalled", "; ".join(health.stalled) or "no volume"),
+            *([("backups", str(backups))] if backups.ages else []),
             *(("to do", advice) for advice in health.advice),
         )
     )

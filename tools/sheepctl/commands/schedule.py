@@ -6,7 +6,6 @@ import logging
 import signal
 import time
 from argparse import Namespace
-from dataclasses import asdict
 from typing import Any
 
 import trio
@@ -55,7 +54,7 @@ async def schedule_list(arguments: Namespace) -> int:
         problems = await status.problems(client, now)
     for each in facts:
         own = (f"schedule:{each['name']}:", "schedules:")
-        each["problems"] = [asdict(one) for one in problems if one.key.startswith(own)]
+        each["problems"] = [one.content() for one in problems if one.key.startswith(own)]
     print_list(
         arguments,
         facts,
@@ -143,6 +142,13 @@ async def schedule_remove(arguments: Namespace) -> int:
         await manage.remove(client, arguments.name)
     line = f"{arguments.name} is removed; its snapshots and backups stay"
     return answer(arguments, {"removed": arguments.name}, line)
+
+
+async def schedule_release(arguments: Namespace) -> int:
+    async with open_client(arguments) as client:
+        names = await manage.release(client, arguments.patterns)
+    lines = [f"no more backups of {name} are expected" for name in names]
+    return answer(arguments, {"released": names}, *lines)
 
 
 async def schedule_promote(arguments: Namespace) -> int:

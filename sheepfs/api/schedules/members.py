@@ -1,0 +1,66 @@
+"""Which disks a schedule has backed up or received, so that one that drops out is missed.
+
+Always holds:
+- A record outlives its schedule and its disk's name. It goes with the disk, or when released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from sheepfs.api.backups.history import followed
+from sheepfs.api.client import Client
+from sheepfs.core.kv import Delete, Put, Transaction
+from sheepfs.core.record_format import Record
+
+_AT_ONCE = 100
+"""etcd takes 128 changes in a transaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member(Record):
+    """`schedule-runs/disks/<schedule>/<vdi>`."""
+
+    schedule: str
+    vdi: int
+    target: str
+    received: float = 0.0
+    """On a standby: when the snapshot of the last applied backup was taken."""
+    is_released: bool = False
+    """On a standby: no later backup is expected."""
+
+
+async def list_all(client: Client) -> list[Member]:
+    """Return the members of all schedules, also of removed ones."""
+    return await followed(client, _prefix(client), Member)
+
+
+async def enrol(client: Client, wanted: Iterable[Member]) -> None:
+    """Record those that are new, and forget the disks that are gone."""
+    known = {(each.schedule, each.vdi): each for each in await list_all(client)}
+    names = await client.catalog.names.all()
+    new = [
+        each
+        for each in wanted
+        if not (old := known.get((each.schedule, each.vdi)))
+        or (old.target, old.received) != (each.target, each.received)
+    ]
+    gone = [each for each in known.values() if each.vdi not in names]
+    await change(client, [each for each in new if each.vdi in names], gone)
+
+
+async def change(client: Client, put: Sequence[Member], delete: Sequence[Member] = ()) -> None:
+    """Write and delete any number of records, not atomically."""
+
+    def key(member: Member) -> str:
+        return f"{_prefix(client)}{member.schedule}/{member.vdi}"
+
+    changes: list[Put | Delete] = [Put(key(each), each.encode()) for each in put]
+    changes += [Delete(key(each)) for each in delete]
+    for start in range(0, len(changes), _AT_ONCE):
+        await client.session.store.commit(Transaction([], changes[start : start + _AT_ONCE]))
+
+
+def _prefix(client: Client) -> str:
+    return client.session.keys.schedule_runs + "disks/"

@@ -1,0 +1,282 @@
+"""The age of each disk's last good backup, and runs beside slow disks, on a simulated cluster."""
+
+import time
+from contextlib import contextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from api.test_operations import MIB, simulated
+from api.test_schedule_offsite import NEVER, fake_engine
+from api.test_schedule_runs import add, held, serving, tags, until
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.alerts.conditions import of_backup
+from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
+from sheepfs.api.backups import history, in_use, sending
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.hypervisor.guests import Hypervisor
+from sheepfs.api.schedules import lanes, manage, running, status, taking
+from sheepfs.api.schedules.ages import Age
+from sheepfs.api.schedules.outcome import Outcome
+from sheepfs.api.schedules.planning import new_run
+from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.api.services.scheduler import Scheduler
+from sheepfs.core.errors import UnreachableError, UsageError
+
+HOUR, DAY = 3600, 86400
+FRIDAY = 1_799_971_200 + 2 * HOUR
+NIGHTLY = ScheduleRecord("*", at="02:00")
+
+
+@contextmanager
+def target():
+    """Yield an engine that notes its backups, hangs for `slow` disks, and refuses `bad` ones."""
+
+    async def back_up(client, repository, snapshot, **_):
+        found = await snapshots.get(client, snapshot)
+        engine.calls.append(found.vdi_name)
+        if found.vdi_name in engine.bad:
+            raise UnreachableError("refused")
+        if found.vdi_name in engine.slow:
+            await engine.may_end.wait()
+        await snapshots.get(client, snapshot)
+        point = SimpleNamespace(
+            id="p", tag=found.tag, vdi=found.vdi_id, snapshot=found.id, created=found.created
+        )
+        await history.note_success(client, "t", point)
+
+    with fake_engine() as engine, pytest.MonkeyPatch.context() as patch:
+        engine.slow, engine.bad = set(), set()
+        patch.setattr(sending, "back_up", back_up)
+        for module, name in (lanes, "SLOW_S"), (running, "SLOW_S"), (taking, "GROUP_S"):
+            patch.setattr(module, name, 2)
+        patch.setattr(running, "FIRST_RETRY_S", 2)
+        yield engine
+
+
+async def overdue(client, after_s=0):
+    report = await status.report(client, time.time() + after_s)
+    names = sorted(each["vdi"] for each in report.content()["overdue"])
+    assert all(any(name in each.text for each in report.problems) for name in names)
+    return names
+
+
+async def sent(engine, name, count):
+    async def is_reached():
+        return engine.calls.count(name) >= count
+
+    await until(is_reached)
+
+
+@simulated
+async def test_a_disk_becomes_overdue_without_any_run_or_service(client, two):
+    with target():
+        await add(client, every_s=HOUR, backup="t")
+        assert (await overdue(client), await overdue(client, 2 * HOUR)) == ([], ["v1.raw"])
+        await running.run_now(client, "s")
+        await manage.pause(client, "s")
+        assert (await overdue(client), await overdue(client, 2 * HOUR)) == ([], ["v1.raw"])
+        assert await overdue(client, -DAY) == ["v1.raw"]
+        await add(client, "successor", backup="t", max_lag_s=DAY)
+        assert await overdue(client, 2 * HOUR) == []
+
+
+@simulated
+async def test_a_disk_that_drops_out_is_missed_unless_deleted_or_released(client, two):
+    with target() as engine:
+        for name in "abcd":
+            await vdis.create(client, f"db-{name}.raw", MIB)
+        engine.bad = {"db-b.raw"}
+        await add(client, patterns=["db-*"], every_s=NEVER, backup="t")
+        await running.run_now(client, "s")
+        for name in "ab":
+            await vdis.rename(client, f"db-{name}.raw", f"{name}.raw")
+        await vdis.delete(client, "db-c.raw")
+        assert await overdue(client, 1) == ["a.raw", "b.raw"]
+        scheduler = Scheduler(client, Hypervisor())
+        with trio.move_on_after(1):
+            await scheduler.run()
+        text = "".join(scheduler.metrics())
+        assert 'sheepfs_backup_overdue{target="t",vdi="b.raw"} 1' in text
+        assert 'sheepfs_backup_age_seconds{target="t",vdi="db-d.raw"}' in text
+        assert await manage.release(client, ["*"]) == ["a.raw", "b.raw"]
+        with pytest.raises(UsageError):
+            await manage.release(client, ["db-d"])
+        await manage.remove(client, "s")
+        assert (await overdue(client), await overdue(client, 2 * DAY)) == ([], ["db-d.raw"])
+        await add(client, "new", ["db-*"], backup="t", max_lag_s=3 * DAY)
+        assert await overdue(client, 2 * DAY) == []
+
+
+@simulated
+async def test_a_fresh_disk_hides_no_stale_one_on_a_standby(client, two):
+    async def points():
+        return [engine.point, SimpleNamespace(name="v2.raw", cluster="x", created=time.time())]
+
+    with target() as engine:
+        engine.points = points
+        engine.may_end.set()
+        await vdis.create(client, "v2.raw", MIB)
+        await add(client, "out", backup="t")
+        await manage.pause(client, "out")
+        await add(client, standby="t", max_lag_s=HOUR)
+        await running.run_now(client, "s")
+        assert await overdue(client, HOUR / 2) == await manage.release(client, ["*"]) == ["v1.raw"]
+        await running.run_now(client, "s")
+        assert await overdue(client, HOUR / 2) == []
+        engine.point.created += 1
+        await running.run_now(client, "s")
+        assert await overdue(client) == ["v1.raw"]
+        await manage.remove(client, "out")
+        await manage.promote(client, "s")
+        assert await overdue(client, 9 * DAY) == []
+
+
+@simulated
+async def test_slow_disks_delay_no_backup_or_snapshot_and_keep_what_they_read(client, two):
+    async def has_caught_up():
+        return len(await tags(client, "a0.raw")) == 1
+
+    with target() as engine:
+        engine.slow = {f"a{n}.raw" for n in range(lanes.QUICK_LANES)}
+        for name in sorted(engine.slow):
+            await vdis.create(client, name, MIB)
+        await add(client, every_s=5, backup="t", keep=Keep(last=1))
+        async with serving(client):
+            await sent(engine, "v1.raw", 1)
+            first = (await tags(client, "a0.raw"))[0]
+            await sent(engine, "v1.raw", 4)
+            kept = await tags(client, "a0.raw")
+            assert (kept[0], len(kept) in (2, 3), engine.calls.count("a0.raw")) == (first, True, 1)
+            assert not (await manage.get(client, "s")).run.succeeded
+            engine.may_end.set()
+            await until(has_caught_up)
+            run = (await manage.get(client, "s")).run
+            assert (run.errors, bool(run.succeeded)) == ({}, True)
+
+
+@simulated
+async def test_a_failure_beside_a_slow_disk_is_reported_and_retried(client, two):
+    async def is_clear():
+        return not (await manage.get(client, "s")).run.errors
+
+    with target() as engine:
+        await vdis.create(client, "a.raw", MIB)
+        engine.slow, engine.bad = {"a.raw"}, {"v1.raw"}
+        await add(client, every_s=NEVER, backup="t")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(running.run_now, client, "s")
+            await sent(engine, "v1.raw", 2)
+            assert (await manage.get(client, "s")).run.errors == {"v1.raw": "refused"}
+            engine.bad.clear()
+            await until(is_clear)
+            engine.may_end.set()
+
+
+@simulated
+async def test_snapshots_go_on_while_the_target_hangs(client, two):
+    async def hang():
+        engine.calls.append("list")
+        await trio.sleep_forever()
+
+    async def has_three():
+        return len(await tags(client)) == 3
+
+    with target() as engine:
+        engine.listing = hang
+        await add(client, every_s=5, backup="t")
+        async with serving(client):
+            await until(has_three)
+        assert engine.calls == ["list"]
+        assert (await manage.get(client, "s")).outcome is None
+
+
+@simulated
+async def test_a_snapshot_that_hangs_stops_no_other_disk_of_its_host(client, two):
+    take = snapshots.take
+
+    async def hanging(client, group):
+        return await (trio.sleep_forever() if two.vdi in group else take(client, group))
+
+    with target() as engine, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(snapshots, "take", hanging)
+        await add(client, backup="t")
+        async with held(client, two, ["v2.raw"]), serving(client):
+            await sent(engine, "v2.raw", 2)
+            assert len(await tags(client, "v2.raw")) == 2
+
+
+@simulated
+async def test_retention_spares_what_another_process_reads_and_expires_deleted_disks(client, two):
+    disk = await vdis.create(client, "a.raw", MIB)
+    await add(client, every_s=DAY, keep=Keep(last=2))
+    first = (await running.run_now(client, "s")).tag
+    await vdis.delete(client, "a.raw")
+    await running.run_now(client, "s")
+    (last,) = await snapshots.list_all(client, disk.id)
+    schedule = (await manage.get(client, "s")).schedule
+    for days, protected, count in (1, False, 0), (3, False, 1), (3, True, 0):
+        alone = [replace(last, protected=protected)]
+        assert len(taking.outlived(alone, schedule, "x", time.time() + days * DAY)) == count
+    async with in_use.marked(client.catalog, [(await snapshots.get(client, f"v1.raw@{first}")).id]):
+        await running.run_now(client, "s")
+    assert first in await tags(client)
+    await vdis.create(client, "a.raw", MIB)
+    await running.run_now(client, "s")
+    assert first not in await tags(client)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "hours"),
+    [
+        (NIGHTLY, 36),
+        (replace(NIGHTLY, days="fri"), 192),
+        (replace(NIGHTLY, days="mon-fri"), 88.8),
+        (replace(NIGHTLY, zone="Not/Here"), 60),
+        (ScheduleRecord("*", every_s=900), 0.5),
+    ],
+)
+def test_deadlines(schedule, hours):
+    assert schedule.deadlines()(FRIDAY + 5) - FRIDAY == pytest.approx(hours * HOUR)
+
+
+def problems(schedule, run, now=FRIDAY):
+    return list(status.problems_of(status.Status("s", schedule, run), now))
+
+
+def test_runs_that_start_on_time_but_never_end_and_an_empty_standby_are_reported():
+    run, later = RunRecord(slot=FRIDAY, ended=FRIDAY), FRIDAY + 2 * DAY
+    assert problems(NIGHTLY, new_run("s", NIGHTLY, run, later, ()), later)
+    assert problems(replace(NIGHTLY, since=FRIDAY), RunRecord(slot=later), later)
+    assert problems(replace(NIGHTLY, standby="t", max_lag_s=DAY), run)
+
+
+def messages(*phases):
+    """Return the number of changes that are sent in each phase."""
+    ledger, debouncer, counts = Ledger(), Debouncer(2), []
+    for number, found in enumerate(phases):
+        before, seen = ledger.number, [of_backup(p.key, p.text, p.remedy, p.gist) for p in found]
+        for second in range(5):
+            ledger = debouncer.step(ledger, seen, 5 * number + second, FRIDAY)
+        counts.append(ledger.number - before)
+    return counts
+
+
+def test_another_failure_is_sent_and_the_same_is_not():
+    many = {f"vm{n}": "bad" for n in range(30)}
+    errors = [{"a": "no pack-1"}, {"a": "no pack-2"}, {"a": "full"}, many, many | {"z": "bad"}]
+    runs = [Outcome(errors=each).ending(RunRecord(slot=FRIDAY), FRIDAY) for each in errors]
+    assert messages(*(problems(NIGHTLY, run) for run in runs)) == [1, 0, 1, 1, 1]
+    crowd = [status.Problem(str(n), "", "") for n in range(MOST_ALERTS + 2)]
+    assert messages(crowd[:-1], crowd)[1] == 1
+
+
+def test_thousands_of_overdue_disks_are_one_alert_that_is_repeated_when_it_gets_worse():
+    def late(ages, after_s):
+        return status._overdue_disks(ages, {"s": NIGHTLY}, FRIDAY + after_s)
+
+    ages = [Age(f"vm{n}", n, "t", "s", 0, FRIDAY + HOUR * (not n)) for n in range(5000)]
+    phases = [late(ages, 1), *(late(ages[:4500], after) for after in (2, 2 * HOUR, DAY))]
+    assert messages(*phases) == [1, 0, 1, 1]
