@@ -31,7 +31,7 @@ from sheepfs.api.schedules import status
 from sheepfs.api.schedules.leases import LEASE_S
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
-from sheepfs.api.schedules.taking import FLAW, Taker, split
+from sheepfs.api.schedules.taking import FLAW, GROUP_S, Taker, split
 from sheepfs.cluster.holder_requests import OnProgress, ask, ignore_progress
 from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -133,8 +133,10 @@ class Freezer:
             # It may be only the thaw that has failed.
             taken = await taker.taken()
             disks = [disk for disk in disks if disk.id not in taken]
-        for group in split(disks):
-            await taker.somehow(group, flaw, Outcome())
+        # The host's other guests are waiting; the requester takes what is left.
+        with trio.move_on_after(GROUP_S + MAX_FROZEN_S):
+            for group in split(disks):
+                await taker.somehow(group, flaw, Outcome())
 
     async def _wait_for_thaw(self, guest: Guest) -> None:
         """Wait while a guest is frozen by a service that died, until `thaw_leftovers` may act."""

@@ -8,6 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -32,6 +33,8 @@ from sheepfs.api.schedules.records import (
 )
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import plain_errors
+
+log = logging.getLogger(__name__)
 
 GROUPS_AT_ONCE = 4
 POLL_S = 2.0
@@ -104,7 +107,7 @@ async def _attempt(
         # Left open, it is finished at once; after an error, by the retry.
         ended = replace(ended, is_open=outcome.has_skipped and not ended.errors)
         await leases.release(client, held, ended)
-    return ended
+    return ended if is_service else replace(ended, tag=held.run.tag)
 
 
 class _Runs:
@@ -150,6 +153,8 @@ class _Runs:
         if not self._live:
             return False
         self.record = run
+        for what, why in run.errors.items():
+            log.error("schedule %s: %s: %s", held.name, what, why)
         self._retry_s = FIRST_RETRY_S if is_due else min(2 * self._retry_s, LAST_RETRY_S)
         outcome.errors, outcome.notes, outcome.verified_to = {}, [], None
         outcome.has_skipped = outcome.has_conflict = False
