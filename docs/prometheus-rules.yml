@@ -95,6 +95,20 @@ groups:
         annotations:
           summary: "No host has exported the metadata lately"
           description: "Run sheepctl metadata backup on a metadata host, and look at sheepfs-export.timer."
+      - alert: SheepfsBackupOverdue
+        expr: sum by (target) (max by (target, vdi) (sheepfs_backup_overdue)) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} disks have no recent backup in {{ $labels.target }}"
+          description: "sheepctl cluster status names them."
+      - alert: SheepfsSchedulersGone
+        expr: count(count_over_time(sheepfs_alerts_open[7d])) unless count(sheepfs_alerts_open)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No scheduler reports the age of backups any more"
+          description: "Look at sheepfs-scheduler on each host."
       - alert: SheepfsSlowWrites
         expr: histogram_quantile(0.99, sum by (le, vdi) (rate(sheepfs_vdi_write_seconds_bucket[5m]))) > 0.5
         for: 10m

@@ -182,6 +182,26 @@ async def test_a_schedule_finds_rot_heals_and_reports_until_the_points_are_gone(
         assert "schedule:s:damaged" not in await keys_of_problems(client)
 
 
+async def test_retention_spares_the_snapshot_and_the_base_of_a_manual_backup(
+    repository, monkeypatch
+) -> None:
+    write_point = sending.write_point
+
+    async def overtaken(*arguments, **more):
+        await running.run_now(site.client, "s")
+        await running.run_now(site.client, "s")
+        return await write_point(*arguments, **more)
+
+    async with sites() as (site, _):
+        await add(site.client, every_s=86400, keep=Keep(last=2))
+        base, tag = [(await running.run_now(site.client, "s")).tag for _ in range(2)]
+        await sending.run(site.client, repository, f"{VM}@{base}")
+        monkeypatch.setattr(sending, "write_point", overtaken)
+        assert (await sending.run(site.client, repository, f"{VM}@{tag}")).since == base
+        await running.run_now(site.client, "s")
+        assert len(await snapshots.list_all(site.client)) == 3
+
+
 async def test_prune_keeps_older_points_while_the_newest_is_known_to_be_rotten(repository) -> None:
     async with sites() as (site, _):
         a, b = [await send(site, repository, tag) for tag in "ab"]

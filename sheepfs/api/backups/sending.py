@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from sheepfs.api import snapshots
-from sheepfs.api.backups import history, targets
+from sheepfs.api.backups import history, in_use, targets
 from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point, versions_of
 from sheepfs.api.backups.repository import Listing, Repository
@@ -93,6 +93,8 @@ async def run(
             raise
         for old in await snapshots.list_all(client, found.id):
             if old.id < taken.id and old.record.attributes.get(TAKEN_FOR) == repository.name:
+                if await in_use.is_marked(client.catalog, old.id):
+                    continue
                 with suppress(SnapshotProtectedError):
                     await snapshots.delete(client, old.id, missing_ok=True)
     return done
@@ -122,7 +124,7 @@ async def back_up(
         access = Access(cluster, exact_names=True)
         found = await access.find(info.vdi_name, info.tag)
         inventory = inventory or Inventory(repository)
-        done = await _Backup(access, repository, inventory, found, schedule).run(full)
+        done = await _Backup(access, repository, inventory, found, schedule).run(client, full)
     if not targets.is_url(repository.name):
         await history.note_success(client, repository.name, done.point)
     return done
@@ -157,7 +159,7 @@ class _Backup:
         self._schedule = schedule
         self._data = 0
 
-    async def run(self, full: bool) -> BackedUp:
+    async def run(self, client: Client, full: bool) -> BackedUp:
         found, listing = self._found, await self._repository.listing()
         siblings = await self._access.snapshots(found)
         # The snapshot itself, those before it, then those after it; the nearest first.
@@ -172,10 +174,12 @@ class _Backup:
                     return BackedUp(point, False, "", 0)
             if points:
                 try:
-                    return await self._write(listing, siblings, (other, points[-1]))
+                    async with in_use.marked(client.catalog, {found.snapshot, other.snapshot}):
+                        return await self._write(listing, siblings, (other, points[-1]))
                 except BaseLostError as error:
                     note(f"{found} cannot build on {other}: {error}")
-        return await self._write(listing, siblings, None)
+        async with in_use.marked(client.catalog, {found.snapshot}):
+            return await self._write(listing, siblings, None)
 
     def _is_of_this(self, point: Point) -> bool:
         found = self._found
