@@ -105,10 +105,11 @@ class SegmentSharing:
             origins, table = _origins(oid, theirs), await self._table(oid)
             sent = {n: data for n, data in patch.content().items() if data and table.addresses[n]}
             blocks = {n: Block(data, table.checksums[n], origins[n]) for n, data in sent.items()}
-            shared, like = await patching.from_relatives(self._store, oid, blocks)
-            renamed = (n for n in blocks if table.sources[n] == layer_of(oid) != origins[n])
-            if moved := {n: Block(source=origins[n], holder=oid) for n in renamed} | shared:
-                await self._put(table, moved, like)
+            with self._store.segments.keep_addresses():
+                shared, like = await patching.from_relatives(self._store, oid, blocks)
+                renamed = (n for n in blocks if table.sources[n] == layer_of(oid) != origins[n])
+                if moved := {n: Block(source=origins[n], holder=oid) for n in renamed} | shared:
+                    await self._put(table, moved, like)
         except SheepError as error:
             self._store.health.check()
             log.info("%s keeps its own copy of shared blocks: %s", describe_oid(oid), error)
@@ -137,6 +138,11 @@ class SegmentSharing:
         Its heirs go first. It forgets the packs that none of its blocks is in.
         Durability: all of it, on return. Ordering: each object is held while it is changed.
         """
+        with self._store.segments.keep_addresses():
+            await self._adopt(oid, wanted, check)
+        await self._flush()
+
+    async def _adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
         store, table, has = self._store, await self._table(oid), await self._holdings(oid)
         if moves := _to_packs(table, wanted):
             await self._allow_packs()
@@ -159,7 +165,6 @@ class SegmentSharing:
             except (RetryableError, CorruptError) as error:
                 log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
         await self._rebase(oid, wanted, check)
-        await self._flush()
 
     async def _rebase(
         self,

@@ -5,7 +5,8 @@ Always holds: these agree with `Record.slot` and `Record.table`, and never wait 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
@@ -72,3 +73,8 @@ def run(state: State, name: int, start: int, end: int) -> bytearray:
         at, to = has.index(block) * PLACED_SIZE + 2, (block - start) * _SIZE
         table[to : to + _SIZE] = slots[at : at + _SIZE]
     return table
+
+
+def breaks(addresses: Sequence[int]) -> int:
+    """Count the stored blocks that do not lie behind a stored predecessor: each costs a read."""
+    return len([1 for last, this in pairwise(addresses) if this != last + 1 and last and this])

@@ -31,6 +31,8 @@ class Sizes(NamedTuple):
     cache: int = 1 << 13
     delta: int = 24
     """Slots that a record holds itself; at most 48, or it might not fit in a page."""
+    breaks: int = 16
+    """Reads that moving blocks together has to save. Runs of twice as many blocks stay."""
 
     @classmethod
     def of_drive(cls, total_bytes: int) -> Sizes:

@@ -102,7 +102,7 @@ def adopt_other_version(put):
 @bug
 def heir_forgotten_at_punch(put):
     """Heirs do not adopt."""
-    edit(put, SegmentSharing, "adopt", "if addresses else", "if False else")
+    edit(put, SegmentSharing, "_adopt", "if addresses else", "if False else")
 
 
 @bug

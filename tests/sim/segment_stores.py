@@ -9,7 +9,7 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
-from storaged.segments import draft, startup
+from storaged.segments import draft, relocation, startup
 from storaged.segments.cache import ColdError
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.journal import Journal
@@ -25,6 +25,7 @@ _SIZES = {
     "unplaced": (16, 1 << 14),
     "cache": (1, 4, 1 << 13),
     "delta": (0, 4, 24),
+    "breaks": (1, 2, 16),
 }
 _EVENTS = {
     "cold pages": (ColdError, "__init__"),
@@ -33,6 +34,7 @@ _EVENTS = {
     "spills": (draft.Draft, "_spill"),
     "large writes": (Journal, "_write_durably"),
     "checkpoints": (Checkpoints, "_checkpoint"),
+    "moves": (relocation, "plan"),
     "replayed appends": (startup, "_redo"),
 }
 EXPECTED = tuple(_EVENTS)

@@ -53,7 +53,8 @@ class ConvertingObjects(SegmentObjects):
 
     async def run(self, turn: Turn) -> None:
         """Convert all, and then get out of the way."""
-        await self.worker.run(turn)
+        with self.segments.keep_addresses():
+            await self.worker.run(turn)
         self.unready = ()
         self.segments.watch(self.mirror.follow)
 

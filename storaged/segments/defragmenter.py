@@ -1,0 +1,107 @@
+"""When scattered blocks are moved together: after a long read has found them so.
+
+Always holds:
+- What nobody reads in sequence is never rewritten, and a move changes no byte that is read (I16).
+- It makes at most one row in a tick, and none on a drive that is nearly full (I18).
+- Its list is a hint. What a start, a pause or a conflict loses of it, the next read enters again.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from sheepfs.core.errors import ObjectNotFoundError
+from sheepfs.core.withheld import is_intact
+from storaged.segments import reading, relocation
+from storaged.segments.admission import Admission
+from storaged.segments.draft import Draft
+from storaged.segments.keys import record_key
+from storaged.segments.record import PAGES
+from storaged.segments.relocation import Relocation, Window
+from storaged.segments.state import State
+from storaged.segments.tasks import Task
+
+MOST_WAITING = 1 << 14
+_RECORDS_PER_TICK = 8
+_LEAST_FREE = 0.1
+"""Of the drive. A file system's snapshot may keep the old blocks, so reads could fill it."""
+
+
+class Defragmenter:
+    """Goes through the objects that reads have reported, page by page."""
+
+    def __init__(self, state: State, admission: Admission) -> None:
+        self._state = state
+        self._admission = admission
+        self._waiting: OrderedDict[int, int] = OrderedDict()
+        """Name -> the next of its `PAGES`."""
+        self._is_running = False
+        self._rest_ticks = self._pauses = 0
+        state.on_scattered = self._note
+
+    @property
+    def has_work(self) -> bool:
+        return self._is_running or bool(self._waiting)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Move nothing meanwhile, for a caller that knows shared blocks by their addresses."""
+        self._pauses += 1
+        try:
+            yield
+        finally:
+            self._pauses -= 1
+
+    def _note(self, name: int) -> None:
+        if name not in self._waiting and len(self._waiting) < MOST_WAITING:
+            self._waiting[name] = PAGES[0]
+            self._state.on_accept({})  # An idle store gets no ticks.
+
+    def tick(self) -> bool:
+        """Count a tick; return whether a `step` is due."""
+        if self._is_running:
+            return False
+        self._rest_ticks -= 1
+        self._is_running = bool(self._waiting) and self._rest_ticks < 0 and not self._pauses
+        return self._is_running
+
+    def step(self) -> Task[None]:
+        """Deal with the next scattered page of the first object."""
+        state = self._state
+        name, first = self._waiting.popitem(last=False)
+        try:
+            with suppress(ObjectNotFoundError):
+                for page in range(first, PAGES.stop):
+                    window = yield from state.cache.one(Window, state, name, page)
+                    if window.records:
+                        self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
+                        self._waiting[name] = page + 1
+                        self._waiting.move_to_end(name, last=False)
+                        if window.chosen:
+                            yield from self._move(name, page, list(window.chosen))
+                        return
+        finally:
+            self._is_running = False
+
+    def _move(self, name: int, page: int, blocks: list[int]) -> Task[None]:
+        state = self._state
+        if not (yield from state.tasks.read(self._has_room)):
+            self._waiting.clear()
+            return
+        value = yield from state.cache.one(state.index.get, record_key(name))
+        table, data, found = yield from reading.contents(state, name, lambda _: blocks)
+        if all(is_intact(table.checksums[n], checksum) for n, checksum in found.items()):
+            row = Relocation(name, page, value, data)
+            yield from self._admission.apply([row], {Relocation: self._plan})
+
+    def _has_room(self) -> bool:
+        with suppress(OSError):
+            total, free = self._state.files.disk.space()
+            return free >= _LEAST_FREE * total
+        return False
+
+    def _plan(self, draft: Draft, row: Relocation) -> None:
+        if not self._pauses:
+            relocation.plan(draft, row)

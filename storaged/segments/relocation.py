@@ -1,0 +1,162 @@
+"""Which scattered blocks are worth moving together, and the row that moves them for a family.
+
+One row covers the blocks of one page of slots, and replaces each copy of that page once. So what
+was shared stays shared, and owners, versions and checksums stay as they are (S4, S6, I18).
+
+Always holds:
+- All that name a block move with it in the same row. What is retired stays for the sweeper, and
+  what a lost page may name stays too.
+- A move lessens the breaks of the whole family, so two readers cannot undo each other's moves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import groupby, pairwise
+from typing import NamedTuple
+
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
+from storaged.segments import lookup
+from storaged.segments.draft import Draft
+from storaged.segments.keys import family_range, name_in, record_key
+from storaged.segments.record import (
+    FIRST_PAGE,
+    LOST_PAGE,
+    PAGE_SLOTS,
+    PLACED_SLOT,
+    SLOT,
+    Record,
+    spilled,
+)
+from storaged.segments.state import State
+
+MOST_RELATIVES = 128
+"""One step looks at them all (I16). In a larger family, only private blocks move."""
+_BLOCKS_PER_BREAK = 8
+"""At most so many are rewritten to save one read."""
+
+
+class Relocation(NamedTuple):
+    """Blocks of one of `PAGES`, by number, as they were read while the record had `value`."""
+
+    name: int
+    page: int
+    value: bytes
+    blocks: Mapping[int, bytes]
+
+
+class Window:
+    """The blocks of one page of an object, as of this step. Raises as `State.record` does.
+
+    `chosen`: block -> address, of those to move; none unless that pays.
+    """
+
+    def __init__(self, state: State, name: int, page: int) -> None:
+        self._state, self._page = state, page
+        first = (page - FIRST_PAGE) * PAGE_SLOTS
+        self._blocks = range(first, min(first + PAGE_SLOTS, BLOCKS_PER_OBJECT))
+        self.records: list[Record] = []
+        self.chosen: dict[int, int] = {}
+        own = self._addresses(name)
+        if lookup.breaks(own) < state.sizes.breaks:
+            return
+        family = _family(state, name)
+        self.records = [state.record(each) for each in family or [name]]
+        tables = [self._addresses(each.name) for each in self.records]
+        owned = self._owned(tables, bool(family))
+        pool = state.data.pool
+        # Half of the pool is left to clients.
+        scattered = _scattered(own, owned, 2 * state.sizes.breaks)[: len(pool) // 2]
+        moves = dict(zip(map(own.__getitem__, scattered), reversed(pool), strict=False))
+        least = max(state.sizes.breaks, len(moves) // _BLOCKS_PER_BREAK)
+        if _saved(own, moves) >= least and sum([_saved(each, moves) for each in tables]) >= least:
+            self.chosen = {first + at: own[at] for at in scattered}
+
+    def _addresses(self, name: int) -> list[int]:
+        slots = lookup.run(self._state, name, self._blocks.start, self._blocks.stop)
+        return memoryview(slots).cast("Q")[::3].tolist()
+
+    def _owned(self, tables: Sequence[list[int]], is_whole_family: bool) -> set[int]:
+        """Return the addresses that `records` own; none if their pages cannot be replaced."""
+        cache, owned, pages = self._state.cache, set(), set()
+        for record, table in zip(self.records, tables, strict=True):
+            if record.page(cache, self._page) is LOST_PAGE:
+                return set()
+            mask = record.private | (record.shared if is_whole_family else 0)
+            owned.update([at for n, at in zip(self._blocks, table, strict=True) if mask >> n & 1])
+            if address := record.slot(cache, self._page)[0]:
+                pages.add(address)
+                if mask >> self._page & 1:
+                    owned.add(address)
+        return owned - {0} if pages <= owned else set()
+
+
+def plan(draft: Draft, row: Relocation) -> None:
+    """Fill a draft, or leave it empty if anything that matters has changed since the read."""
+    state, pool = draft.state, draft.state.data.pool
+    # Not just the slots: a guest can overwrite a block in place, and keep its checksum.
+    if state.index.get(record_key(row.name)) != row.value:
+        return
+    window = Window(state, row.name, row.page)
+    if not window.chosen or not window.chosen.keys() <= row.blocks.keys():
+        return
+    moves = dict(zip(window.chosen.values(), reversed(pool), strict=False))
+    draft.new_blocks = len(moves)
+    draft.freed += moves
+    draft.taken += moves.values()
+    draft.bypassing = {moves[address]: row.blocks[n] for n, address in window.chosen.items()}
+    pages: dict[bytes, bytes] = {}
+    for record in window.records:
+        slots = record.slots.copy()
+        for n in slots.keys() & window.chosen.keys():
+            address, *rest = SLOT.unpack(slots[n])
+            slots[n] = SLOT.pack(moves.get(address, address), *rest)
+        if old := slots.get(row.page):
+            if old not in pages:
+                pages[old] = _replace_page(draft, record, row.page, moves)
+            slots[row.page] = pages[old]
+        if slots != record.slots:
+            record.slots = slots
+            draft.puts[record_key(record.name)] = record.encode()
+
+
+def _replace_page(draft: Draft, record: Record, position: int, moves: Mapping[int, int]) -> bytes:
+    """Return the slot of a page like a record's, but with the new addresses."""
+    old, page = record.slots[position], record.page(draft.state.cache, position)
+    first = (position - FIRST_PAGE) * PAGE_SLOTS
+    changed = [
+        PLACED_SLOT.pack(n, SLOT.pack(moves[slot[0]], slot[1], slot[2]))
+        for n, slot in enumerate(SLOT.iter_unpack(page[: PAGE_SLOTS * SLOT.size]), first)
+        if slot[0] in moves
+    ]
+    if not changed:
+        return old
+    draft.freed.append(SLOT.unpack(old)[0])
+    slots = b"".join(changed)
+    return draft.add_page(spilled(page, slots), old, slots)
+
+
+def _family(state: State, name: int) -> list[int]:
+    """Return all names that can share blocks with one, or none if they are too many."""
+    names: list[int] = []
+    start, end = family_range(place_of(name))
+    while start < end and len(names) <= MOST_RELATIVES:
+        items, start = state.index.scan(start, end)
+        names += [name_in(key) for key, _ in items]
+    return names if len(names) <= MOST_RELATIVES else []
+
+
+def _scattered(addresses: Sequence[int], movable: set[int], long: int) -> list[int]:
+    """Return the indexes of the short runs that follow or precede another."""
+
+    def is_short(run: range) -> bool:
+        return len(run) < long and movable.issuperset(addresses[run.start : run.stop])
+
+    starts = [n for n, (last, this) in enumerate(pairwise(addresses), 1) if this != last + 1]
+    runs = [range(*bounds) for bounds in pairwise([0, *starts, len(addresses)])]
+    stretches = [list(some) for are_short, some in groupby(runs, is_short) if are_short]
+    return [n for some in stretches if len(some) > 1 for run in some for n in run]
+
+
+def _saved(addresses: list[int], moves: Mapping[int, int]) -> int:
+    return lookup.breaks(addresses) - lookup.breaks([moves.get(at, at) for at in addresses])

@@ -1,0 +1,165 @@
+"""Long reads have scattered blocks moved together, for all records that share them."""
+
+import random
+
+import pytest
+
+from segments.rig import MEDIUM, Rig, block, oid
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments import lookup, relocation
+from storaged.segments.record import FIRST_PAGE
+from storaged.segments.rows import NOTHING, Move, quarantined
+
+COUNT = 200
+BASE = oid(1)
+
+
+@pytest.fixture
+def rig():
+    """`BASE` was filled in random order."""
+    rig = Rig(MEDIUM)
+    rig.write(BASE, 0, b"", NOTHING)
+    for n in random.Random(1).sample(range(COUNT), COUNT):
+        rig.write(BASE, n, block(n + 1))
+    rig.used()
+    return rig
+
+
+def addresses(rig, name):
+    return rig.call("table", name).addresses[:COUNT]
+
+
+def breaks(rig, name):
+    return lookup.breaks(addresses(rig, name))
+
+
+def idle(rig):
+    while rig.store.tick():
+        rig.rest()
+    rig.rest()
+
+
+def read_and_idle(rig, name):
+    data = rig.read(name, 0, COUNT)
+    idle(rig)
+    return data
+
+
+def test_only_what_is_read_in_sequence_is_rewritten(rig):
+    before = addresses(rig, BASE)
+    data = b"".join(rig.read(BASE, n) for n in range(COUNT))
+    assert not rig.call("verify", BASE)
+    idle(rig)
+    assert addresses(rig, BASE) == before
+    wakes = []
+    rig.store.watch(wakes.append)
+    rig.read(BASE, 0, 32)
+    assert wakes
+    idle(rig)
+    assert (breaks(rig, BASE), rig.read(BASE, 0, COUNT)) == (0, data)
+
+
+def test_heirs_and_the_quarantine_move_along_and_go_on_sharing_blocks_and_pages(rig):
+    for serial in range(2, 12):
+        rig.write(oid(serial), serial, block(1000 + serial), oid(serial - 1))
+    rig.apply(Move(oid(5), rig.stat(oid(5)).version, quarantined(oid(5), 1)))
+    names = rig.call("family", BASE)
+
+    def everything():
+        used = rig.used(), rig.store.usage().tables
+        return used, [(rig.stat(name), rig.read(name, 0, COUNT)) for name in reversed(names)]
+
+    before = everything()
+    idle(rig)
+    rig.restart()
+    assert everything() == before
+    assert max(breaks(rig, name) for name in names) <= 4
+
+
+def test_clones_do_not_take_a_template_apart():
+    rig = Rig(MEDIUM)
+    rig.write(BASE, 0, block(1) * COUNT, NOTHING)
+    for serial in (2, 3):
+        rig.write(oid(serial), 0, b"", BASE)
+        for n in range(serial, COUNT, 5):
+            rig.write(oid(serial), n, block(n))
+    before = addresses(rig, BASE)
+    for serial in (2, 3):
+        read_and_idle(rig, oid(serial))
+    assert addresses(rig, BASE) == before
+
+
+def test_long_runs_stay(rig):
+    rig.write(BASE, 40, block(7) * 70)
+    before = addresses(rig, BASE)
+    read_and_idle(rig, BASE)
+    assert breaks(rig, BASE) == 2
+    assert addresses(rig, BASE)[40:110] == before[40:110]
+
+
+def test_in_a_large_family_only_private_blocks_move(rig, monkeypatch):
+    monkeypatch.setattr(relocation, "MOST_RELATIVES", 1)
+    rig.write(oid(2), 0, b"", BASE)
+    for n in reversed(range(60)):
+        rig.write(oid(2), n, block(1000 + n))
+    before = addresses(rig, BASE)
+    for name in (BASE, oid(2)):
+        assert read_and_idle(rig, name) == rig.read(name, 0, COUNT)
+    assert addresses(rig, BASE) == before
+    assert lookup.breaks(addresses(rig, oid(2))[:60]) == 0
+    assert rig.used() == COUNT + 60
+
+
+def test_a_damaged_block_stays_damaged(rig):
+    rig.state.files.write({addresses(rig, BASE)[100]: block(5)})
+    rig.read(BASE, 0, 64)
+    idle(rig)
+    assert rig.call("verify", BASE) == [100]
+
+
+def test_what_a_lost_page_may_name_stays(rig):
+    rig.write(oid(2), 0, block(9) * 70, BASE)
+    rig.used()
+    data, files = rig.read(oid(2), 0, COUNT), rig.state.files
+    address = rig.state.record(oid(2)).slot(None, FIRST_PAGE)[0]
+    page = files.read(address, 1)
+    files.write({address: bytes(BLOCK_SIZE)})
+    rig.state.cache.pages.clear()
+    with pytest.raises(CorruptError):
+        rig.read(oid(2), 100)
+    read_and_idle(rig, BASE)
+    files.write({address: page})
+    assert rig.used() == COUNT + 70
+    assert rig.read(oid(2), 0, COUNT) == data
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_a_write_during_a_move_is_kept(rig, steps):
+    rig.read(BASE, 0, COUNT)
+    rig.store.tick()
+    for _ in range(steps):
+        rig.step()
+    rig.write(BASE, 3, block(777))
+    idle(rig)
+    assert rig.read(BASE, 3) == block(777)
+
+
+def test_a_pause_also_stops_a_move_that_has_begun(rig):
+    before = addresses(rig, BASE)
+    rig.read(BASE, 0, COUNT)
+    rig.store.tick()
+    with rig.store.keep_addresses():
+        for _ in range(3):
+            rig.rest()
+            rig.store.tick()
+        assert addresses(rig, BASE) == before
+    idle(rig)
+    assert addresses(rig, BASE) != before
+
+
+def test_nothing_moves_on_a_drive_that_is_nearly_full(rig):
+    before = addresses(rig, BASE)
+    rig.disk.fill(500 * BLOCK_SIZE)
+    read_and_idle(rig, BASE)
+    assert addresses(rig, BASE) == before
