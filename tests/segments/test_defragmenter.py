@@ -74,7 +74,7 @@ def test_heirs_and_the_quarantine_move_along_and_go_on_sharing_blocks_and_pages(
     idle(rig)
     rig.restart()
     assert everything() == before
-    assert max(breaks(rig, name) for name in names) <= 4
+    assert max(breaks(rig, name) for name in names) < MEDIUM.breaks
 
 
 def test_clones_do_not_take_a_template_apart():
