@@ -39,11 +39,12 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended))
         blocks = {n: block for n, block in blocks.items() if n not in mended}
-    shared, like = await from_relatives(store, oid, blocks)
-    if not patch.damaged and unsent.difference(shared):
-        raise _changed(oid)
-    stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
-    await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
+    with store.segments.keep_addresses():
+        shared, like = await from_relatives(store, oid, blocks)
+        if not patch.damaged and unsent.difference(shared):
+            raise _changed(oid)
+        stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
+        await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
     entry = store.comparable(oid)
     entry.damaged = patch.damaged
     store.directory.catalog.judge(entry, OK)

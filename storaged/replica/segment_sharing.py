@@ -66,10 +66,11 @@ class SegmentSharing:
             return EMPTY_TABLE, None
         sums = {n: place.checksum for n, place in first.packed().items()}
         sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
-        held = (await self._store.relatives(oid, sought)).held if sought else {}
-        for holder, slots in held.items():
-            read = await patching.read_held(self._store, holder, slots)
-            sums |= {n: found for n, found in read.found.items() if is_intact(slots[n][1], found)}
+        with self._store.segments.keep_addresses():
+            held = (await self._store.relatives(oid, sought)).held if sought else {}
+            for holder, slots in held.items():
+                read = await patching.read_held(self._store, holder, slots)
+                sums |= {n: got for n, got in read.found.items() if is_intact(slots[n][1], got)}
         return _ALL.pack(*[sums.get(n, 0) for n in BLOCKS]), first
 
     async def shared_patch(
@@ -198,8 +199,9 @@ class SegmentSharing:
         own = {n: Block(data, table.checksums[n], origin) for n, data in blocks.items()}
         # Or else two heirs that unpack at once would both find nothing to share.
         async with self._requests.holding(base):
-            shared, like = await patching.from_relatives(self._store, oid, own)
-            await self._put(table, own | shared, like, check)
+            with self._store.segments.keep_addresses():
+                shared, like = await patching.from_relatives(self._store, oid, own)
+                await self._put(table, own | shared, like, check)
         await self._flush()
         return set(blocks)
 

@@ -19,7 +19,7 @@ from storaged.segments.admission import Admission
 from storaged.segments.draft import Draft
 from storaged.segments.keys import record_key
 from storaged.segments.record import PAGES
-from storaged.segments.relocation import Relocation, Window
+from storaged.segments.relocation import Relocation
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
 
@@ -43,7 +43,7 @@ class Defragmenter:
 
     @property
     def has_work(self) -> bool:
-        return self._is_running or bool(self._waiting)
+        return self._is_running or bool(self._waiting and not self._pauses)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -53,10 +53,15 @@ class Defragmenter:
             yield
         finally:
             self._pauses -= 1
+            self._wake()
 
     def _note(self, name: int) -> None:
         if name not in self._waiting and len(self._waiting) < MOST_WAITING:
             self._waiting[name] = PAGES[0]
+            self._wake()
+
+    def _wake(self) -> None:
+        if self.has_work:
             self._state.on_accept({})  # An idle store gets no ticks.
 
     def tick(self) -> bool:
@@ -64,7 +69,7 @@ class Defragmenter:
         if self._is_running:
             return False
         self._rest_ticks -= 1
-        self._is_running = bool(self._waiting) and self._rest_ticks < 0 and not self._pauses
+        self._is_running = self.has_work and self._rest_ticks < 0
         return self._is_running
 
     def step(self) -> Task[None]:
@@ -74,7 +79,7 @@ class Defragmenter:
         try:
             with suppress(ObjectNotFoundError):
                 for page in range(first, PAGES.stop):
-                    window = yield from state.cache.one(Window, state, name, page)
+                    window = yield from relocation.survey(state, name, page)
                     if window.records:
                         self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
                         self._waiting[name] = page + 1

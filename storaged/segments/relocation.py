@@ -29,6 +29,7 @@ from storaged.segments.record import (
     spilled,
 )
 from storaged.segments.state import State
+from storaged.segments.tasks import Task
 
 MOST_RELATIVES = 128
 """One step looks at them all (I16). In a larger family, only private blocks move."""
@@ -53,16 +54,15 @@ class Window:
 
     def __init__(self, state: State, name: int, page: int) -> None:
         self._state, self._page = state, page
-        first = (page - FIRST_PAGE) * PAGE_SLOTS
-        self._blocks = range(first, min(first + PAGE_SLOTS, BLOCKS_PER_OBJECT))
+        self._blocks = _blocks(page)
         self.records: list[Record] = []
         self.chosen: dict[int, int] = {}
-        own = self._addresses(name)
+        own = _addresses(state, name, page)
         if lookup.breaks(own) < state.sizes.breaks:
             return
         family = _family(state, name)
         self.records = [state.record(each) for each in family or [name]]
-        tables = [self._addresses(each.name) for each in self.records]
+        tables = [_addresses(state, each.name, page) for each in self.records]
         owned = self._owned(tables, bool(family))
         pool = state.data.pool
         # Half of the pool is left to clients.
@@ -70,11 +70,7 @@ class Window:
         moves = dict(zip(map(own.__getitem__, scattered), reversed(pool), strict=False))
         least = max(state.sizes.breaks, len(moves) // _BLOCKS_PER_BREAK)
         if _saved(own, moves) >= least and sum([_saved(each, moves) for each in tables]) >= least:
-            self.chosen = {first + at: own[at] for at in scattered}
-
-    def _addresses(self, name: int) -> list[int]:
-        slots = lookup.run(self._state, name, self._blocks.start, self._blocks.stop)
-        return memoryview(slots).cast("Q")[::3].tolist()
+            self.chosen = {self._blocks[at]: own[at] for at in scattered}
 
     def _owned(self, tables: Sequence[list[int]], is_whole_family: bool) -> set[int]:
         """Return the addresses that `records` own; none if their pages cannot be replaced."""
@@ -89,6 +85,16 @@ class Window:
                 if mask >> self._page & 1:
                     owned.add(address)
         return owned - {0} if pages <= owned else set()
+
+
+def survey(state: State, name: int, page: int) -> Task[Window]:
+    """Return a window. By itself, it would load its family's pages one by one."""
+    cache = state.cache
+    own = yield from cache.one(_addresses, state, name, page)
+    if lookup.breaks(own) >= state.sizes.breaks:
+        family = yield from cache.one(_family, state, name)
+        yield from cache.each(lambda each: state.record(each).page(cache, page), family)
+    return (yield from cache.one(Window, state, name, page))
 
 
 def plan(draft: Draft, row: Relocation) -> None:
@@ -134,6 +140,16 @@ def _replace_page(draft: Draft, record: Record, position: int, moves: Mapping[in
     draft.freed.append(SLOT.unpack(old)[0])
     slots = b"".join(changed)
     return draft.add_page(spilled(page, slots), old, slots)
+
+
+def _blocks(page: int) -> range:
+    first = (page - FIRST_PAGE) * PAGE_SLOTS
+    return range(first, min(first + PAGE_SLOTS, BLOCKS_PER_OBJECT))
+
+
+def _addresses(state: State, name: int, page: int) -> list[int]:
+    blocks = _blocks(page)
+    return memoryview(lookup.run(state, name, blocks.start, blocks.stop)).cast("Q")[::3].tolist()
 
 
 def _family(state: State, name: int) -> list[int]:

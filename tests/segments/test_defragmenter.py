@@ -1,15 +1,22 @@
 """Long reads have scattered blocks moved together, for all records that share them."""
 
 import random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from storaged.engine.patching import apply_patch
+from storaged.engine.waiting import ask
+from storaged.replica.segment_sharing import SegmentSharing
 from storaged.segments import lookup, relocation
 from storaged.segments.record import FIRST_PAGE
 from storaged.segments.rows import NOTHING, Move, quarantined
+from storaged.segments.tasks import Inline
+from storaged.store.format import SUMS
+from storaged.store.patch import Patch
 
 COUNT = 200
 BASE = oid(1)
@@ -163,3 +170,74 @@ def test_nothing_moves_on_a_drive_that_is_nearly_full(rig):
     rig.disk.fill(500 * BLOCK_SIZE)
     read_and_idle(rig, BASE)
     assert addresses(rig, BASE) == before
+
+
+def test_a_long_pause_needs_no_ticks_and_its_end_asks_for_them(rig):
+    wakes = []
+    with rig.store.keep_addresses():
+        rig.read(BASE, 0, COUNT)
+        assert not rig.store.tick()
+        rig.store.watch(wakes.append)
+    assert wakes
+    idle(rig)
+    assert not breaks(rig, BASE)
+
+
+def test_the_cold_pages_of_a_family_are_read_together(rig, monkeypatch):
+    for serial in range(2, 42):
+        rig.write(oid(serial), serial, block(serial) * 32, BASE)
+    rig.used()
+    rig.read(BASE, 0, COUNT)
+    before, cache = breaks(rig, BASE), rig.state.cache
+    cache.pages.clear()
+    monkeypatch.setattr(rig.state.files, "read_cached", lambda *_: b"")
+    monkeypatch.setattr(cache, "_load", load := Mock(wraps=cache._load))
+    rig.store.tick()
+    rig.rest()
+    assert load.call_count < 10
+    assert breaks(rig, BASE) < before
+
+
+@pytest.mark.parametrize("step", ["at_hand", "patch", "move_to_base"])
+async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
+    async def relatives(name, sought):
+        found = await ask(rig.store.kin.find, name, sought, ())
+        rig.store.tick()
+        return found
+
+    heir, table = oid(2), rig.call("table", BASE)
+    sums = SUMS[BLOCKS_PER_OBJECT].pack(*table.checksums)
+    rig.write(heir, 0, block(1), NOTHING)
+    rig.read(BASE, 0, COUNT)
+    rig.rest()
+    rig.store.serve(Inline())
+    store = Mock(segments=rig.store, relatives=relatives)
+    store.table = store.stored = rig.store.now.table
+    store.directory.space.reserve_bytes = 0
+    sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
+    if step == "at_hand":
+        layout = Mock(packed=dict, names=lambda: table.sources)
+        assert await sharing.at_hand(oid(3), AsyncMock(return_value=layout)) == (sums, layout)
+    elif step == "patch":
+        patch = Patch(999, 0, sums, frozenset(), (), False, origins=table.sources)
+        await apply_patch(store, heir, patch, int)
+        assert addresses(rig, heir)[1:] == addresses(rig, BASE)[1:]
+    else:
+        await sharing.move_to_base(heir, BASE, {0: block(1)}, int)
+        assert addresses(rig, heir)[0] == addresses(rig, BASE)[0]
+
+
+@pytest.mark.parametrize("steps", range(7))
+def test_a_stop_during_a_move_keeps_all_rows(rig, steps):
+    data = rig.read(BASE, 0, COUNT)
+    rig.store.tick()
+    for _ in range(steps):
+        rig.step()
+    rig.write(oid(1, 1), 0, block(777), NOTHING)
+    rig.start_read = lambda work, done: None  # As after `DiskWork.finish`.
+    rig.rest()
+    rig.store.stop()
+    del rig.start_read
+    rig.restart()
+    assert (rig.read(BASE, 0, COUNT), rig.read(oid(1, 1), 0)) == (data, block(777))
+    assert rig.used() == COUNT + 1
