@@ -241,3 +241,15 @@ def test_a_stop_during_a_move_keeps_all_rows(rig, steps):
     rig.restart()
     assert (rig.read(BASE, 0, COUNT), rig.read(oid(1, 1), 0)) == (data, block(777))
     assert rig.used() == COUNT + 1
+
+
+def test_a_read_finds_breaks_between_ends_that_lie_in_line():
+    rig = Rig(MEDIUM)
+    rig.write(BASE, 0, block(1) * COUNT, NOTHING)
+    rig.write(oid(2), 0, b"", BASE)
+    for n in range(5, 160, 5):
+        rig.write(oid(2), n, block(n))
+    rig.delete(BASE)
+    rig.used()
+    read_and_idle(rig, oid(2))
+    assert breaks(rig, oid(2)) == 1
