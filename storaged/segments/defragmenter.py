@@ -24,6 +24,8 @@ from storaged.segments.state import State
 from storaged.segments.tasks import Task
 
 MOST_WAITING = 1 << 14
+KEPT_TICKS = 72_000
+"""An object leaves the list after two hours: large families that gain nothing could take days."""
 _RECORDS_PER_TICK = 8
 _LEAST_FREE = 0.1
 """Of the drive. A file system's snapshot may keep the old blocks, so reads could fill it."""
@@ -35,10 +37,10 @@ class Defragmenter:
     def __init__(self, state: State, admission: Admission) -> None:
         self._state = state
         self._admission = admission
-        self._waiting: OrderedDict[int, int] = OrderedDict()
-        """Name -> the next of its `PAGES`."""
+        self._waiting: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        """Name -> the next of its `PAGES`, and the tick at which it expires. Oldest first."""
         self._is_running = False
-        self._rest_ticks = self._pauses = 0
+        self._ticks = self._rest_ticks = self._pauses = 0
         state.on_scattered = self._note
 
     @property
@@ -57,7 +59,7 @@ class Defragmenter:
 
     def _note(self, name: int) -> None:
         if name not in self._waiting and len(self._waiting) < MOST_WAITING:
-            self._waiting[name] = PAGES[0]
+            self._waiting[name] = PAGES[0], self._ticks + KEPT_TICKS
             self._wake()
 
     def _wake(self) -> None:
@@ -68,21 +70,24 @@ class Defragmenter:
         """Count a tick; return whether a `step` is due."""
         if self._is_running:
             return False
+        self._ticks += 1
         self._rest_ticks -= 1
+        while self._waiting and next(iter(self._waiting.values()))[1] < self._ticks:
+            self._waiting.popitem(last=False)
         self._is_running = self.has_work and self._rest_ticks < 0
         return self._is_running
 
     def step(self) -> Task[None]:
         """Deal with the next scattered page of the first object."""
         state = self._state
-        name, first = self._waiting.popitem(last=False)
+        name, (first, expiry) = self._waiting.popitem(last=False)
         try:
             with suppress(ObjectNotFoundError):
                 for page in range(first, PAGES.stop):
                     window = yield from relocation.survey(state, name, page)
                     if window.records:
                         self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
-                        self._waiting[name] = page + 1
+                        self._waiting[name] = page + 1, expiry
                         self._waiting.move_to_end(name, last=False)
                         if window.chosen:
                             yield from self._move(name, page, list(window.chosen))

@@ -11,7 +11,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.engine.patching import apply_patch
 from storaged.engine.waiting import ask
 from storaged.replica.segment_sharing import SegmentSharing
-from storaged.segments import lookup, relocation
+from storaged.segments import defragmenter, lookup, relocation
 from storaged.segments.record import FIRST_PAGE
 from storaged.segments.rows import NOTHING, Move, quarantined
 from storaged.segments.tasks import Inline
@@ -253,3 +253,11 @@ def test_a_read_finds_breaks_between_ends_that_lie_in_line():
     rig.used()
     read_and_idle(rig, oid(2))
     assert breaks(rig, oid(2)) == 1
+
+
+def test_what_waits_too_long_is_left_to_the_next_read(rig, monkeypatch):
+    monkeypatch.setattr(defragmenter, "KEPT_TICKS", 1)
+    read_and_idle(rig, BASE)
+    assert 0 < breaks(rig, BASE) <= 30, "only the first page was to move"
+    read_and_idle(rig, BASE)
+    assert breaks(rig, BASE) == 0
