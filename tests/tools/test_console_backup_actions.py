@@ -66,6 +66,7 @@ async def test_a_backup_shows_progress_and_failure_and_few_run_at_once(console, 
 
 async def test_a_schedule_is_created_and_a_refused_form_keeps_its_values(console):
     alice = await console.user()
+    assert "No schedules yet" in (await alice.get("/backups")).text
     page = await alice.send("/backups", **NIGHTLY, freeze="yes", standby="nas")
     assert "You created the schedule nightly" in page.text
     assert "backup to nas" in page.text

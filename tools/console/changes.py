@@ -272,7 +272,7 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
                 raise
             advice = f"sheepfs-console.service may need ReadWritePaths={target.url}"
             raise DeniedError(f"{error}; {advice}") from error
-        return Done(f"backed up {disk.name} to {target.name}: {format_size(done.data)} of data")
+        return Done(f"backed up {disk.name} to {target.name}: {format_size(done.data)} was new")
 
     return Later(f"backing up {disk.name} to {target.name}", do, disk.record.id, is_backup=True)
 
