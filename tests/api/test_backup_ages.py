@@ -209,6 +209,23 @@ async def test_a_snapshot_that_hangs_stops_no_other_disk_of_its_host(client, two
 
 
 @simulated
+async def test_backups_go_on_when_each_run_is_overtaken_by_the_next(client, two):
+    take_missing = running._take_missing
+
+    async def slowly(*arguments):
+        await take_missing(*arguments)
+        await trio.sleep(8)
+
+    with target() as engine, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(running, "_take_missing", slowly)
+        patch.setattr(taking, "GROUP_S", 120)
+        await add(client, every_s=3, backup="t")
+        async with serving(client):
+            with trio.fail_after(30):
+                await sent(engine, "v1.raw", 1)
+
+
+@simulated
 async def test_retention_spares_what_another_process_reads_and_expires_deleted_disks(client, two):
     disk = await vdis.create(client, "a.raw", MIB)
     await add(client, every_s=DAY, keep=Keep(last=2))

@@ -210,10 +210,11 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
 
 
 async def _send(client: Client, held: Claim, outcome: Outcome) -> None:
-    """Back up the run's snapshots, except those that a later run has overtaken."""
+    """Back up the run's snapshots, or in their place those of a run that has overtaken it."""
     if held.schedule.backup:
-        newest = {each.vdi_id: each for each in await taking.made_by(client, held.name)}
-        taken = [each for each in newest.values() if each.tag == held.run.tag]
+        made = await taking.made_by(client, held.name)
+        newest = {each.vdi_id: each for each in made}
+        taken = [newest[each.vdi_id] for each in made if each.tag == held.run.tag]
         await offsite.back_up(client, held.name, held.schedule, taken, outcome, held.run)
 
 
