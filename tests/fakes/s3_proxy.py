@@ -95,6 +95,7 @@ class S3Proxy(ThreadingHTTPServer):
         self.upstream_port, self.tls = upstream_port, tls
         self.rule: Rule = lambda request: None
         self.seen: list[tuple[str, str]] = []
+        self._bodies: list[int] = []
         self.connections: set[object] = set()
         self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
 
@@ -105,6 +106,11 @@ class S3Proxy(ThreadingHTTPServer):
     def __exit__(self, *_: object) -> None:
         self.shutdown()
         self.server_close()
+
+    @property
+    def moved_bytes(self) -> int:
+        """Those of all bodies so far, in both directions; also of requests that were cut off."""
+        return sum(self._bodies)
 
     def access(self, access: S3Access) -> S3Access:
         """Return these credentials with the proxy as their endpoint."""
@@ -134,6 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _serve(self) -> None:
         length = int(self.headers.get("Content-Length", 0))
         request = Request(self.command, self.path, self.headers, self.rfile.read(length))
+        self.server._bodies.append(len(request.body))
         if len(request.body) < length:
             return self._reset()
         self.server.seen.append((request.method, request.path))
@@ -145,6 +152,7 @@ class _Handler(BaseHTTPRequestHandler):
         reply = failure if isinstance(failure, Reply) else self._forward(request)
         if failure is Fault.LOST_REPLY:
             return self._reset()
+        self.server._bodies.append(len(reply.body))
         self.send_response_only(reply.status)
         for name, text in reply.headers.items():
             if name.lower() not in ("content-length", "transfer-encoding", "connection"):
