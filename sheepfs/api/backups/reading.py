@@ -245,10 +245,13 @@ class _Blocks:
 
     def _put(self, offset: int, data: memoryview) -> None:
         for number, within, length in split(offset, len(data)):
-            if number not in self._objects:
-                spare = self._spare or [memoryview(bytearray(OBJECT_SIZE))]
-                self._objects[number] = spare.pop()
-            self._objects[number][within : within + length] = data[:length]
+            if length == OBJECT_SIZE:
+                self._objects[number] = data[:length]
+            else:
+                if number not in self._objects:
+                    spare = self._spare or [memoryview(bytearray(OBJECT_SIZE))]
+                    self._objects[number] = spare.pop()
+                self._objects[number][within : within + length] = data[:length]
             data = data[length:]
 
     def get(self, offset: int, length: int) -> bytes:
@@ -259,7 +262,7 @@ class _Blocks:
     def release(self, end: int) -> None:
         """Forget the objects below a block."""
         done = [number for number in self._objects if number * BLOCKS_PER_OBJECT < end]
-        self._spare += map(self._objects.pop, done)
+        self._spare += [each for each in map(self._objects.pop, done) if not each.readonly]
 
 
 def _only(owner: int) -> bytes:

@@ -66,8 +66,14 @@ class PartialFile:
 
     async def save(self, checkpoint: str) -> None:
         """Make earlier writes durable, then store a checkpoint; the next sync covers that."""
-        await trio.to_thread.run_sync(os.fdatasync, self._fd)
-        await trio.to_thread.run_sync(self._store, checkpoint)
+
+        def run() -> None:
+            os.fdatasync(self._fd)
+            # Reused pages are cheaper than fresh ones, and the host keeps its cache.
+            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            self._store(checkpoint)
+
+        await trio.to_thread.run_sync(run)
 
     async def scan(self) -> dict[int, int]:
         """Return the digest of each page, by reading the file."""
