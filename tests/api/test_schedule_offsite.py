@@ -10,7 +10,7 @@ from backups.in_memory import MemoryStore
 
 from api.test_operations import simulated
 from api.test_schedule_runs import add, ended, keys_of_problems, serving, tags, until
-from sheepfs.api.backups import pruning, restoring, sending, targets
+from sheepfs.api.backups import following, pruning, restoring, sending, targets
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
@@ -41,8 +41,8 @@ class Engine(Repository):
     async def points(self):
         return [self.point]
 
-    def newest(self, points):
-        return {point.name: point for point in points}
+    async def newest_points(self, repository):
+        return {point.name: point for point in await self.points()}
 
     async def back_up(self, client, repository, snapshot, schedule, inventory):
         self.calls.append(snapshot)
@@ -63,7 +63,8 @@ def fake_engine():
         targets: "get opened",
         sending: "back_up",
         pruning: "prune",
-        restoring: "newest update",
+        following: "newest_points",
+        restoring: "update",
     }
     with pytest.MonkeyPatch.context() as patch:
         for module, functions in names.items():

@@ -9,7 +9,7 @@ from dataclasses import replace
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups import following, pruning, restoring, sending, targets, verifying
 from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
@@ -178,7 +178,7 @@ async def apply(
         with outcome.step(step):
             with trio.move_on_after(list_s) as listing:
                 repository = await stack.enter_async_context(targets.opened(client, target))
-                points = restoring.newest(await repository.points())
+                points = await following.newest_points(repository)
             if listing.cancelled_caught:
                 raise UnreachableError(f"no answer within {list_s:g} s")
         cluster = client.session.config.cluster
