@@ -141,7 +141,7 @@ want_slow_test_tools() {
 
 # install_for_tests quick|all. Only the virtual environment is a must: a test names what it lacks.
 install_for_tests() {
-    local step steps=(fetch_guest_kernel fetch_prometheus fetch_seaweedfs fetch_minio)
+    local step steps=(fetch_guest_kernel fetch_guest_agent fetch_prometheus fetch_seaweedfs fetch_minio)
     want_runtime
     want_test_tools
     if [ "$1" = all ]; then
@@ -217,6 +217,13 @@ fetch_guest_kernel() {
         *) say "Debian has no $latest: tests that boot a guest are skipped" ;;
         esac
     fi
+}
+
+# For that guest, not for this machine. QEMU brings the libraries that it needs.
+fetch_guest_agent() {
+    [ -x "$cache_dir/qemu-guest-agent/usr/sbin/qemu-ga" ] && return 0
+    apt_update
+    unpack_package qemu-guest-agent "$cache_dir/qemu-guest-agent"
 }
 
 # A test has a real Prometheus look at a cluster. Installed, it would start a service.

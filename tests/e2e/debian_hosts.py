@@ -6,6 +6,7 @@ Always holds:
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import platform
@@ -303,6 +304,16 @@ class System:
         """Return the command line that runs a program on it."""
         inside = ["nsenter", f"--target={self._first}", "--all"]
         return [*inside, "env", "-i", f"PATH={PATH}", "HOME=/root", *argv]
+
+    @contextmanager
+    def on_its_network(self) -> Iterator[None]:
+        """Have this thread, and what it starts in the block, use the system's loopback."""
+        with open("/proc/thread-self/ns/net") as ours, self._network.open() as its:
+            assert not ctypes.CDLL(None).setns(its.fileno(), 0)
+            try:
+                yield
+            finally:
+                assert not ctypes.CDLL(None).setns(ours.fileno(), 0)
 
     def _link(self, state: str) -> None:
         self._ip("link", "set", "eth0", state)

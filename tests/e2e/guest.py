@@ -1,6 +1,6 @@
 """A guest for QEMU: Debian's cloud kernel, busybox, and a script that writes or verifies a disk.
 
-`tools/test` unpacks the kernel into .cache/guest-kernel; nothing of it is installed.
+`tools/test` unpacks the kernel and QEMU's guest agent into .cache; nothing of them is installed.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from fakes.waiting import DEADLINE_S
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 KERNEL_DIRECTORY = REPOSITORY / ".cache" / "guest-kernel"
+AGENT = REPOSITORY / ".cache/qemu-guest-agent/usr/sbin/qemu-ga"
 MODULES = ("virtio_pci", "virtio_blk", "ext4")
 PROGRAMS = ("mkfs.ext4", "e2fsck", "sqlite3")
 PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
@@ -95,6 +96,17 @@ case $(cat /proc/cmdline) in
         fstrim -v /mnt || fail fstrim
         ;;
     esac
+    ;;
+*task=agent*)
+    mkfs.ext4 -q -F /dev/vda && mount -t ext4 -o commit=3600 /dev/vda /mnt || fail mount
+    # Nothing but a freeze brings the lines to the disk.
+    echo 0 >/proc/sys/vm/dirty_writeback_centisecs
+    until test -c /dev/vport*p1; do sleep 0.1; done
+    qemu-ga --path /dev/vport*p1 --statedir /etc --pidfile /etc/agent.pid || fail qemu-ga &
+    while sleep 1; do
+        echo $((++line)) >>/mnt/lines || fail "write $line"
+        echo "WROTE $line"
+    done
     ;;
 *task=commit*)
     case $(cat /proc/cmdline) in *new*) mkfs.ext4 -q -F /dev/vda || fail mkfs ;; esac
@@ -267,8 +279,8 @@ def libraries(program: str) -> list[Path]:
     return [Path(path) for path in re.findall(r"(/\S+)", listed)]
 
 
-def build_guest(directory: Path, *, locking: bool = True) -> Guest:
-    """Make the initramfs below `directory`."""
+def build_guest(directory: Path, *, locking: bool = True, agent: bool = False) -> Guest:
+    """Make the initramfs below `directory`; the task `agent` needs one with `agent`."""
     kernel = kernel_image()
     if kernel is None:
         raise FileNotFoundError(f"no kernel in {KERNEL_DIRECTORY}: run tools/test once")
@@ -281,16 +293,16 @@ def build_guest(directory: Path, *, locking: bool = True) -> Guest:
     init = root / "init"
     init.write_text(INIT)
     init.chmod(init.stat().st_mode | stat.S_IXUSR)
-    for name in PROGRAMS:
+    for name in (*PROGRAMS, str(AGENT)) if agent else PROGRAMS:
         program = shutil.which(name, path=PATH)
         if program is None:
             raise FileNotFoundError(f"{name} is not installed")
-        shutil.copy(program, root / "bin" / name)
+        shutil.copy(program, root / "bin")
         for library in libraries(program):
             place = root / str(library).lstrip("/")
             place.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, place)
-    modules = module_closure(MODULES)
+    modules = module_closure((*MODULES, "virtio_console") if agent else MODULES)
     for path in modules:
         (root / "modules" / f"{path.name.partition('.')[0]}.ko").write_bytes(read_module(path))
     order = "\n".join(f"{path.name.partition('.')[0]}.ko" for path in modules)

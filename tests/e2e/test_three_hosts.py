@@ -69,8 +69,8 @@ def read_steps() -> Steps:
     return Steps(install, init.partition(" --disk")[0], look)
 
 
-def installed(steps: Steps, suite: str, directory: Path) -> list[Path]:
-    """Make the tree that all hosts have once the README's first command is done."""
+def installed(steps: Steps, suite: str, directory: Path, *more: str) -> list[Path]:
+    """Make the tree that all hosts have once the README's first command, and `more`, are done."""
     bare = debian_hosts.bare_tree(suite)
     packages = debian_hosts.packages(suite, directory / "packages")
     layer = Layer(directory / "installed", bare)
@@ -81,6 +81,8 @@ def installed(steps: Steps, suite: str, directory: Path) -> list[Path]:
         start = time.monotonic()
         debian_hosts.run_in_tree(layer.root, f"cd /root\n{steps.install}")
         print(f"{steps.install}: {time.monotonic() - start:.0f} s")
+        for command in more:
+            debian_hosts.run_in_tree(layer.root, command)
     finally:
         layer.unmount()
     return [layer.changes, bare]
@@ -106,8 +108,14 @@ def trees(request: pytest.FixtureRequest) -> Iterator[list[Path]]:
 @pytest.fixture
 def systems(trees: list[Path]) -> Iterator[list[System]]:
     """Five hosts on which the README's first command was typed."""
+    with made_of(trees, (*NAMES, SPARE, GUESTS)) as made:
+        yield made
+
+
+@contextmanager
+def made_of(trees: list[Path], names: Sequence[str]) -> Iterator[list[System]]:
+    """Give hosts that are still off, at 10.0.0.1 and on."""
     directory = Path(SCRATCH, f"sheepfs-three-hosts-{os.getpid()}")
-    names = (*NAMES, SPARE, GUESTS)
     hosts = Hosts(names, "10.0.0")
     layers: list[Layer] = []
     made: list[System] = []
