@@ -118,8 +118,9 @@ def _load(url: str) -> Apprise | None:
             return None
         if plugin is None:
             return None
-        # Plugins pass this on as `verify=` of requests, which also takes a path.
-        plugin.verify_certificate = plugin.verify_certificate and _authorities()
+        if plugin.verify_certificate:
+            # Plugins pass this on as `verify=` of requests, which also takes a path.
+            plugin.verify_certificate = _authorities()  # type: ignore[assignment]
         return notifier if notifier.add(plugin) else None
 
 
