@@ -24,7 +24,10 @@ _OFFSET = re.compile(r"(?:UTC|GMT)?([+-])([01]\d|2[0-3]|\d(?!\d))(?::?([0-5]\d)(
 
 
 class Period(NamedTuple):
-    """All that a written time stands for, such as the minute `18:30`; in seconds since 1970."""
+    """All that a written time stands for, such as the minute `18:30`; in seconds since 1970.
+
+    A day or an hour stands for its start: scripts use it to get what was before.
+    """
 
     start: float
     end: float
@@ -42,10 +45,8 @@ def read(text: str) -> tuple[Period, str]:
     first = wall.replace(tzinfo=_zone(found["zone"], wall) if found["zone"] else None)
     start = first.timestamp()
     if not found["hour"]:
-        return Period(start, (first + timedelta(1)).timestamp()), ""
-    length_s = 10 ** -len((found["fraction"] or "")[:6])
-    if not found["second"]:
-        length_s = 60 if found["minute"] else 3600
+        return Period(start, start + 1e-6), ""
+    length_s = 10 ** -len((found["fraction"] or "")[:6]) if found["second"] else 60
     meaning = ""
     if (again := first.replace(fold=1).timestamp()) > start:
         offset = f"{datetime.fromtimestamp(again, UTC).astimezone(first.tzinfo):%z}"

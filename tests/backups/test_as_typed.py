@@ -52,9 +52,9 @@ def test_every_printed_time_selects_its_point():
             assert points.choose_at(made, [], text) == [point], text
 
 
-def test_a_day_includes_its_points_and_the_time_in_a_tag_finds_that_one():
+def test_a_day_means_its_start_and_the_time_in_a_tag_finds_that_one():
     made = taken_at(EVENING - 86400) + taken_at(EVENING + 3, tag="nightly-2025-01-31-133000")
-    for text, index in (("2025-01-31", 1), ("2025-01-31-133000", 1), ("2025-01-31 18:29", 0)):
+    for text, index in (("2025-01-31", 0), ("2025-01-31-133000", 1), ("2025-01-31 18:29", 0)):
         assert points.choose_at(made, ["db"], text) == [made[index]]
     with pytest.raises(UsageError, match="future"):
         points.choose_at(made, ["db"], "2999-01-01")

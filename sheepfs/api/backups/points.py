@@ -179,7 +179,7 @@ def choose_at(points: Sequence[Point], texts: Sequence[str], at: str) -> list[Po
     chosen = _choose(points, early, texts, when)
     counts = Counter(name for name, _ in {(point.name, point.created) for point in meant})
     for point in chosen:
-        if point.id in ids and (counts[point.name] > 1 or end - start > 60):
+        if point.id in ids and counts[point.name] > 1:
             taken = moment(point.created, "%Y-%m-%d %H:%M:%S")
             note(f"--at {stamp} means up to its end: taking {point} of {taken}")
     return chosen
