@@ -12,11 +12,13 @@ first for a consistent view.
 
 from __future__ import annotations
 
+import re
 from array import array
-from collections import OrderedDict
-from collections.abc import AsyncGenerator, Iterator
+from collections import OrderedDict, defaultdict
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from operator import ne
 from typing import Protocol, TypeVar
 
 from sheepfs.core.errors import ProtocolError
@@ -54,6 +56,10 @@ class SummedObjects(Objects, Protocol):
 
     async def sums(self, oid: int) -> bytes:
         """Return the checksums of the object's 1,024 blocks, u64 little-endian; 0 is zeros."""
+        ...
+
+    async def try_blocks(self, oid: int, offsets: Sequence[int]) -> dict[int, bytes]:
+        """Return by offset those of the blocks that are to be had at once."""
         ...
 
 
@@ -103,6 +109,21 @@ class Image:
             batch = await gather(self._read_piece, pieces[first : first + IN_FLIGHT])
             parts += [data for _, data in batch]
         return b"".join(parts)
+
+    async def try_blocks(self, offsets: Iterable[int]) -> dict[int, bytes]:
+        """Read scattered whole blocks in few requests; `read` those that the result lacks."""
+        wanted: dict[int, list[int]] = defaultdict(list)
+        for offset in offsets:
+            if offset + BLOCK_SIZE <= self.size:
+                wanted[offset // OBJECT_SIZE].append(offset % OBJECT_SIZE)
+
+        async def fetch(index: int) -> dict[int, bytes]:
+            if not (layer := await self.owner(index)):
+                return {}
+            return await self._objects.try_blocks(data_object(layer, index), wanted[index])
+
+        found = await gather(fetch, list(wanted))
+        return {n * OBJECT_SIZE + at: data for n, some in found for at, data in some.items()}
 
     async def _read_piece(self, piece: tuple[int, int, int]) -> bytes:
         index, within, length = piece
@@ -319,10 +340,13 @@ def _bitmap(oid: int, data: bytes) -> int:
 
 def _differences(new: array[int], old: array[int]) -> Iterator[tuple[int, int, bool]]:
     """Yield the runs [first, stop) of blocks whose checksums differ, and whether they hold data."""
-    kinds = [None if sums[0] == sums[1] else sums[0] != 0 for sums in zip(new, old, strict=True)]
-    for first, stop, is_data in runs(kinds):
-        if is_data is not None:
-            yield first, stop, is_data
+    if old == _ZERO_SUMS and all(new):
+        yield 0, len(new), True
+        return
+    for found in re.finditer(b"\1\1*", bytes(map(ne, new, old))):
+        start, end = found.span()
+        for first, stop, is_data in runs(new[start:end], bool):
+            yield start + first, start + stop, is_data
 
 
 async def _batches(places: AsyncGenerator[_Place]) -> AsyncGenerator[list[_Place]]:

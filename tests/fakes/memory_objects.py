@@ -70,6 +70,9 @@ class MemoryObjects:
         start = offset - first * BLOCK_SIZE
         return data[start : start + length]
 
+    async def try_blocks(self, oid: int, offsets) -> dict[int, bytes]:
+        return {}
+
     async def extents(self, oid: int) -> bytes:
         blocks = await self._find("extents", oid)
         return sum(1 << i for i in blocks).to_bytes(OBJECT_SIZE // BLOCK_SIZE // 8, "little")

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import re
 import struct
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
@@ -34,6 +33,7 @@ _GONE = MAX_PIECES + 1
 _REQUEST_BLOCKS = 16
 """Asking for a piece costs about as much as reading this many blocks."""
 
+_IS_SET = b"\0".ljust(256, b"\1")
 _SEGMENT = struct.Struct("<BB")
 _PIECE = struct.Struct("<I4sIIIHH")
 RUN = struct.Struct("<HH")
@@ -70,7 +70,8 @@ Page: TypeAlias = dict[int, Segment]
 
 def runs_of(marks: bytes | bytearray) -> list[Run]:
     """Return the runs of bytes that are not zero."""
-    return [found.span() for found in re.finditer(rb"[^\0]+", marks)]
+    # Unlike a class of bytes, a first byte is searched for quickly.
+    return [found.span() for found in re.finditer(b"\1\1*", marks.translate(_IS_SET))]
 
 
 def mark(marks: bytearray, start: int, end: int, value: int) -> None:
@@ -107,8 +108,7 @@ class Compactor:
         for start, end in written:
             mark(wanted, start, end, 1)
         self._credit_blocks += wanted.count(1) / 8
-        counts = Counter(owners)
-        live = {n: counts[n] for n in range(1, len(segment.pieces) + 1)}
+        live = {n: owners.count(n) for n in range(1, len(segment.pieces) + 1)}
         worth = {n: live[n] / (segment.pieces[n - 1].blocks + _REQUEST_BLOCKS) for n in live}
         dropped = set()
         for number in sorted(live, key=worth.__getitem__):

@@ -9,7 +9,7 @@ Always holds:
 from __future__ import annotations
 
 from array import array
-from collections.abc import AsyncGenerator, Container, Mapping
+from collections.abc import AsyncGenerator, Container, Iterable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
@@ -18,7 +18,13 @@ from sheepfs.api.backups.repository import Repository, pack_name, page_name
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.backups.writing import Base, BaseLostError
 from sheepfs.api.transfer import digests
-from sheepfs.api.transfer.digests import EMPTY_TABLE, PAGE_OBJECTS, UNREADABLE, WHOLE_PAGE
+from sheepfs.api.transfer.digests import (
+    EMPTY_TABLE,
+    PAGE_OBJECTS,
+    SUM_BYTES,
+    UNREADABLE,
+    WHOLE_PAGE,
+)
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.feedback import note
 from sheepfs.volume.stored_image import Change, Image
@@ -43,6 +49,7 @@ class Source:
         self._touched: dict[int, int] = {}
         self._anew: set[int] = set()
         self._damage: Mapping[int, Container[str]] = {}
+        self._tables: dict[int, bytes] = {}
         self._audited: dict[int, dict[int, bytes]] = {}
 
     async def build_on(
@@ -95,6 +102,15 @@ class Source:
         """Read from the image."""
         return await self._image.read(offset, length)
 
+    async def try_blocks(self, offsets: Iterable[int]) -> dict[int, bytes]:
+        """See `Image.try_blocks`."""
+        return await self._image.try_blocks(offsets)
+
+    def known_sums(self, block: int, count: int) -> bytes:
+        """Return the checksums of some blocks; fewer if they are not at hand."""
+        number, first = divmod(block, BLOCKS_PER_OBJECT)
+        return self._tables.get(number, b"")[first * SUM_BYTES : (first + count) * SUM_BYTES]
+
     async def sums(self, segment: int) -> bytes:
         """Return the checksums of a segment's blocks."""
         page, within = divmod(segment, index.PAGE_SEGMENTS)
@@ -120,7 +136,7 @@ class Source:
                 lost = await self._lost(page)
                 mask = self._touched.get(page, 0) | sum(1 << n % PAGE_OBJECTS for n in lost)
                 old, mask, before = await self._old_tables(older, page, mask)
-            new = await digests.tables_of(self._image, page, mask)
+            self._tables = new = await digests.tables_of(self._image, page, mask)
             self.digests[page] = before ^ digests.of_tables(new)
             for number, table in new.items():
                 now, then = array("Q", table), array("Q", old.get(number, EMPTY_TABLE))

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import trio
 
@@ -52,6 +60,17 @@ class Contents(Protocol):
 
     def changes(self, older: Image) -> AsyncGenerator[Change]:
         """Yield the ranges that may differ, in order."""
+
+
+@runtime_checkable
+class _Shortcuts(Protocol):
+    """What `Contents` may offer besides."""
+
+    async def try_blocks(self, offsets: Iterable[int]) -> dict[int, bytes]:
+        """See `Image.try_blocks`."""
+
+    def known_sums(self, block: int, count: int) -> bytes:
+        """Return the checksums of some blocks; fewer if they are not at hand."""
 
 
 class Base(NamedTuple):
@@ -230,12 +249,25 @@ class _Writer:
             parts[run] = data.ljust(end - start, b"\0")
             self._moved(len(data))
 
-        await for_each(read, job.runs, min(len(job.runs), _READS_IN_FLIGHT))
+        at = job.number * index.SEGMENT_BYTES
+        single = {at + run[0] * BLOCK_SIZE: run for run in job.runs if run[1] - run[0] == 1}
+        if single and isinstance(self._image, _Shortcuts):
+            found = await self._image.try_blocks(single)
+            parts |= {single[offset]: data for offset, data in found.items()}
+            self._moved(len(found) * BLOCK_SIZE)
+        left = [run for run, data in parts.items() if not data]
+        await for_each(read, left, min(len(left), _READS_IN_FLIGHT))
         contents = b"".join((index.piece_header(job.runs), *parts.values()))
         parts.clear()
         label = piece_label(self._draft.id, job.number, job.runs[0][0])
-        sums = sums_of(memoryview(contents)[index.header_bytes(contents) :])
+        sums = self._sums(job, memoryview(contents)[index.header_bytes(contents) :])
         return job, await trio.to_thread.run_sync(self._repository.key.seal, label, contents), sums
+
+    def _sums(self, job: _NewPiece, data: memoryview) -> bytes:
+        known, at = b"", job.number * SEGMENT_BLOCKS
+        if isinstance(image := self._image, _Shortcuts):
+            known = b"".join(image.known_sums(at + start, end - start) for start, end in job.runs)
+        return known if len(known) // SUM_BYTES == len(data) // BLOCK_SIZE else sums_of(data)
 
     def _add(self, job: _NewPiece, sealed: bytes, sums: bytes) -> None:
         blocks = sum(end - start for start, end in job.runs)
