@@ -9,6 +9,8 @@ Always holds:
 
 from __future__ import annotations
 
+import math
+import secrets
 from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -40,7 +42,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.geometry import data_object, layer_of, map_object
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
-from sheepfs.core.names import DIGEST
+from sheepfs.core.names import DIGEST, LOSS
 from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord, SnapshotRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import POOL_SHIFT
@@ -106,17 +108,29 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
 
 
 async def _forget_digests(client: Client, losses: Assessment) -> None:
-    """Have backups compare anew the snapshots whose contents stale replicas may change."""
+    """Have backups compare anew the snapshots whose contents stale replicas may change.
+
+    The stamp keeps a backup that is running from noting what it has computed before.
+    """
+    stamp = {LOSS: secrets.token_hex(4)}
 
     def edit(record: SnapshotRecord) -> SnapshotRecord:
         rest = {key: text for key, text in record.attributes.items() if key != DIGEST}
-        return replace(record, attributes=rest)
+        return replace(record, attributes=rest | stamp)
 
     stale = {
         losses.names.get(what) for what, hit in losses.damage.items() if hit.old + hit.maps_old
     }
-    for each in await client.catalog.snapshots.all() if stale else ():
-        if each.file in stale and DIGEST in each.record.attributes:
+    done: set[int] = set()
+    while stale:
+        # Also a disk's later ones, even if they are taken meanwhile: they may inherit a digest.
+        found = sorted(await client.catalog.snapshots.all(), key=lambda each: each.record.id)
+        first = {each.record.vdi: each.record.id for each in found[::-1] if each.file in stale}
+        hit = [each for each in found if each.record.id >= first.get(each.record.vdi, math.inf)]
+        if not (due := [each for each in hit if each.record.id not in done]):
+            return
+        for each in due:
+            done.add(each.record.id)
             with suppress(SnapshotNotFoundError):
                 await client.catalog.snapshots.update(each.record.vdi, each.tag, edit)
 

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
 
 import pytest
 
 from backups.in_memory import BLOCK, ZEROS, Blocks, MemoryStore, back_up, restored
-from backups.test_bad_days import VM, send, sites
+from backups.test_bad_days import VM, change, send, sites
+from sheepfs.api import losses
+from sheepfs.api.analysis.loss_assessment import Assessment, Damage
 from sheepfs.api.backups import index, resuming, sending, writing
 from sheepfs.api.backups.inventory import mark
 from sheepfs.api.backups.pruning import prune
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
+from sheepfs.api.backups.source import Source
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.verifying import verify
-from sheepfs.core.errors import UnreachableError
+from sheepfs.api.transfer.access import Access
+from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.names import DIGEST
 
 DAY = 86400
 
@@ -207,6 +213,23 @@ async def test_a_point_without_a_digest_is_not_taken_for_its_snapshot() -> None:
         blocks = await restored(repository, done.point)
         assert b"".join(blocks.values()) == await site.contents(VM)
         assert not (await sending.back_up(site.client, repository, b.snapshot)).is_new
+
+
+@pytest.mark.parametrize("hit", ["start", "a"])
+@pytest.mark.parametrize("when", [(Source, "read"), (Access, "annotate")])
+async def test_a_backup_during_an_accepted_loss_notes_no_digest(repository, monkeypatch, hit, when):
+    async def after_a_loss(*arguments):
+        lost = Assessment(damage={"x": Damage(old=1)}, names={"x": f"vm@{hit}.raw"})
+        await losses._forget_digests(site.client, lost)
+        return await step(*arguments)
+
+    async with sites() as (site, _):
+        await sending.back_up(site.client, repository, "vm@start.raw")
+        snapshot, step = await change(site, "a"), getattr(*when)
+        monkeypatch.setattr(*when, after_a_loss)
+        with pytest.raises(SheepError, match="loss") if Source in when else nullcontext():
+            await sending.back_up(site.client, repository, snapshot)
+        assert DIGEST not in (await site.find(VM, "a")).attributes
 
 
 def test_golden_receipt() -> None:

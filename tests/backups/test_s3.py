@@ -104,6 +104,15 @@ def test_a_listing_that_may_be_incomplete_is_an_error(connect, proxy):
             list(store.list(""))
 
 
+def test_a_short_listing_takes_one_request(connect, proxy):
+    store = connect()
+    store.put("a/b", DATA)
+    assert store.list_few("a/") == list(store.list("a/"))
+    more = b"<R><IsTruncated>true</IsTruncated><NextContinuationToken>x</NextContinuationToken></R>"
+    proxy.fail_next(Reply(200, more))
+    assert store.list_few("a/") is None
+
+
 def test_deleting_heeds_each_object_s_error_and_servers_without_batches(connect, proxy, s3_server):
     store, appender = connect(), connect(s3_server.appender)
     for name in "abc":

@@ -13,13 +13,24 @@ import trio
 
 from sheepfs.api.backups.index import Piece
 from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import DATA, IN_FLIGHT, Repository, pack_name, page_name
+from sheepfs.api.backups.repository import (
+    BACKUPS,
+    DATA,
+    IN_FLIGHT,
+    Listing,
+    Repository,
+    pack_name,
+    page_name,
+)
 from sheepfs.api.backups.store import DamagedError, Listed, MissingError
 from sheepfs.core.errors import SheepError
 from sheepfs.feedback import note
 from sheepfs.tasks import for_each
 
+IDLE_CHECK_S = 7 * 86400
+"""How often a large target is searched for missing objects while nothing changes."""
 _MARK = "/damaged-"
+_FLAG = ".damaged-"
 _CONTENTS = b"No backup builds on the object of this name.\n"
 
 
@@ -28,8 +39,20 @@ def mark_name(name: str) -> str:
     return _MARK.join(name.rsplit("/", 1))
 
 
+def mark_names(name: str) -> tuple[str, str]:
+    """Return that, and the name of its copy among the points, which every backup lists."""
+    return mark_name(name), BACKUPS + name.removeprefix(DATA).replace("/", _FLAG)
+
+
+def shows_marks(listing: Listing) -> bool:
+    """Return whether any object of the target is marked as damaged."""
+    return any(_FLAG in each.name for each in listing.objects)
+
+
 def marked_by(name: str) -> str:
     """Return the object that a mark names; any other name as it is."""
+    if _FLAG in name:
+        return DATA + name.removeprefix(BACKUPS).replace(_FLAG, "/")
     return name.replace(_MARK, "/")
 
 
@@ -43,7 +66,7 @@ async def mark(repository: Repository, names: Iterable[str]) -> bool:
             await repository.put(name, _CONTENTS)
 
     try:
-        await for_each(put, sorted(map(mark_name, names)), IN_FLIGHT)
+        await for_each(put, sorted(each for name in names for each in mark_names(name)), IN_FLIGHT)
     except SheepError as error:
         note(f"the damage cannot be recorded in {repository.name}: {error}")
         return False
@@ -59,6 +82,7 @@ class Inventory:
         self._marked: set[str] = set()
         self._listed: set[str] = set()
         self._listing = trio.Lock()
+        self._is_large = False
         self._pages: dict[str, dict[str, str]] = {}
 
     async def _list(self, folder: str) -> None:
@@ -77,6 +101,16 @@ class Inventory:
         """Return the names of the objects that are marked as damaged."""
         await self._list(DATA)
         return self._marked
+
+    async def evident_damage(self, point: Point, listing: Listing) -> dict[int, Mapping[str, str]]:
+        """Like `damage`, but search a large target only if something in it is marked."""
+        async with self._listing:
+            if not (self._is_large or DATA in self._listed):
+                few = await self._repository.few_objects(DATA)
+                self._is_large = few is None
+                if few is not None:
+                    self._add(DATA, few)
+        return await self.damage(point) if DATA in self._listed or shows_marks(listing) else {}
 
     async def damage(self, point: Point) -> dict[int, Mapping[str, str]]:
         """Return by page a point's bad objects, and what is wrong with each. No data is read."""

@@ -24,7 +24,7 @@ from sheepfs.tasks import for_each
 
 _OURS = re.compile(
     rf"{DATA}{ID}/((damaged-)?(page|pack)|sent-\d+-\d+)-\d+(\.[0-9a-f]{{8}}\.part)?"
-    rf"|{BACKUPS}{ID}\.[0-9a-f]{{16}}\.point"
+    rf"|{BACKUPS}{ID}\.([0-9a-f]{{16}}\.point|damaged-(page|pack)-\d+)"
 )
 
 

@@ -20,13 +20,14 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 from sheepfs.api.backups.index import Page, Piece, backup_id, decode_page
 from sheepfs.api.backups.points import Point, oldest_first
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import (
+    Bucket,
     DamagedError,
     DeniedError,
     Listed,
@@ -47,6 +48,7 @@ IN_FLIGHT = 8
 
 ID = r"[0-9]{8}-[0-9a-f]{8}"
 _NAME = re.compile(rf"{BACKUPS}({ID})\.(?:start|([0-9a-f]{{16}})\.point)")
+_FEW = 1000
 _NUMBERS = 10**8
 _ROOM = 1 << 20
 _LAST_DATE = 200e9
@@ -186,6 +188,13 @@ class Repository:
     async def objects(self, folder: str) -> list[Listed]:
         """Return all objects below a folder."""
         return await in_thread(lambda: list(self.store.list(folder)))
+
+    async def few_objects(self, folder: str) -> Sequence[Listed] | None:
+        """Like `objects`, at the cost of one request; None if there are too many for that."""
+        if isinstance(self.store, Bucket):
+            return await in_thread(self.store.list_few, folder)
+        found = await in_thread(lambda: list(islice(self.store.list(folder), _FEW + 1)))
+        return found if len(found) <= _FEW else None
 
     async def is_empty(self) -> bool:
         """Return whether the store has no object at all."""

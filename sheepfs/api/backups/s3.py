@@ -263,16 +263,25 @@ class S3Store(Bucket):
         wanted = {"Bucket": self._bucket, "Prefix": self._prefix + folder}
         while True:
             page = self._retry(f"list {folder or 'objects'}", partial(self._list_page, wanted))
-            for entry in page.get("Contents", ()):
-                name = entry["Key"].removeprefix(self._prefix)
-                # Consoles and some servers make empty objects that stand for folders.
-                if not entry["Key"].endswith("/"):
-                    found[name] = Listed(name, entry["Size"], _seconds(entry["LastModified"]))
+            found |= {each.name: each for each in self._entries(page)}
             if not page["IsTruncated"]:
                 break
             wanted["ContinuationToken"] = page["NextContinuationToken"]
         # Servers that keep real directories list `a/b` before `a.b`.
         yield from sorted(found.values())
+
+    def list_few(self, folder: str) -> Sequence[Listed] | None:
+        """Return the objects below a folder; None if that takes more than one request."""
+        wanted = {"Bucket": self._bucket, "Prefix": self._prefix + folder}
+        page = self._retry(f"list {folder}", partial(self._list_page, wanted))
+        return None if page["IsTruncated"] else sorted(self._entries(page))
+
+    def _entries(self, page: dict[str, Any]) -> Iterator[Listed]:
+        for entry in page.get("Contents", ()):
+            # Consoles and some servers make empty objects that stand for folders.
+            if not entry["Key"].endswith("/"):
+                name = entry["Key"].removeprefix(self._prefix)
+                yield Listed(name, entry["Size"], _seconds(entry["LastModified"]))
 
     def _list_page(self, wanted: dict[str, str]) -> dict[str, Any]:
         page: dict[str, Any] = self._client.list_objects_v2(**wanted)

@@ -11,7 +11,7 @@ import trio
 
 from sheepfs.api import snapshots
 from sheepfs.api.backups import history, in_use, targets
-from sheepfs.api.backups.inventory import Inventory
+from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
 from sheepfs.api.backups.points import Point, versions_of
 from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.source import Source
@@ -28,7 +28,7 @@ from sheepfs.core.errors import (
     SnapshotProtectedError,
     VdiNotFoundError,
 )
-from sheepfs.core.names import INTERNAL
+from sheepfs.core.names import INTERNAL, LOSS
 from sheepfs.feedback import note, progress
 from sheepfs.units import format_size
 
@@ -189,6 +189,26 @@ class _Backup:
         noted = found.attributes.get(digests.DIGEST, point.digest)
         return is_same and point.digests is not None and point.digest == noted
 
+    async def _open(
+        self, listing: Listing, on: tuple[ImageInfo, Point] | None
+    ) -> tuple[Source, Base | None]:
+        image, now = await self._access.image(self._found), self._found.created
+        base = Base(on[1], await self._access.image(on[0])) if on else None
+        await self._access.confirm_images()
+        source = Source(self._repository, image)
+        if not (on and base):
+            return source, None
+        is_idle = False
+        if now // IDLE_CHECK_S == base.point.created // IDLE_CHECK_S:
+            with suppress(*digests.UNREADABLE):
+                is_idle = await image.is_same_map(base.image)
+        if is_idle:
+            damage = await self._inventory.evident_damage(base.point, listing)
+        else:
+            damage = await self._inventory.damage(base.point)
+        noted = on[0].attributes.get(digests.DIGEST, "")
+        return source, await source.build_on(base, noted, damage, now)
+
     async def _write(
         self, listing: Listing, siblings: Sequence[ImageInfo], on: tuple[ImageInfo, Point] | None
     ) -> BackedUp:
@@ -204,17 +224,17 @@ class _Backup:
             disk = await access.find_again(found)
             is_latest = found.snapshot == disk.parent and len(earlier) == len(siblings)
             draft = replace(draft, born=disk.created, is_latest=is_latest)
-        source, base = Source(self._repository, await access.image(found)), None
-        if on:
-            whole = Base(on[1], await access.image(on[0]))
-            noted = on[0].attributes.get(digests.DIGEST, "")
-            damage = await self._inventory.damage(on[1])
-            base = await source.build_on(whole, noted, damage, found.created)
-        needed = {found.snapshot, on[0].snapshot} if on else {found.snapshot}
+        source, base = await self._open(listing, on)
 
         async def check() -> None:
-            if not needed <= {each.snapshot for each in await access.snapshots(found)}:
-                raise SnapshotNotFoundError(f"{found}, or its base, was deleted during the backup")
+            now = {each.snapshot: each for each in await access.snapshots(found)}
+            for each in (found, on[0]) if on else (found,):
+                if each.snapshot not in now:
+                    raise SnapshotNotFoundError(
+                        f"{found}, or its base, was deleted during the backup"
+                    )
+                if now[each.snapshot].attributes.get(LOSS) != each.attributes.get(LOSS):
+                    raise SheepError(f"an accepted loss may have changed {each}: back up again")
 
         async def finish() -> None:
             await check()

@@ -121,6 +121,10 @@ class Bucket(ABC):
     """Whether a `delete` has only hidden an object, and so freed nothing."""
 
     @abstractmethod
+    def list_few(self, folder: str) -> Sequence[Listed] | None:
+        """Return the objects below a folder; None if that takes more than one request."""
+
+    @abstractmethod
     def versions(self) -> Versions | None:
         """Return all versions; None if it keeps none, or does not show them to this user."""
 

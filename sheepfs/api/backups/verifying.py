@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sheepfs.api.backups import index
 from sheepfs.api.backups.index import Page, Piece, Segment
-from sheepfs.api.backups.inventory import Inventory, mark, mark_name
+from sheepfs.api.backups.inventory import Inventory, mark, mark_names
 from sheepfs.api.backups.points import Point, by_disk
 from sheepfs.api.backups.repository import IN_FLIGHT, Repository, pack_name, page_name
 from sheepfs.api.backups.store import DamagedError
@@ -70,7 +70,7 @@ async def verify(repository: Repository, names: Collection[str] = ()) -> Verifie
     damaged += [Damage(each.id, each, tuple(sorted(problems[each.id].values()))) for each in hit]
     bad = {name for point in hit for name in problems[point.id]}
     try:
-        await repository.delete([mark_name(name) for name in sorted(seen - bad)])
+        await repository.delete([each for name in sorted(seen - bad) for each in mark_names(name)])
     except SheepError as error:
         note(f"objects that are good again stay marked as damaged: {error}")
     is_recorded = await mark(repository, bad)
@@ -78,23 +78,36 @@ async def verify(repository: Repository, names: Collection[str] = ()) -> Verifie
 
 
 async def verify_share(
-    repository: Repository, points: Sequence[Point], share: float, after: str
+    repository: Repository,
+    points: Sequence[Point],
+    share: float,
+    after: str,
+    without: Collection[Point] = (),
 ) -> str:
     """Authenticate about a share of what points need, at least a piece, and mark what is damaged.
 
     Args:
         after: what the last call returned; empty for the start.
+        without: the newest points of disks; what they need is left out.
 
     Raises:
         DamagedError: damage was found, and could not be marked.
     """
-    sizes = (disk[0].allocated + sum(p.stored for p in disk[1:]) for disk in by_disk(points))
+    newest = {(point.cluster, point.vdi): point for point in without}
+
+    def spared(disk: Sequence[Point]) -> list[Point]:
+        return [point] if (point := newest.get((disk[-1].cluster, disk[-1].vdi))) else []
+
+    sizes = (
+        (0 if spared(disk) else disk[0].allocated) + sum(point.stored for point in disk[1:])
+        for disk in by_disk(points)
+    )
     left = max(share * sum(sizes), 1)
     for place, number, group in _pages(points):
         if place < after[: len(place)]:
             continue
         checker = _PageChecker(repository, number, lambda _count: None)
-        pieces, due = await checker.pieces(group), []
+        pieces, due = await checker.pieces(group) - await checker.pieces(spared(group)), []
         places = {f"{place}{p.backup}/{p.pack:010}/{p.offset:010}": (n, p) for n, p in pieces}
         ahead = sorted(each for each in places if each > after)
         for each in ahead:

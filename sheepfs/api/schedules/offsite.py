@@ -9,18 +9,15 @@ from dataclasses import replace
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import following, pruning, restoring, sending, targets, verifying
-from sheepfs.api.backups.inventory import Inventory
+from sheepfs.api.backups import following, restoring, sending, targets
 from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import members
-from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
+from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
-from sheepfs.api.schedules.status import summary
 from sheepfs.api.schedules.taking import BACKED_UP
+from sheepfs.api.schedules.upkeep import Upkeep
 from sheepfs.core.errors import UnreachableError
 
 LIST_S = 120.0
@@ -44,7 +41,6 @@ async def back_up(
 ) -> None:
     """Verify a share of the schedule's backups, back up a run's snapshots, then prune."""
     target, step = schedule.backup, target_step(schedule.backup)
-    cluster = client.session.config.cluster
     if not outcome.may_start(_OPENING):
         return
     due = [each for each in taken if each.record.attributes.get(BACKED_UP) != target]
@@ -57,10 +53,12 @@ async def back_up(
         if opened is None:
             return
         repository = opened
-        audit, inventory = _Audit(repository, outcome), Inventory(repository)
+        disks = {each.vdi_id for each in taken}
+        upkeep = Upkeep(client, repository, name, schedule, run or RunRecord(), outcome, disks)
+        inventory = upkeep.inventory
         # First, so that this run's points do not build on what it finds.
         with outcome.step(step):
-            await audit.verify(cluster, name, schedule, run or RunRecord())
+            await upkeep.before()
         release(_OPENING)
 
         async def send(each: SnapshotInfo) -> None:
@@ -76,9 +74,7 @@ async def back_up(
         # Also after failures: the target may be full.
         if outcome.may_start(_PRUNING):
             with outcome.reserve(_PRUNING), outcome.step(step):
-                with outcome.step(step):
-                    await _prune(repository, cluster, name, schedule, outcome)
-                await audit.report(inventory)
+                await upkeep.after(step)
 
 
 async def _mark(client: Client, snapshot: SnapshotInfo, target: str) -> None:
@@ -88,61 +84,6 @@ async def _mark(client: Client, snapshot: SnapshotInfo, target: str) -> None:
         lambda old: replace(old, attributes=old.attributes | {BACKED_UP: target}),
     )
     client.on_change()
-
-
-async def _prune(
-    repository: Repository, cluster: str, name: str, schedule: ScheduleRecord, outcome: Outcome
-) -> None:
-    if keep := schedule.retention():
-        period = schedule.calendar().format
-        try:
-            await pruning.prune(repository, keep, schedule=name, cluster=cluster, period=period)
-        except DeniedError:
-            outcome.notes.append(f"not pruned: the credentials of {schedule.backup} cannot delete")
-
-
-class _Audit:
-    """Looks for damage in the points that a schedule had before this attempt."""
-
-    def __init__(self, repository: Repository, outcome: Outcome) -> None:
-        self._repository = repository
-        self._outcome = outcome
-        self._points: list[Point] | None = None
-        self._damaged: dict[str, str] = {}
-
-    async def verify(
-        self, cluster: str, name: str, schedule: ScheduleRecord, run: RunRecord
-    ) -> None:
-        """Read the run's share back, unless an earlier attempt has."""
-        listing = await self._repository.listing()
-        points, unreadable = await self._repository.read_points(listing, listing.finished)
-        self._damaged = {backup: str(error) for backup, error in unreadable.items()}
-        self._points = [
-            point
-            for point in points
-            if point.cluster == cluster
-            and (point.schedule == name or (not point.schedule and schedule.matches(point.name)))
-        ]
-        if schedule.verify_every_s and run.verified_by != run.tag:
-            share = schedule.calendar().interval_s / schedule.verify_every_s
-            self._outcome.verified_to = await verifying.verify_share(
-                self._repository, self._points, share, run.verified_to
-            )
-
-    async def report(self, inventory: Inventory) -> None:
-        """Record which of those that are still listed are damaged, whoever has found it."""
-        if self._points is None:
-            return
-        for point in self._points if await inventory.marked() else ():
-            if damage := await inventory.damage(point):
-                self._damaged[point.id] = f"{point}: {min(damage[min(damage)].values())}"
-        listed = (await self._repository.listing()).finished if self._damaged else {}
-        left = {backup: why for backup, why in sorted(self._damaged.items()) if backup in listed}
-        self._outcome.damage = ""
-        if left:
-            text = f"{self._repository.name} has damaged points ({len(left)})"
-            self._outcome.notes.append(text)
-            self._outcome.damage = f"{text}: {summary(left, 1)}"[:MAX_REASON]
 
 
 async def apply(

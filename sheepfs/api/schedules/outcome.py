@@ -45,7 +45,9 @@ class Outcome:
     as_of: float = 0.0
     verified_to: str | None = None
     damage: str | None = None
-    """For both, None means that this attempt has not looked."""
+    older: tuple[str, float] | None = None
+    tend_by: float | None = None
+    """For these four, None means that this attempt has not looked."""
     transfers: Lanes = field(default_factory=Lanes)
     busy: Counter[Hashable] = field(default_factory=Counter)
     """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
@@ -108,5 +110,8 @@ class Outcome:
             as_of=self.as_of or run.as_of,
             verified_to=run.verified_to if self.verified_to is None else self.verified_to,
             verified_by=run.verified_by if self.verified_to is None else run.tag,
+            older_to=self.older[0] if self.older else run.older_to,
+            older_at=self.older[1] if self.older else run.older_at,
+            tend_by=self.tend_by or run.tend_by,
             damage=run.damage if self.damage is None else self.damage,
         )

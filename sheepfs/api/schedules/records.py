@@ -123,6 +123,11 @@ class RunRecord(Record):
     """Where in the target the next run goes on verifying."""
     verified_by: str = field(default="", metadata=LATER)
     """The tag of the last run that has verified its share."""
+    older_to: str = field(default="", metadata=LATER)
+    older_at: float = field(default=0.0, metadata=LATER)
+    """Where and when verifying stopped in the data that only older points need."""
+    tend_by: float = field(default=0.0, metadata=LATER)
+    """From when on a run looks at all points, even if it has stored nothing."""
     damage: str = field(default="", metadata=LATER)
     """Which of its points are known to be damaged."""
     failed: int = field(default=0, metadata=LATER)

@@ -38,6 +38,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import (
+    LOSS,
     MAX_NAME_BYTES,
     check_vdi_name,
     full_name,
@@ -177,6 +178,10 @@ class Access:
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         return await self._verifier.unreadable(str(found), record)
 
+    async def confirm_images(self) -> None:
+        """Ask etcd once, so that the images opened so far need not ask each group for its epoch."""
+        await self._cluster.router.refresh()
+
     def identity(self, found: ImageInfo) -> str:
         """Name a snapshot's contents across clusters: `cluster/vdi/snapshot` of the original."""
         if found.is_restored:
@@ -191,10 +196,11 @@ class Access:
         await self.snapshot(name, tag, {**(more or {}), ORIGIN: identity, _RESTORED: vdi})
 
     async def annotate(self, found: ImageInfo, attributes: Mapping[str, str]) -> None:
-        """Add internal attributes to a snapshot, unless its tag is another's by now."""
+        """Add internal attributes to a snapshot, unless it is another by now, or has changed."""
 
         def edit(record: SnapshotRecord) -> SnapshotRecord:
-            if record.id != found.snapshot:
+            is_same = record.attributes.get(LOSS) == found.attributes.get(LOSS)
+            if record.id != found.snapshot or not is_same:
                 return record
             return replace(record, attributes={**record.attributes, **attributes})
 

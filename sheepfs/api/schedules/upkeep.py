@@ -1,0 +1,175 @@
+"""What a run does in its target besides backing up: verifying, pruning and reporting damage.
+
+Always holds:
+- A run that has stored nothing reads only the newest points and those next to what it forgets,
+  unless something is amiss or a thorough run is due. It deletes no data.
+- It forgets no point that `prune` would keep by the rules or for a restore.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection
+from itertools import pairwise
+
+from sheepfs.api.backups import history, pins, pruning, retention, verifying
+from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory, shows_marks
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Listing, Repository, marker_name
+from sheepfs.api.backups.store import DeniedError
+from sheepfs.api.client import Client
+from sheepfs.api.schedules import taking
+from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
+from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.api.schedules.status import summary
+
+
+class Upkeep:
+    """That of one attempt.
+
+    Args:
+        disks: the ids of those that it backs up.
+    """
+
+    def __init__(
+        self, client: Client, repository: Repository, name: str, schedule: ScheduleRecord,
+        run: RunRecord, outcome: Outcome, disks: Collection[int],
+    ) -> None:  # fmt: skip
+        self.inventory = Inventory(repository)
+        self._client, self._repository = client, repository
+        self._name, self._schedule, self._run, self._outcome = name, schedule, run, outcome
+        self._disks = disks
+        self._cluster = client.session.config.cluster
+        self._verifies = bool(schedule.verify_every_s) and run.verified_by != run.tag
+
+    async def before(self) -> None:
+        """Read back a share of what the backups will build on, unless an earlier attempt has."""
+        if self._verifies:
+            newest = await self._newest(await self._repository.listing())
+            self._outcome.verified_to = await verifying.verify_share(
+                self._repository, newest, self._share(0), self._run.verified_to
+            )
+
+    async def after(self, step: str) -> None:
+        """Apply the retention; if need be, also free space and look after the older points."""
+        listing = await self._repository.listing()
+        newest = await self._newest(listing)
+        if self._is_idle(listing, newest) and await self._forget_surplus(listing):
+            return
+        now, outcome = time.time(), self._outcome
+        outcome.tend_by = now
+        points, unreadable = await self._repository.read_points(listing, listing.finished)
+        points = list(filter(self._is_ours, points))
+        if self._verifies:
+            with outcome.step(step):
+                share = self._share(now - (self._run.older_at or now))
+                place = await verifying.verify_share(
+                    self._repository, points, share, self._run.older_to, without=newest
+                )
+                outcome.older = place, now
+        with outcome.step(step):
+            wait_s = await self._prune(listing)
+            # A point that was kept for a restore outlives its snapshot: only a prune finds it.
+            outcome.tend_by = now if _shows_pins(listing) else now + wait_s
+        await self._report(points, {backup: str(error) for backup, error in unreadable.items()})
+
+    def _share(self, passed_s: float) -> float:
+        return max(passed_s, self._schedule.calendar().interval_s) / self._schedule.verify_every_s
+
+    def _is_ours(self, point: Point) -> bool:
+        by_hand = not point.schedule and self._schedule.matches(point.name)
+        return point.cluster == self._cluster and (point.schedule == self._name or by_hand)
+
+    async def _newest(self, listing: Listing) -> list[Point]:
+        last = {
+            each.point
+            for each in await history.all_last(self._client)
+            if each.target == self._schedule.backup and each.vdi in self._disks
+        }
+        return (await self._repository.read_points(listing, last & listing.finished.keys()))[0]
+
+    def _is_idle(self, listing: Listing, newest: list[Point]) -> bool:
+        is_amiss = self._outcome.errors or self._run.damage or shows_marks(listing)
+        return (
+            0 < self._run.tend_by - time.time() <= IDLE_CHECK_S
+            and sum(not point.stored for point in newest) == len(self._disks)
+            and not (is_amiss or _shows_pins(listing))
+        )
+
+    async def _forget_surplus(self, listing: Listing) -> bool:
+        """Forget the points of snapshots that expire; return False if that takes a prune."""
+        keep, period = self._schedule.retention(), self._schedule.calendar().format
+        modified = {each.name: each.modified for each in listing.objects}
+        arrived = {backup: modified[name] for backup, name in listing.finished.items()}
+        old: set[str] = set()
+        for made in await self._by_snapshots(listing) if keep else ():
+            # What the rules drop from some of a disk's points, they also drop from all.
+            surplus = retention.surplus_despite_false_dates(
+                list(made), keep, made.__getitem__, arrived.__getitem__, period
+            )
+            old.update(surplus)
+            heirs = {later for each, later in pairwise(made) if each in old} - old
+            points, _ = await self._repository.read_points(listing, [*surplus, *heirs])
+            fitting = [p for p in points if (p.schedule, p.created) == (self._name, made[p.id])]
+            if len(fitting) < len(surplus) + len(heirs):
+                return False
+            for point in points:
+                if point.id in heirs and await self.inventory.evident_damage(point, listing):
+                    return False
+        try:
+            await self._repository.delete([marker_name(backup) for backup in sorted(old)])
+        except DeniedError:
+            self._note_denied()
+        return True
+
+    async def _by_snapshots(self, listing: Listing) -> list[dict[str, float]]:
+        """Return for each disk the ids and dates of its snapshots' points, without reading any."""
+        named = {name.split(".")[1]: backup for backup, name in listing.finished.items()}
+        disks: dict[int, dict[str, float]] = defaultdict(dict)
+        for each in await taking.made_by(self._client, self._name):
+            ending = self._repository.key.fingerprint(f"{self._cluster}/{each.vdi_id}/{each.id}")
+            is_sent = each.record.attributes.get(taking.BACKED_UP) == self._schedule.backup
+            if is_sent and ending in named:
+                disks[each.vdi_id][named[ending]] = each.created
+        return list(disks.values())
+
+    async def _prune(self, listing: Listing) -> float:
+        """Prune, and return for how many seconds idle runs need not."""
+        keep, period = self._schedule.retention(), self._schedule.calendar().format
+        try:
+            if keep or listing.unfinished:
+                done = await pruning.prune(
+                    self._repository, keep, schedule=self._name, cluster=self._cluster,
+                    period=period, patient=True,
+                )  # fmt: skip
+                if done.locked_until:
+                    return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)
+        except DeniedError:
+            self._note_denied()
+        return IDLE_CHECK_S
+
+    def _note_denied(self) -> None:
+        target = self._schedule.backup
+        self._outcome.notes.append(f"not pruned: the credentials of {target} cannot delete")
+
+    async def _report(self, points: list[Point], damaged: dict[str, str]) -> None:
+        """Record which of those that are still listed are damaged, whoever has found it."""
+        listing = await self._repository.listing()
+        # The run's own may be older than the marks.
+        inventory = Inventory(self._repository) if shows_marks(listing) else self.inventory
+        for point in points if await inventory.marked() else ():
+            if point.id in listing.finished and (damage := await inventory.damage(point)):
+                damaged[point.id] = f"{point}: {min(damage[min(damage)].values())}"
+        listed = (await self._repository.listing()).finished if damaged else {}
+        left = {backup: why for backup, why in sorted(damaged.items()) if backup in listed}
+        self._outcome.damage = ""
+        if left:
+            text = f"{self._repository.name} has damaged points ({len(left)})"
+            self._outcome.notes.append(text)
+            self._outcome.damage = f"{text}: {summary(left, 1)}"[:MAX_REASON]
+
+
+def _shows_pins(listing: Listing) -> bool:
+    since = time.time() - pruning.ABANDONED_AFTER_S
+    return any(o.name.startswith(pins.PINS) and o.modified > since for o in listing.objects)
