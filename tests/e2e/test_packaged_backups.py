@@ -29,12 +29,18 @@ from fakes.minio import MINIO, running_minio
 from fakes.s3_proxy import S3Proxy, error
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
+from sheepfs.core.keys import Keys
 
 pytestmark = [in_soak, pytest.mark.skipif(IS_ARM, reason="not applicable: its domain is a PC")]
 
 WAIT_S = 240.0
 HOOK_TOKEN = "token-of-the-webhook"
 LIBVIRT = "apt-get install --no-install-recommends libvirt-daemon-system qemu-system-x86"
+KEYS = Keys("default")
+ETCDCTL = (
+    "cd /etc/sheepfs/identity; etcdctl --endpoints https://10.0.0.1:2379"
+    " --cacert authority.crt --cert identity.crt --key identity.key"
+)
 IN_A_CONTAINER = "cgroup_controllers = []\nnamespaces = []\n"
 DOMAIN = f"""
 <domain type="qemu">
@@ -96,6 +102,8 @@ def test_a_schedule_backs_up_frozen_guests_and_its_failure_is_reported(systems, 
         minio.s3.create_bucket(Bucket="backups")
         add_target_and_receiver(storage, s3, hook, authority)
         written = wait_writes(consoles)
+        storage.type("sheepctl backup run offsite vm1 vm2")
+        assert not any(restores_clean(storage, name) for name in consoles), "clean without a freeze"
         storage.type("sheepctl schedule add often 'vm*' --every 1m --freeze --backup offsite")
         check_next_backup(storage, written)
         written = wait_writes(consoles)
@@ -106,14 +114,15 @@ def test_a_schedule_backs_up_frozen_guests_and_its_failure_is_reported(systems, 
         wait_message(hook, "InvalidAccessKeyId")
         s3.rule, hook.status = lambda _: None, 503
         check_next_backup(storage, written)
-        wait_for(lambda: "status 503" in storage.journal("sheepfs-alerts"), WAIT_S, "a refusal")
+        wait_log(storage, "sheepfs-alerts", "status 503")
         hook.status = 200
         wait_message(hook, "(?is)resolved.*often")
         wait_writes(consoles)
     for system in systems:
         restarts = system.type("systemctl show --property=NRestarts --value 'sheepfs-*.service'")
         assert set(restarts.split()) == {"0"}
-    assert not re.search("(?i)warning|error", guests.journal("sheepfs-scheduler"))
+    said = guests.journal("sheepfs-scheduler").partition("only freezes")[2]
+    assert not re.search("WARNING|ERROR", said)
     check_secrets(systems, token, str(hook.messages))
 
 
@@ -127,7 +136,12 @@ def found_cluster(storage: System, guests: System) -> str:
     assert json.loads(storage.type("sheepctl cluster security --json"))["etcd_limited"]
     storage.type("echo ALERTS_OPTIONS=--delay=1s >>/etc/default/sheepfs")
     storage.type("systemctl enable --now sheepfs-scheduler sheepfs-alerts")
+    # As in a cluster that an earlier version has made.
+    storage.type(f"{ETCDCTL} role revoke-permission {KEYS.root}mount --prefix {KEYS.freezers}")
     guests.type("systemctl enable --now sheepfs-scheduler")
+    wait_log(guests, "sheepfs-scheduler", "sheepctl cluster upgrade")
+    storage.type("sheepctl cluster upgrade")
+    wait_log(guests, "sheepfs-scheduler", "only freezes")
     return max(join.split(), key=len)
 
 
@@ -185,19 +199,30 @@ def wait_writes(consoles: dict[str, Path]) -> dict[str, int]:
 
 def check_next_backup(host: System, written: dict[str, int]) -> None:
     """The service's next good run has clean file systems, with the lines that were only cached."""
-    line = ["journalctl", "--follow", "--lines=0", "--unit=sheepfs-scheduler"]
-    line += [f"--directory={host.root}/var/log/journal"]
-    with subprocess.Popen(["timeout", str(WAIT_S), *line], stdout=subprocess.PIPE) as log:
-        is_done = any(b"is done: 2 disks" in said for said in log.stdout)
-        log.terminate()
+    wait_log(host, "sheepfs-scheduler", "is done: 2 disks", earlier="0")
     (schedule,) = json.loads(host.type("sheepctl schedule list --json 2>/dev/null"))
-    assert is_done, schedule
     assert schedule["last_run"]["outcome"] == "ok", schedule
     for name, count in written.items():
-        host.type(f"rm -f /srv/disk; sheepctl backup restore offsite {name} --file /srv/disk")
-        assert "needs_recovery" not in host.type("e2fsck -fn /srv/disk; dumpe2fs -h /srv/disk")
+        assert restores_clean(host, name)
+        host.type("e2fsck -fn /srv/disk")
         lines = host.type("debugfs -R 'cat lines' /srv/disk 2>/dev/null").split()
         assert lines[:count] == [str(number + 1) for number in range(count)]
+
+
+def restores_clean(host: System, name: str) -> bool:
+    """Restore a disk's last backup to /srv/disk; return whether its journal needs no replay."""
+    host.type(f"rm -f /srv/disk; sheepctl backup restore offsite {name} --file /srv/disk")
+    return "needs_recovery" not in host.type("dumpe2fs -h /srv/disk")
+
+
+def wait_log(host: System, unit: str, text: str, earlier: str = "all") -> None:
+    """Wait until a unit logs a text, unless it is in so many `earlier` lines."""
+    line = ["timeout", str(WAIT_S), "journalctl", "--follow", f"--lines={earlier}"]
+    line += [f"--unit={unit}", f"--directory={host.root}/var/log/journal"]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as log:
+        is_found = any(text in said for said in log.stdout)
+        log.terminate()
+    assert is_found, f"{unit} on {host.name} does not log {text!r}"
 
 
 def wait_message(hook, pattern: str) -> None:
