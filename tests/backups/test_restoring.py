@@ -200,6 +200,23 @@ async def test_a_resumed_restore_forgets_no_damage(line, tmp_path, has_digests):
         assert start == PLACES[1]
 
 
+async def test_an_update_that_gave_up_its_base_resumes_without(line):
+    async with sites() as (first, second):
+        to = Destination("update", second, line, None)
+        for at in PLACES:
+            await first.write(VM, at, b"." * 100 * BLOCK)
+        await to.restore(await spread(first, line))
+        (base,) = await second.snapshots(await second.find(VM))
+        await second.annotate(base, {digests.DIGEST: "1"})
+        point = await spread(first, line, [0])
+        await line.commit(replace((await line.points())[0], digests={0: 1}))
+        with line.cut_at(3):
+            await to.restore(point)
+        await to.restore(point)
+        assert line.served == [3]
+        await to.assert_equals(first)
+
+
 async def test_a_partial_disk_goes_if_it_is_of_no_use_or_room_is_short(line):
     async with sites() as (first, second):
         old, new = await send(first, line, "a"), await spread(first, line)

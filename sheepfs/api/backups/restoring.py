@@ -262,9 +262,7 @@ async def _switch(
         start = base.snapshot if base else None
         check = partial(digests.check, access, point.digest, None if deep else start)
         since, damaged = (base.point, base.damaged) if base else (None, ())
-        lost = hashlib.sha256(repr(sorted(damaged)).encode()).hexdigest()[:16]
-        terms = f"{disk.copies}/{disk.family}/{start.snapshot if start else 0}/{lost}"
-        find = partial(Checkpoint.find, point=point, terms=terms)
+        find = partial(Checkpoint.find, point=point, terms=_terms(disk, base))
         fits = _fits(find)
         async with switching.replacement(access, disk, start, new, keep_as, check, fits) as built:
             # Whole objects are dropped from the map; a write would need what is lost of them.
@@ -273,11 +271,22 @@ async def _switch(
             done = find(built.checkpoint)
             return (await fill(repository, point, built, done, base=since, emptied=damaged))[0]
 
-    if base := await _find_base(access, repository, disk, point):
+    # Trying a base again that has proved wrong would throw away what was fetched since.
+    left = await partial_disks.checkpoints(access, switching.workspace(disk))
+    is_begun = any(
+        Checkpoint.find(each, point, _terms(disk, None)).stages for each in left.values()
+    )
+    if not is_begun and (base := await _find_base(access, repository, disk, point)):
         with suppress(digests.MismatchError):
             return await build_on(base)
         note(f"{base.snapshot} is not what point {base.point.id} holds, so all is fetched")
     return await build_on(None)
+
+
+def _terms(disk: ImageInfo, base: _Base | None) -> str:
+    """Return what must be the same for an update to resume."""
+    start = (base.snapshot.snapshot, sorted(base.damaged)) if base else None
+    return f"{disk.copies}/{disk.family}/{hashlib.sha256(repr(start).encode()).hexdigest()[:16]}"
 
 
 async def _find_base(

@@ -179,18 +179,24 @@ async def _unlinked(access: Access, name: str) -> list[int]:
     return [record.id for former, record in deleted if former == name]
 
 
+async def checkpoints(access: Access, name: str) -> dict[int, str]:
+    """Return those of the deleted temporary disks of a name, by id."""
+    cluster, found = access.connection, {}
+    # In this order, since a mount may be moving one to the trash.
+    for vdi in (*await _unlinked(access, name), *await cluster.catalog.trash.vdis_named(name)):
+        with suppress(VdiNotFoundError):
+            _, record = await cluster.attachments.read_record(vdi)
+            found[vdi] = record.attributes.get(PARTIAL, "")
+    return found
+
+
 async def _left_over(access: Access, name: str, fits: Callable[[str], bool]) -> int:
     """Return the id of the disk to resume, or 0."""
-    cluster, chosen = access.connection, 0
-    if named := await cluster.catalog.names.id_of(name):
+    if named := await access.connection.catalog.names.id_of(name):
         await put_aside(access, name, named)
-    # In this order, since a mount may be moving one to the trash.
-    found = {*await _unlinked(access, name), *await cluster.catalog.trash.vdis_named(name)}
-    for vdi in sorted(found, reverse=True):
+    found = await checkpoints(access, name)
+    chosen = max((vdi for vdi, text in found.items() if fits(text)), default=0)
+    for vdi in sorted(found.keys() - {chosen}):
         with suppress(VdiNotFoundError, HeldElsewhereError):
-            _, record = await cluster.attachments.read_record(vdi)
-            if not chosen and fits(record.attributes.get(PARTIAL, "")):
-                chosen = vdi
-            else:
-                await put_aside(access, name, vdi, keep=False)
+            await put_aside(access, name, vdi, keep=False)
     return chosen

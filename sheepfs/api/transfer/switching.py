@@ -66,7 +66,7 @@ async def replacement(
             attributes that it adds pass to the disk's snapshot.
         fits: see `partial_disks.building`.
     """
-    temporary = _workspace(disk)
+    temporary = workspace(disk)
     # The switch would refuse it too, but only after all the work.
     await access.connection.catalog.claims.check_not_open(disk.name, disk.vdi)
 
@@ -101,13 +101,13 @@ async def settle(access: Access, disk: ImageInfo) -> bool:
 
     Returns: whether there was such a disk.
     """
-    await partial_disks.wait_until_free(access, _workspace(disk))
+    await partial_disks.wait_until_free(access, workspace(disk))
     return await _settle(access, disk, keep=True)
 
 
 async def _settle(access: Access, disk: ImageInfo, keep: bool) -> bool:
     try:
-        temporary = await access.find(_workspace(disk))
+        temporary = await access.find(workspace(disk))
     except VdiNotFoundError:
         return False
     try:
@@ -136,7 +136,8 @@ async def _settle(access: Access, disk: ImageInfo, keep: bool) -> bool:
     return True
 
 
-def _workspace(disk: ImageInfo) -> str:
+def workspace(disk: ImageInfo) -> str:
+    """Return the name of the temporary disk for a disk's updates."""
     return f"incoming-update-{disk.vdi}.raw"
 
 
