@@ -15,7 +15,6 @@ import re
 import pyrage
 from pyrage.x25519 import Identity
 
-from sheepfs.api.backups import age_files
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.core.errors import UsageError
 from sheepfs.core.zstd import zstd_module
@@ -44,7 +43,6 @@ class Key:
         except pyrage.IdentityError:
             raise UsageError("the key is mistyped or cut off: its checksum is wrong") from None
         self._recipient = self._identity.to_public()
-        self._private = age_files.private_key(self.text)
 
     @classmethod
     def generate(cls) -> Key:
@@ -67,8 +65,8 @@ class Key:
             DamagedError: it is something else; the text names `where`.
         """
         try:
-            plain = age_files.decrypt(self._private, sealed)
-        except ValueError as error:
+            plain = pyrage.decrypt(sealed, [self._identity])
+        except (pyrage.DecryptError, OSError) as error:
             raise DamagedError(f"{where} is damaged: it cannot be decrypted") from error
         start = label.encode() + b"\n"
         if not plain.startswith(start):
