@@ -6,10 +6,11 @@ import os
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
+from xxhash import xxh3_64_intdigest
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up
 from backups.test_bad_days import VM, send, sites
@@ -17,12 +18,14 @@ from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.backups import checkpoints, pins, pruning, reading, restoring, sending
 from sheepfs.api.backups.checkpoints import Checkpoint
+from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.following import newest_points
 from sheepfs.api.backups.index import SEGMENT_BYTES
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import DamagedError, DeniedError
+from sheepfs.api.backups.verifying import verify
 from sheepfs.api.transfer import digests, partial_disks, partial_files
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import (
@@ -168,9 +171,46 @@ async def test_an_outage_of_etcd_costs_no_download(line, step, monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["file", "disk"])
-async def test_what_an_earlier_attempt_left_is_checked(line, tmp_path, way):
+async def test_data_with_the_checksum_of_zeros_is_restored(line, tmp_path, way):
+    start = "b8fe6c39ef3b8ab07c01812c88811454" + "00" * 48 + "8639eb9cf721ad1c501cf1d2839097db"
+    block = bytes.fromhex(start).ljust(BLOCK, b"\0")
+    assert xxh3_64_intdigest(block) == xxh3_64_intdigest(bytes(BLOCK))
+    async with sites() as (first, second):
+        await first.write(VM, 2 * BLOCK, block)
+        to = Destination(way, second, line, tmp_path)
+        await to.restore(await spread(first, line))
+        await to.assert_equals(first)
+        assert not (await verify(line)).damaged
+
+
+@pytest.mark.parametrize("way", ["file", "disk"])
+async def test_a_point_without_digests_resumes(line, tmp_path, way):
+    async with sites() as (first, second):
+        to = Destination(way, second, line, tmp_path)
+        point = replace(await spread(first, line), digests=None)
+        for segment in (1, 1, 3):
+            with line.cut_at(segment):
+                await to.restore(point)
+        await to.restore(point)
+        assert line.served == [3]
+        await to.assert_equals(first)
+
+
+async def test_no_checkpoint_covers_a_sync_that_failed(line, tmp_path, monkeypatch):
+    point, _ = await back_up(line, Blocks(BLOCK, {0: b"a" * BLOCK}))
+    monkeypatch.setattr(checkpoints, "STEP_S", 0)
+    monkeypatch.setattr(os, "fdatasync", Mock(side_effect=[OSError(5, "lost"), None]))
+    with pytest.raises(SheepError, match="lost"):
+        await restoring.to_file(line, point, f"{tmp_path}/file")
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("has_digests", [True, False])
+@pytest.mark.parametrize("way", ["file", "disk"])
+async def test_what_an_earlier_attempt_left_is_checked(line, tmp_path, way, has_digests):
     async with sites() as (first, second):
         to, point = Destination(way, second, line, tmp_path), await spread(first, line)
+        point = point if has_digests else replace(point, digests=None)
         with line.cut_at(3):
             await to.restore(point)
         if way == "file":
@@ -234,6 +274,8 @@ async def test_a_checkpoint_of_format_1_is_read_and_no_other(line):
     stored = '{"format": 1, "job": "c/2/3", "stages": [[5, "00000002-0123abcd"]]}'
     found = Checkpoint.find(stored, point, "3")
     assert (found.end_bytes, found.encode()) == (20 << 20, stored)
+    summed = stored[:-1] + ', "digest": "00000000000000ff"}'
+    assert Checkpoint.find(summed, point, "3").encode() == summed
     for other in ("", "[]", stored[:-3], stored.replace(": 1", ": 2"), stored.replace("/3", "/2")):
         assert not Checkpoint.find(other, point, "3").stages
 
@@ -253,6 +295,16 @@ async def test_retention_spares_a_point_until_its_reader_is_done_or_gone(line):
     assert not (await prune()).forgotten
     assert (await prune(abandoned_after_s=0)).forgotten
     assert not await line.objects(pins.PINS)
+
+
+async def test_a_reader_makes_no_folder_that_the_owner_of_a_target_cannot_enter(tmp_path):
+    repository = Repository(DirectoryStore(str(tmp_path)), Key.generate())
+    point, _ = await back_up(repository, Blocks(1))
+    before = set(tmp_path.rglob("*"))
+    async with pins.pinned(repository, [point.id]):
+        assert [each.is_file() for each in set(tmp_path.rglob("*")) - before] == [True]
+        assert not await pins.unpinned(repository, [point], 3600)
+    assert set(tmp_path.rglob("*")) == before
 
 
 async def test_pins_are_renewed_and_need_not_be_allowed(line, autojump_clock):

@@ -22,8 +22,9 @@ from sheepfs.api.backups.source import Source
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.verifying import verify
 from sheepfs.api.transfer.access import Access
-from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.errors import ObjectNotFoundError, SheepError, UnreachableError
 from sheepfs.core.names import DIGEST
+from sheepfs.volume.stored_image import Image
 
 DAY = 86400
 
@@ -201,6 +202,25 @@ async def test_a_new_snapshot_reads_only_what_was_not_sent_or_has_changed(reposi
         repository.store.left = -1
         await site.write(VM, 5 * BLOCK, b"new")
         assert (await sending.run(site.client, repository, VM)).data == 11 * BLOCK
+        assert not (await verify(repository)).damaged
+
+
+async def test_a_lost_object_beside_the_changes_stops_no_later_attempt(repository, monkeypatch):
+    async def lose_the_first(image, number, table=Image.table):
+        if not number:
+            raise ObjectNotFoundError("lost")
+        return await table(image, number)
+
+    async with sites() as (site, _):
+        await site.resize(VM, 8 << 20)
+        await sending.run(site.client, repository, VM)
+        await site.write(VM, 4 << 20, b"x" * 20 * BLOCK)
+        monkeypatch.setattr(Image, "table", lose_the_first)
+        repository.store.left = 1
+        with pytest.raises(UnreachableError):
+            await sending.run(site.client, repository, VM)
+        repository.store.left = -1
+        await sending.run(site.client, repository, VM)
         assert not (await verify(repository)).damaged
 
 

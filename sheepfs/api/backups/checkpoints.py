@@ -39,10 +39,12 @@ class Checkpoint(NamedTuple):
     Attributes:
         job: what must be the same for a restore to resume.
         stages: (end, point id) by rising end: up to that object, it has that point or a later one.
+        digest: of all below the end, if the point has none to compare that with.
     """
 
     job: str
     stages: tuple[tuple[int, str], ...] = ()
+    digest: str = ""
 
     @classmethod
     def find(cls, text: str, point: Point, terms: str = "") -> Checkpoint:
@@ -55,12 +57,13 @@ class Checkpoint(NamedTuple):
             # Only digests can show that a later point was rightly built on an earlier one.
             fits = latest == point.id or (latest < point.id and point.digests is not None)
             if fits and (raw["format"], raw["job"]) == (FORMAT, job):
-                return cls(job, stages)
+                return cls(job, stages, str(raw.get("digest", "")))
         return cls(job)
 
     def encode(self) -> str:
         """Return it as it is stored."""
-        return json.dumps({"format": FORMAT, **self._asdict()})
+        more = {"digest": self.digest} if self.digest else {}
+        return json.dumps({"format": FORMAT, "job": self.job, "stages": self.stages, **more})
 
     @property
     def end_bytes(self) -> int:
@@ -85,29 +88,38 @@ NOTHING = Checkpoint("")
 
 @asynccontextmanager
 async def keeping(
-    start: Checkpoint, point: Point, save: Callable[[str], Awaitable[None]]
+    start: Checkpoint,
+    point: Point,
+    save: Callable[[str], Awaitable[None]],
+    digest: Callable[[], str],
 ) -> AsyncIterator[Reached]:
     """Store checkpoints during the block, and one as it fails. A short success needs none.
 
     Args:
         save: makes all earlier writes durable, then stores the text.
+        digest: gives `Checkpoint.digest` for all that is written.
     """
     step_bytes = max(STEP_BYTES, point.allocated // _MOST_STEPS)
     due_bytes, due_at = step_bytes, trio.current_time() + STEP_S
     latest = saved = start
+    is_sound = True
     send, receive = trio.open_memory_channel[Checkpoint](0)
 
     async def reached(offset: int, written: int) -> None:
         nonlocal latest, due_bytes, due_at
-        latest = start.advanced(point, offset)
+        latest = start.advanced(point, offset)._replace(digest=digest())
         if written >= due_bytes or trio.current_time() >= due_at:
             await send.send(latest)
             due_bytes, due_at = written + step_bytes, trio.current_time() + STEP_S
 
     async def store() -> None:
-        nonlocal saved
+        nonlocal saved, is_sound
         async for each in receive:
-            await save(each.encode())
+            try:
+                await save(each.encode())
+            except (SheepError, OSError):
+                is_sound = False  # Linux reports lost writes once: another sync would succeed.
+                raise
             saved = each
 
     try:
@@ -117,7 +129,7 @@ async def keeping(
                 yield reached
     except BaseException:
         with trio.move_on_after(_LAST_SAVE_S, shield=True), suppress(SheepError, OSError):
-            if latest != saved:
+            if is_sound and latest != saved:
                 await save(latest.encode())
         raise
     if saved.stages and latest != saved:

@@ -1,7 +1,7 @@
 """Writing a point to a partial disk or file, from where an earlier attempt has stopped.
 
 Always holds: what earlier attempts wrote is compared with the point's digests, if it has any, and
-each page that differs is fetched again.
+each page that differs is fetched again. If it has none and there is no base, checkpoints have one.
 """
 
 from __future__ import annotations
@@ -71,6 +71,14 @@ async def fill(
         if (begun := start.advanced(point, 0)) != start:
             await partial.save(begun.encode())  # It will no longer do for the earlier point.
     await partial.resize(point.size, kept)
+    hasher = None if base or point.digests is not None else digests.Hasher()
+    if hasher and start.stages and digests.total(await partial.scan()) != start.digest:
+        note(f"what was restored of {point} has changed since, and is fetched again")
+        return await fill(repository, point, partial, Checkpoint(start.job), may_skip=may_skip)
+
+    def digest() -> str:
+        return _combined(start.digest, hasher) if hasher else ""
+
     reader = Reader(repository, point, may_skip)
     read = [point.id, base.id] if base else [point.id]
     after_s = _SHORT_S if base and not start.stages else 0.0
@@ -80,9 +88,11 @@ async def fill(
             async def write(offset: int, data: bytes) -> None:
                 for at, part in ((offset, data),) if offset < kept else without_zeros(offset, data):
                     await partial.write(at, part)
+                if hasher:
+                    hasher.add(offset, data)
                 moved(len(data))
 
-            async with checkpoints.keeping(start, point, partial.save) as reached:
+            async with checkpoints.keeping(start, point, partial.save, digest) as reached:
                 data = await reader.read(write, partial.punch, base, emptied, start, reached)
             if not start.stages or point.digests is None:
                 return data, reader.skipped
@@ -94,6 +104,10 @@ async def fill(
             # This also names the damage that an earlier attempt has skipped.
             reader = Reader(repository, _only(point, wrong), may_skip)
             return data + await reader.read(write), reader.skipped
+
+
+def _combined(earlier: str, hasher: digests.Hasher) -> str:
+    return f"{int(earlier or '0', 16) ^ int(digests.total(hasher.finish()), 16):016x}"
 
 
 def _only(point: Point, pages: Collection[int]) -> Point:

@@ -23,10 +23,11 @@ from sheepfs.core.errors import SheepError
 from sheepfs.feedback import note
 from sheepfs.tasks import plain_errors
 
-PINS = f"{BACKUPS}reading/"
+PINS = f"{BACKUPS}reading."
+"""Not a folder: one that a reader has made may be closed to the user who backs up and prunes."""
 RENEW_S = 3600.0
 _RELEASE_S = 10.0
-_NAME = re.compile(rf"{PINS}({ID})\.[0-9a-f]{{16}}\.[0-9a-f]{{8}}")
+_NAME = re.compile(rf"{re.escape(PINS)}({ID})\.[0-9a-f]{{16}}\.[0-9a-f]{{8}}")
 
 
 @asynccontextmanager
@@ -59,7 +60,7 @@ async def pinned(
 
     async def release() -> None:
         with trio.move_on_after(_RELEASE_S), suppress(SheepError):
-            found = await repository.objects(PINS) if has_pins else []
+            found = await _all(repository) if has_pins else []
             await repository.delete([each.name for each in found if f".{ours}." in each.name])
 
     if not after_s:
@@ -76,9 +77,13 @@ async def pinned(
     await release()
 
 
+async def _all(repository: Repository) -> list[Listed]:
+    return [each for each in await repository.objects(BACKUPS) if each.name.startswith(PINS)]
+
+
 async def unpinned(repository: Repository, points: Sequence[Point], life_s: float) -> list[Point]:
     """Return the points without a pin that is younger than `life_s`; the others get a note."""
-    found = await repository.objects(PINS) if points else []
+    found = await _all(repository) if points else []
     young = (_NAME.match(each.name) for each in found if each.modified > time.time() - life_s)
     read = {name[1] for name in young if name}
     for point in points:

@@ -36,7 +36,7 @@ from sheepfs.api.backups.repository import (
     pack_name,
 )
 from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.transfer.digests import SUM_BYTES
+from sheepfs.api.transfer.digests import SUM_BYTES, UNREADABLE
 from sheepfs.core.errors import MALFORMED
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.feedback import Moved, note
@@ -193,7 +193,10 @@ class Leftovers:
         offered = sorted(self._sent.pop(number, ()))
         if not (offered and wanted):
             return wanted
-        sums, lacking = array("Q", await self._sums_of(number)), bytearray(SEGMENT_BLOCKS)
+        try:
+            sums, lacking = array("Q", await self._sums_of(number)), bytearray(SEGMENT_BLOCKS)
+        except UNREADABLE:
+            return wanted  # The lost object may be one that the base's point has.
         for start, end in wanted:
             index.mark(lacking, start, end, 1)
         before, count = set(segment.pieces), lacking.count(1)

@@ -39,14 +39,20 @@ UNKNOWN = (1).to_bytes(SUM_BYTES, "little")
 """In a table: nobody knows what the block holds."""
 UNREADABLE = (CorruptError, ObjectNotFoundError)
 _TABLE = struct.Struct(f"<{BLOCKS_PER_OBJECT}Q")
-_OF_ZEROS = xxh3_64_intdigest(bytes(BLOCK_SIZE))
+_ZEROS = bytes(BLOCK_SIZE)
+_OF_ZEROS = xxh3_64_intdigest(_ZEROS)
 
 
 def sums_of(data: Buffer) -> bytes:
     """Return the checksums that a node would have for up to 4 MiB, padded to whole blocks."""
     if short := -len(data) % BLOCK_SIZE:
         data = bytes(data) + bytes(short)
-    sums = [0 if each == _OF_ZEROS else each or 1 for each in block_digests(memoryview(data))]
+    view = memoryview(data)
+    # A guest can make other data with the hash of zeros.
+    sums = [
+        0 if each == _OF_ZEROS and bytes(view[at : at + BLOCK_SIZE]) == _ZEROS else each or 1
+        for at, each in zip(range(0, len(view), BLOCK_SIZE), block_digests(view), strict=True)
+    ]
     return struct.pack(f"<{len(sums)}Q", *sums)
 
 
