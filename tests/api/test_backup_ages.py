@@ -1,6 +1,8 @@
 """The age of each disk's last good backup, and runs beside slow disks, on a simulated cluster."""
 
+import gc
 import time
+import weakref
 from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -11,19 +13,20 @@ import trio
 from api.test_operations import MIB, simulated
 from api.test_schedule_offsite import NEVER, fake_engine
 from api.test_schedule_runs import add, held, serving, tags, until
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
-from sheepfs.api.backups import history, in_use, sending
+from sheepfs.api.backups import history, in_use, last_points, sending
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import lanes, manage, running, status, taking
+from sheepfs.api.schedules import lanes, manage, members, running, status, taking
 from sheepfs.api.schedules.ages import Age
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.planning import new_run
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError, UsageError
+from sheepfs.core.kv import Put, Transaction
 
 HOUR, DAY = 3600, 86400
 FRIDAY = 1_799_971_200 + 2 * HOUR
@@ -50,6 +53,7 @@ def target():
     with fake_engine() as engine, pytest.MonkeyPatch.context() as patch:
         engine.slow, engine.bad = set(), set()
         patch.setattr(sending, "back_up", back_up)
+        patch.setattr(last_points, "review", lambda *_: trio.lowlevel.checkpoint())
         for module, name in (lanes, "SLOW_S"), (running, "SLOW_S"), (taking, "GROUP_S"):
             patch.setattr(module, name, 2)
         patch.setattr(running, "FIRST_RETRY_S", 2)
@@ -176,6 +180,23 @@ async def test_a_failure_beside_a_slow_disk_is_reported_and_retried(client, two)
 
 
 @simulated
+async def test_a_failed_backup_keeps_no_memory(client, two):
+    packs = []
+
+    async def failing(*_, **__):
+        pack, error = set(), UnreachableError("refused")
+        packs.append(weakref.ref(pack))
+        gc.collect(1)  # What a long transfer holds is in the oldest generation.
+        raise error
+
+    with target(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sending, "back_up", failing)
+        await add(client, backup="t")
+        await running.run_now(client, "s")
+    assert [pack() for pack in packs] == [None]
+
+
+@simulated
 async def test_snapshots_go_on_while_the_target_hangs(client, two):
     async def hang():
         engine.calls.append("list")
@@ -206,6 +227,55 @@ async def test_a_snapshot_that_hangs_stops_no_other_disk_of_its_host(client, two
         async with held(client, two, ["v2.raw"]), serving(client):
             await sent(engine, "v2.raw", 2)
             assert len(await tags(client, "v2.raw")) == 2
+
+
+@simulated
+async def test_each_snapshot_is_sent_when_it_comes_beside_hung_and_slow_disks(client, two):
+    take, may_take = snapshots.take, trio.Event()
+
+    async def hanging(client, group):
+        if late.id in group:
+            await may_take.wait()
+        return await (trio.sleep_forever() if two.vdi in group else take(client, group))
+
+    with target() as engine, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(snapshots, "take", hanging)
+        _, late = [await vdis.create(client, name, MIB) for name in ("slow.raw", "late.raw")]
+        engine.slow = {"slow.raw"}
+        await add(client, every_s=NEVER, backup="t")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(running.run_now, client, "s")
+            with trio.fail_after(15):
+                await sent(engine, "slow.raw", 1)
+                may_take.set()
+                await sent(engine, "late.raw", 1)
+            nursery.cancel_scope.cancel()
+
+
+@simulated
+async def test_a_disk_in_the_trash_keeps_the_base_of_its_next_backup(client, two):
+    with target():
+        disk = await vdis.create(client, "a.raw", MIB)
+        await add(client, every_s=NEVER, backup="t", keep=Keep(last=1))
+        base = (await running.run_now(client, "s")).tag
+        await vdis.delete(client, "a.raw")
+        await running.run_now(client, "s")
+        await trash.restore(client, disk.id)
+        assert await tags(client, "a.raw") == [base]
+        await vdis.delete(client, "a.raw", keep_s=0)
+        await running.run_now(client, "s")
+        assert [each.vdi_name for each in await snapshots.list_all(client)] == ["v1.raw"]
+
+
+@simulated
+async def test_the_first_format_of_a_member_is_read_under_its_key(client, two):
+    key = client.session.keys.root + "schedule-runs/disks/s/7"
+    stored = b'{"format": 2, "schedule": "s", "vdi": 7, "target": "t",'
+    stored += b' "received": 1.5, "is_released": true}'
+    await client.session.store.commit(Transaction([], [Put(key, stored)]))
+    assert await members.list_all(client) == [members.Member("s", 7, "t", 1.5, True)]
+    await members.enrol(client, ())
+    assert await client.session.store.get(key) is None
 
 
 @simulated

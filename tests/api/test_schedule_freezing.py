@@ -1,16 +1,21 @@
 """Finding and freezing guests, with a fake agent and the test driver built into virsh."""
 
+import json
 import socket
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
+import trio
 from tools.test_guest_agent import running
 
-from api.test_operations import simulated
-from api.test_schedule_runs import keys_of_problems
+from api.test_operations import MIB, simulated
+from api.test_schedule_runs import keys_of_problems, tags
 from harness.prerequisites import needs
-from sheepfs.api.hypervisor.guest_agent import GuestAgentError
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
+from sheepfs.api.schedules import freezing
 from sheepfs.api.schedules.freezing import FREEZE, Freezer
 from sheepfs.api.schedules.records import FrozenRecord
 from sheepfs.core.errors import UsageError
@@ -108,3 +113,35 @@ async def test_requests_and_records_that_no_service_wrote_do_nothing(client, two
     await freezer.thaw_leftovers()
     assert thawed == ["1-a", "a.qga"]
     assert not await keys_of_problems(client)
+
+
+@simulated
+async def test_a_guest_whose_snapshot_hangs_is_thawed_and_holds_up_the_next_once(client, two):
+    take, events = snapshots.take, []
+
+    async def hanging(client, group):
+        if two.vdi in group:
+            events.append("hang")
+            await trio.sleep_forever()
+        return await take(client, group)
+
+    @asynccontextmanager
+    async def frozen(guest):
+        events.append(f"freeze {guest.name}")
+        yield Frozen(0)
+        events.append("thaw")
+
+    hypervisor = SimpleNamespace(
+        with_sockets=lambda disks: {Guest(disk.name): [disk] for disk in disks},
+        ping=lambda _: trio.lowlevel.checkpoint(),
+        frozen=frozen,
+    )
+    ids = json.dumps([two.vdi, (await vdis.create(client, "v2.raw", MIB)).id])
+    request = RequestRecord(FREEZE, {"schedule": "s", "tag": "t", "disks": ids})
+    with pytest.MonkeyPatch.context() as patch, trio.fail_after(20):
+        patch.setattr(snapshots, "take", hanging)
+        patch.setattr(freezing, "GROUP_S", 3)
+        patch.setattr(freezing, "MAX_FROZEN_S", 3)
+        assert await Freezer(client, "ours", hypervisor).serve("ours", request, None)
+    assert events == ["freeze v1.raw", "hang", "thaw", "freeze v2.raw", "thaw", "hang"]
+    assert (await tags(client, "v2.raw"), await keys_of_problems(client)) == (["t"], [])

@@ -10,7 +10,7 @@ from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users
 from sheepfs.api.backups import directory, sending, targets
-from sheepfs.api.schedules import status
+from sheepfs.api.schedules import members, status
 from sheepfs.feedback import progress
 
 BACK_UP = {"what": "backup", "target": "nas"}
@@ -87,3 +87,10 @@ async def test_a_schedule_is_created_and_a_refused_form_keeps_its_values(console
     (made,) = (each.schedule for each in await status.list_all(console.outlook._client))
     assert (made.patterns, made.at, made.keep) == ("vm1\nmy vms/*", "02:00", {"daily": "7"})
     assert (made.backup, made.standby, made.freeze) == ("nas", "", True)
+
+
+async def test_no_schedule_takes_over_the_backups_of_a_removed_one(console):
+    client, alice = console.outlook._client, await console.user()
+    await members.enrol(client, [members.Member("nightly", 2, "nas")])
+    assert "A removed schedule" in (await alice.send("/backups", **NIGHTLY)).text
+    assert not await status.list_all(client)

@@ -9,6 +9,7 @@ Always holds:
 from __future__ import annotations
 
 import errno
+import gc
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
@@ -25,7 +26,7 @@ from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
 from sheepfs.api.hosts import known_host, maintain
-from sheepfs.api.schedules import manage
+from sheepfs.api.schedules import manage, members, status, taking
 from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
@@ -264,6 +265,7 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
 
     async def do(on_progress: OnProgress) -> Done:
         SHOW_PROGRESS.set(partial(_counting, on_progress))
+        gc.collect()  # The errors of earlier backups hold their packs in cycles.
         try:
             async with targets.opened(desk.client, target.name) as repository:
                 done = await sending.run(desk.client, repository, disk.record.id)
@@ -280,6 +282,13 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
 async def add_schedule(desk: Desk, form: Form) -> Done:
     """Create a schedule; the scheduler service runs it."""
     name = form.get("name", "").strip()
+    # Its retention would delete the other's backups, which nothing in the console may do.
+    used = {each.schedule for each in await members.list_all(desk.client)}
+    is_removed = name not in {each.name for each in await status.list_all(desk.client)}
+    if is_removed and (name in used or await taking.made_by(desk.client, name)):
+        raise VdiExistsError(
+            f"a removed schedule {name} has left snapshots or backups: choose another name"
+        )
     try:
         await manage.add(desk.client, name, schedule_in(form))
     except VdiExistsError:

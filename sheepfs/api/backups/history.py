@@ -64,6 +64,22 @@ async def note_success(client: Client, target: str, point: Point) -> None:
     await _update(client, target, point.vdi, edit)
 
 
+async def note_loss(client: Client, lost: LastBackup, earlier: Point | None) -> None:
+    """Replace the record of a point that cannot be restored, unless a backup has done so."""
+
+    def edit(last: LastBackup) -> LastBackup:
+        if last.point != lost.point:
+            return last
+        if earlier is None:
+            return replace(last, point="", tag="", snapshot=0, created=0.0)
+        return replace(
+            last, point=earlier.id, tag=earlier.tag, snapshot=earlier.snapshot,
+            created=earlier.created,
+        )  # fmt: skip
+
+    await _update(client, lost.target, lost.vdi, edit)
+
+
 async def note_failure(client: Client, target: str, vdi: int, error: str) -> None:
     """Record a failed backup."""
     now = client.catalog.records.clock()

@@ -28,6 +28,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import status
+from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import LEASE_S
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
@@ -111,32 +112,41 @@ class Freezer:
         async with self._client.connected() as client:
             taker = Taker(client, name, tag)
             disks = [disk for disk in await vdis.list_all(client) if disk.id in wanted]
-            for guest, its in self._hypervisor.with_sockets(disks).items():
-                await self._take(taker, guest, its, freeze=request.what == FREEZE)
-                disks = [disk for disk in disks if disk not in its]
-            if disks:
-                for guest, its in (await self._hypervisor.in_libvirt(disks)).items():
-                    await self._take(taker, guest, its, freeze=request.what == FREEZE)
+            guests, failure = self._hypervisor.with_sockets(disks), None
+            known = {disk.id for its in guests.values() for disk in its}
+            if others := [disk for disk in disks if disk.id not in known]:
+                try:
+                    guests |= await self._hypervisor.in_libvirt(others)
+                except SheepError as error:
+                    failure = error
+            await self._take(taker, guests, freeze=request.what == FREEZE)
+            if failure:
+                raise failure
         return True
 
-    async def _take(self, taker: Taker, guest: Guest, disks: list[VdiInfo], freeze: bool) -> None:
-        flaw = ""
-        if freeze:
+    async def _take(self, taker: Taker, guests: dict[Guest, list[VdiInfo]], freeze: bool) -> None:
+        """Take what cannot be frozen last: a disk that hangs would hold up the others again."""
+        flaws = dict.fromkeys(guests, "")
+        # One at a time, as a mount takes one group at a time: the next would wait frozen.
+        for guest in guests if freeze else ():
             try:
                 await self._wait_for_thaw(guest)
                 async with self._turns[guest]:
-                    await self._take_frozen(taker, guest, disks)
-                return
+                    await self._take_frozen(taker, guest, guests[guest])
+                del flaws[guest]
             except SheepError as error:
-                flaw = f"{guest.name} was not frozen: {reason(error)}"
-                log.warning("schedule %s: %s", taker.name, flaw)
-            # It may be only the thaw that has failed.
-            taken = await taker.taken()
-            disks = [disk for disk in disks if disk.id not in taken]
-        # The host's other guests are waiting; the requester takes what is left.
-        with trio.move_on_after(GROUP_S + MAX_FROZEN_S):
-            for group in split(disks):
-                await taker.somehow(group, flaw, Outcome())
+                flaws[guest] = f"{guest.name} was not frozen: {reason(error)}"
+                log.warning("schedule %s: %s", taker.name, flaws[guest])
+        # It may be only the thaw that has failed.
+        taken = await taker.taken() if flaws else {}
+
+        async def unfrozen(guest: Guest) -> None:
+            # The requester waits with the host's other disks, and takes what is left.
+            with trio.move_on_after(GROUP_S + MAX_FROZEN_S):
+                for group in split([disk for disk in guests[guest] if disk.id not in taken]):
+                    await taker.somehow(group, flaws[guest], Outcome())
+
+        await Lanes(1).each(unfrozen, flaws)
 
     async def _wait_for_thaw(self, guest: Guest) -> None:
         """Wait while a guest is frozen by a service that died, until `thaw_leftovers` may act."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import gc
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 
@@ -19,11 +20,13 @@ from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.taking import BACKED_UP
 from sheepfs.api.schedules.upkeep import Upkeep
 from sheepfs.core.errors import UnreachableError
+from sheepfs.tasks import plain_errors
 
 LIST_S = 120.0
 """A promotion must not wait long for a target that was lost with the other site."""
 _OPENING, _PRUNING = object(), object()
 """Work that one run does at a time, so that runs do not pile up at a target that hangs."""
+_Reserved = tuple[SnapshotInfo, Callable[..., None]]
 
 
 def target_step(target: str) -> str:
@@ -38,43 +41,69 @@ async def back_up(
     taken: Sequence[SnapshotInfo],
     outcome: Outcome,
     run: RunRecord | None = None,
+    expected: Collection[int] = (),
+    more: Callable[[], Awaitable[Sequence[SnapshotInfo]]] | None = None,
 ) -> None:
-    """Verify a share of the schedule's backups, back up a run's snapshots, then prune."""
+    """Verify a share of the schedule's backups, back up a run's snapshots, then prune.
+
+    Args:
+        expected: the ids of disks whose snapshots may still come.
+        more: waits for some of those, and returns none at the end.
+    """
     target, step = schedule.backup, target_step(schedule.backup)
     if not outcome.may_start(_OPENING):
         return
-    due = [each for each in taken if each.record.attributes.get(BACKED_UP) != target]
-    due = [each for each in due if outcome.may_start(each.vdi_id)]
-    work = [one for each in due for one in (each.id, each.vdi_id, each.vdi_name)]
+
+    def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
+        return [
+            (each, stack.enter_context(outcome.reserve(each.id, each.vdi_id, each.vdi_name)))
+            for each in sorted(some, key=lambda each: each.allocated)
+            if each.record.attributes.get(BACKED_UP) != target and outcome.may_start(each.vdi_id)
+        ]
+
+    async def send(reserved: _Reserved) -> None:
+        each, release = reserved
+        with outcome.step(each.vdi_name):
+            file = await _present_name(client, each)
+            await sending.back_up(client, opened, file, schedule=name, inventory=upkeep.inventory)
+            await _mark(client, each, target)
+        release(each.id, each.vdi_id, each.vdi_name)
+        _free_if_failed(outcome, each.vdi_name)
+
     async with AsyncExitStack() as stack:
-        release, opened = stack.enter_context(outcome.reserve(_OPENING, *work)), None
-        with outcome.step(step):
-            opened = await stack.enter_async_context(targets.opened(client, target))
-        if opened is None:
-            return
-        repository = opened
-        disks = {each.vdi_id for each in taken}
-        upkeep = Upkeep(client, repository, name, schedule, run or RunRecord(), outcome, disks)
-        inventory = upkeep.inventory
-        # First, so that this run's points do not build on what it finds.
-        with outcome.step(step):
-            await upkeep.before()
-        release(_OPENING)
-
-        async def send(each: SnapshotInfo) -> None:
-            with outcome.step(each.vdi_name):
-                # Its disk may have been renamed; a search by id would list all snapshots.
-                siblings = await client.catalog.snapshots.of(each.vdi_id)
-                file = {one.record.id: one.file for one in siblings}.get(each.id, each.id)
-                await sending.back_up(client, repository, file, schedule=name, inventory=inventory)
-                await _mark(client, each, target)
-            release(each.id, each.vdi_id, each.vdi_name)
-
-        await outcome.transfers.each(send, sorted(due, key=lambda each: each.allocated))
+        due, repository = reserve(taken), None
+        with outcome.reserve(_OPENING):
+            with outcome.step(step):
+                repository = await stack.enter_async_context(targets.opened(client, target))
+            if repository is None:
+                return
+            opened, disks = repository, {*expected, *(each.vdi_id for each in taken)}
+            upkeep = Upkeep(client, opened, name, schedule, run or RunRecord(), outcome, disks)
+            # First, so that this run's points do not build on what it finds.
+            with outcome.step(step):
+                await upkeep.before()
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(outcome.transfers.each, send, due)
+                with outcome.step("cluster"):
+                    while more and (late := await more()):
+                        nursery.start_soon(outcome.transfers.each, send, reserve(late))
         # Also after failures: the target may be full.
         if outcome.may_start(_PRUNING):
             with outcome.reserve(_PRUNING), outcome.step(step):
                 await upkeep.after(step)
+
+
+def _free_if_failed(outcome: Outcome, disk: str) -> None:
+    """Its error holds packs in a cycle, and the collector counts objects, not bytes."""
+    if disk in outcome.errors:
+        gc.collect()
+
+
+async def _present_name(client: Client, snapshot: SnapshotInfo) -> str | int:
+    """Its disk may have been renamed; a search by id would list all snapshots."""
+    siblings = await client.catalog.snapshots.of(snapshot.vdi_id)
+    return {each.record.id: each.file for each in siblings}.get(snapshot.id, snapshot.id)
 
 
 async def _mark(client: Client, snapshot: SnapshotInfo, target: str) -> None:
@@ -114,6 +143,7 @@ async def apply(
             if name and known.get(vdi) != taken:
                 await members.change(client, [members.Member(name, vdi, target, taken)])
         release(disk)
+        _free_if_failed(outcome, disk)
 
     async with AsyncExitStack() as stack:
         with outcome.step(step):

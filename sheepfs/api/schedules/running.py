@@ -19,7 +19,7 @@ import trio
 
 from sheepfs.api import attachments, snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.records import VdiInfo
+from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
 from sheepfs.api.schedules.lanes import SLOW_S, Lanes
 from sheepfs.api.schedules.leases import Claim
@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 
 GROUPS_AT_ONCE = 4
 POLL_S = 2.0
+GATHER_S = 5.0
+"""How long backups wait for the run's other snapshots."""
 _EXPIRING = object()
 
 
@@ -192,30 +194,40 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     if schedule.backup:
         await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
     has_all = trio.Event()
-
-    async def send_early() -> None:
-        with trio.move_on_after(2 * taking.GROUP_S):
-            await has_all.wait()
-            return
-        await _send(client, held, outcome)
-
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(send_early)
+        if schedule.backup:
+            nursery.start_soon(_send, client, held, outcome, disks, has_all)
         await _take_missing(client, held, disks, outcome)
         has_all.set()
-    await _send(client, held, outcome)
     if outcome.may_start(_EXPIRING):
         with outcome.reserve(_EXPIRING):
             await taking.expire(client, name, schedule, outcome, held.run.tag)
 
 
-async def _send(client: Client, held: Claim, outcome: Outcome) -> None:
-    """Back up the run's snapshots, or in their place those of a run that has overtaken it."""
-    if held.schedule.backup:
-        made = await taking.made_by(client, held.name)
-        newest = {each.vdi_id: each for each in made}
-        taken = [newest[each.vdi_id] for each in made if each.tag == held.run.tag]
-        await offsite.back_up(client, held.name, held.schedule, taken, outcome, held.run)
+async def _send(
+    client: Client, held: Claim, outcome: Outcome, disks: list[VdiInfo], has_all: trio.Event
+) -> None:
+    """Back up the run's snapshots as they come, or those of a run that has overtaken it."""
+    began, seen, is_complete = trio.current_time(), set[int](), False
+
+    async def more() -> list[SnapshotInfo]:
+        nonlocal is_complete
+        while not is_complete:
+            # Other hosts take some, so it has to look; ever less often, as one may hang for days.
+            with trio.move_on_after(max(GATHER_S, (trio.current_time() - began) / 10)):
+                await has_all.wait()
+            is_complete = has_all.is_set()
+            made = await taking.made_by(client, held.name)
+            if new := {each.vdi_id for each in made if each.tag == held.run.tag} - seen:
+                seen.update(new)
+                return list({each.vdi_id: each for each in made if each.vdi_id in new}.values())
+        return []
+
+    with outcome.step("cluster"):
+        taken = await more()
+        expected = [] if is_complete else [disk.id for disk in disks]
+        name, schedule = held.name, held.schedule
+        await offsite.back_up(client, name, schedule, taken, outcome, held.run, expected, more)
 
 
 async def _take_missing(

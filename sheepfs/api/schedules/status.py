@@ -258,7 +258,7 @@ def _overdue_disks(
 
 def _last_good(age: Age, now: float) -> str:
     if not age.taken:
-        return "never backed up"
+        return "no good backup"
     return f"last good backup {moment(age.taken)}" + ", by a wrong clock" * (age.taken > now)
 
 

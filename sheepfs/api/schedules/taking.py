@@ -33,7 +33,7 @@ FLAW = "sheepfs.schedule-flaw"
 BACKED_UP = "sheepfs.schedule-backup"
 MAX_GROUP = 32
 """The disks of a group wait for each other, and one transaction publishes them."""
-GROUP_S = 120.0
+GROUP_S = 60.0
 """How long they wait."""
 _PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 
@@ -118,18 +118,22 @@ async def made_by(client: Client, name: str) -> list[SnapshotInfo]:
     return sorted(ours, key=lambda each: each.id)
 
 
+def _bases(made: Sequence[SnapshotInfo]) -> set[int]:
+    """Return the ids on which the next increments build: each disk's last in each target."""
+    last = {
+        (each.vdi_id, target): each.id
+        for each in made
+        if (target := each.record.attributes.get(BACKED_UP))
+    }
+    return set(last.values())
+
+
 def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[SnapshotInfo]:
     """Return which of a schedule's snapshots, oldest first, it no longer keeps."""
     by_disk: dict[int, list[SnapshotInfo]] = {}
     for each in made:
         by_disk.setdefault(each.vdi_id, []).append(each)
-    # The last one that reached each target is the base of the next increment.
-    bases = {
-        (each.vdi_id, target): each.id
-        for each in made
-        if (target := each.record.attributes.get(BACKED_UP))
-    }
-    keep, period, spared = schedule.retention(), schedule.calendar().format, set(bases.values())
+    keep, period, spared = schedule.retention(), schedule.calendar().format, _bases(made)
     return [
         each
         for of_disk in by_disk.values()
@@ -169,7 +173,12 @@ async def expire(
 ) -> None:
     """Put a schedule's surplus snapshots into the trash, except those that a backup reads."""
     made = await made_by(client, name)
-    old = [*expired(made, schedule), *outlived(made, schedule, tag, time.time())]
+    old = outlived(made, schedule, tag, time.time())
+    if old:
+        # A disk that comes back from the trash would have to be sent in full.
+        trashed, bases = {item.id for item, _ in await client.catalog.trash.all()}, _bases(made)
+        old = [each for each in old if not (each.vdi_id in trashed and each.id in bases)]
+    old += expired(made, schedule)
     for each in {each.id: each for each in old}.values():
         if each.id not in outcome.busy and not await in_use.is_marked(client.catalog, each.id):
             # Not by its id alone, which would list all snapshots for each.

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from itertools import pairwise
 
-from sheepfs.api.backups import history, pins, pruning, retention, verifying
+from sheepfs.api.backups import history, last_points, pins, pruning, retention, verifying
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory, shows_marks
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Listing, Repository, marker_name
@@ -168,6 +168,7 @@ class Upkeep:
             text = f"{self._repository.name} has damaged points ({len(left)})"
             self._outcome.notes.append(text)
             self._outcome.damage = f"{text}: {summary(left, 1)}"[:MAX_REASON]
+        await last_points.review(self._client, self._repository, left)
 
 
 def _shows_pins(listing: Listing) -> bool:

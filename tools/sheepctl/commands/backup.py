@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from argparse import Namespace
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,7 +13,7 @@ from sheepctl.commandline.backup import KEEP_RULES
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import points, pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups import last_points, points, pruning, restoring, sending, targets, verifying
 from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
@@ -67,6 +68,7 @@ async def _each(
                 raise
             complain(f"{name}: {error}")
             failed.append({"name": name, "code": error.code, "message": str(error)})
+            gc.collect()  # Earlier errors hold their packs in cycles.
             continue
         done.append(facts)
         if not arguments.json:
@@ -195,9 +197,21 @@ async def _restore(
         raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
 
 
+async def _review(arguments: Namespace, repository: Repository, damaged: Sequence[str]) -> None:
+    """Let the ages of backups follow what a named target has lost; this changes no exit code."""
+    if targets.is_url(arguments.target) or getattr(arguments, "as_of", None) is not None:
+        return
+    try:
+        async with open_client(arguments) as client:
+            await last_points.review(client, repository, damaged)
+    except SheepError as error:
+        complain(f"the ages of the backups were not updated: {error}")
+
+
 async def backup_verify(arguments: Namespace) -> int:
     async with _opened(arguments) as repository:
         found = await verifying.verify(repository, await _disks(repository, arguments.names))
+        await _review(arguments, repository, [each.id for each in found.damaged])
     damaged = [
         {**(_facts(each.point) if each.point else {"id": each.id}), "problems": each.problems}
         for each in found.damaged
@@ -258,5 +272,6 @@ async def backup_prune(arguments: Namespace) -> int:
 async def backup_forget(arguments: Namespace) -> int:
     async with _opened(arguments) as repository:
         await pruning.forget(repository, arguments.ids)
+        await _review(arguments, repository, ())
     lines = [f"Forgot {backup}" for backup in arguments.ids]
     return answer(arguments, {"forgotten": arguments.ids}, *lines)
