@@ -14,6 +14,7 @@ from collections.abc import (
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from io import BytesIO
 from typing import NamedTuple, Protocol, runtime_checkable
 
 import trio
@@ -170,7 +171,7 @@ class _Writer:
         self._moved = moved
         self._leftovers = leftovers
         self._pages = dict(base.point.pages) if base else {}
-        self._pack: list[bytes] = []
+        self._pack = BytesIO()  # Joining pieces would hold the pack twice.
         self._sent: list[Sent] = []
         self._pack_bytes = self._pack_blocks = self._packs = self._stored = 0
         self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
@@ -274,7 +275,7 @@ class _Writer:
         place = (self._packs, self._pack_bytes, len(sealed))
         piece = Piece(self._draft.id, *place, job.runs[0][0], blocks)
         index.add_piece(job.segment, piece, job.runs)
-        self._pack.append(sealed)
+        self._pack.write(sealed)
         self._pack_bytes += len(sealed)
         self._sent.append(Sent(job.number, piece, job.runs, sums))
         self._pack_blocks += blocks
@@ -289,10 +290,10 @@ class _Writer:
             )
 
     async def _send_pack(self, nursery: trio.Nursery) -> None:
-        if self._pack:
-            name, data = pack_name(self._draft.id, self._packs), b"".join(self._pack)
+        if self._sent:
+            name, data = pack_name(self._draft.id, self._packs), self._pack.getvalue()
             sent = self._sent if self._pack_blocks >= _RECEIPT_BLOCKS else []
-            self._pack, self._pack_bytes, self._packs = [], 0, self._packs + 1
+            self._pack, self._pack_bytes, self._packs = BytesIO(), 0, self._packs + 1
             self._sent, self._pack_blocks = [], 0
             await self._send(nursery, name, data, sent)
 
