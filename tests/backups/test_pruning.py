@@ -233,9 +233,29 @@ async def test_a_full_target_gets_its_space_back(repository, monkeypatch, may_de
             await back_up(repository, disk(b"a"))
     assert await repository.points() == []
     await prune(repository, Keep())
-    assert any("start" in name for name in store.objects)
+    assert any("start" in name for name in store.objects) != may_delete
     await prune(repository, Keep(), abandoned_after_s=-60)
     assert not any("start" in name for name in store.objects)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_a_backup_that_fills_the_target_leaves_room_for_others(
+    repository, monkeypatch, is_first
+) -> None:
+    store, put = repository.store, repository.store.put
+    if not is_first:
+        await back_up(repository, disk(b"a"))
+    before = dict(store.objects)
+
+    def put_the_last(name, data):
+        put(name, data)
+        if "pack" in name:
+            raise NoSpaceError("full")
+
+    monkeypatch.setattr(store, "put", put_the_last)
+    with pytest.raises(NoSpaceError):
+        await back_up(repository, disk(b"b"))
+    assert store.objects == before
 
 
 async def test_a_backup_that_was_taken_for_dead_fails_and_is_not_listed(repository) -> None:

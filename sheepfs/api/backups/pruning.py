@@ -14,6 +14,7 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -244,6 +245,14 @@ async def forget(repository: Repository, backups: Sequence[str]) -> None:
     await repository.delete([marker_name(backup) for backup in backups])
 
 
+async def give_up(repository: Repository, backup: str) -> None:
+    """Delete what an unfinished backup has sent, unless another one has gone on from it."""
+    await repository.delete([marker_name(backup)])
+    own = await repository.objects(f"{DATA}{backup}/")
+    if own and not await _find_overwritten(repository):
+        await _delete_unneeded(repository, own, math.inf)
+
+
 async def _sweep(
     repository: Repository, data: list[Listed], abandoned_after_s: float, patient: bool
 ) -> list[Listed]:
@@ -251,6 +260,12 @@ async def _sweep(
     if not listing.objects:
         return []  # Nothing to free; or a copy of the target that has not got that far.
     await _forget_abandoned(repository, listing, data, time.time() - abandoned_after_s, patient)
+    return await _delete_unneeded(repository, data, abandoned_after_s)
+
+
+async def _delete_unneeded(
+    repository: Repository, data: list[Listed], abandoned_after_s: float
+) -> list[Listed]:
     marks = Marks(repository)
     known: set[str] = set()
     while True:

@@ -19,14 +19,14 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import trio
 
-from sheepfs.api.backups import index
+from sheepfs.api.backups import index, pruning
 from sheepfs.api.backups.index import PAGE_SEGMENTS, SEGMENT_BLOCKS, Page, Piece, Run, Segment
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Listing, Repository, pack_name, page_name, piece_label
 from sheepfs.api.backups.resuming import Leftovers, Sent, SumsOf, receipt
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.transfer.digests import SUM_BYTES, sums_of
-from sheepfs.core.errors import SheepError
+from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.feedback import Moved
 from sheepfs.tasks import for_each, in_order, plain_errors
@@ -126,15 +126,21 @@ async def write_point(
 
     Raises:
         BaseLostError: try again without this base.
+        NoSpaceError: the target is full; what this attempt has sent is deleted.
         SheepError: the image cannot be read, or the target written.
 
-    Cancellation: as after an error, its objects stay for the next attempt, or for prune.
+    Cancellation: as after other errors, its objects stay for the next attempt, or for prune.
     """
     leftovers = Leftovers(repository, draft, sums or partial(_read_sums, image), skipped)
     await leftovers.begin(listing or await repository.listing(), base.point if base else None)
     if base and not await repository.is_listed(base.point.id):
         raise BaseLostError(f"point {base.point.id} was just pruned")
-    point = await _Writer(repository, draft, image, base, moved, leftovers).write()
+    try:
+        point = await _Writer(repository, draft, image, base, moved, leftovers).write()
+    except NoSpaceError:
+        with suppress(SheepError):  # Or else no other disk could be backed up for days.
+            await pruning.give_up(repository, draft.id)
+        raise
     await check()
     await leftovers.check()
     point = replace(point, digests=digests())
