@@ -88,7 +88,7 @@ class Oracle:
         """
         site = self._site
         site.say(f"deleting {what}")
-        lag_s = await self._catch_up()
+        lag_s = await self.catch_up()
         before = site.usage()
         async with site.peaks() as peaks:
             with self.costing("deletion"):
@@ -107,7 +107,7 @@ class Oracle:
         self.counts["deletions"] += 1
         await self.check_space()
 
-    async def _catch_up(self) -> float:
+    async def catch_up(self) -> float:
         """Wait until the drives show all earlier changes; return how long that may take."""
         if lag_s := max(usage.lag_s for usage in self._site.usage().values()):
             await self._wait_quiet(lag_s)
@@ -139,7 +139,7 @@ class Oracle:
     async def end_week(self) -> None:
         """Take all figures, of a cluster at rest."""
         site = self._site
-        await self._catch_up()
+        await self.catch_up()
         figures = site.memory() + await self._etcd()
         for node, usage in site.usage().items():
             figures["KiB", node], figures["files", node] = usage.bytes // KIB, usage.files

@@ -137,6 +137,7 @@ class Workload:
 
     async def _night(self) -> None:
         await self._use(ARCHIVE, 72)
+        await self.oracle.catch_up()  # Or else the day's last checkpoint would count at times.
         with self.oracle.costing("backup"):
             await self._run("nightly", ARCHIVE, NIGHTLY)
         await self._empty_trash()

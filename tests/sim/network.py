@@ -101,15 +101,14 @@ class SimNetwork:
     async def sleep_until(self, deadline: float) -> None:
         """Stand in for `trio.sleep_until`, whose cancel scope and exception take longer."""
         task = trio.lowlevel.current_task()
-        is_over = False
 
         def wake() -> None:
-            if not is_over:
+            if task:
                 trio.lowlevel.reschedule(task)
 
         def abort(_: object) -> trio.lowlevel.Abort:
-            nonlocal is_over
-            is_over = True
+            nonlocal task
+            task = None  # As trio does: kept until the deadline, it would look like a leak.
             return trio.lowlevel.Abort.SUCCEEDED
 
         if deadline <= self.now:
