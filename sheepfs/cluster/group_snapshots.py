@@ -64,8 +64,8 @@ class GroupSnapshots:
     ) -> None:
         self._snapshots = snapshots
         self._opened = opened
-        self._one_group = trio.Lock()
-        """Serializes groups: two that share a VDI would deadlock."""
+        self._busy: dict[int, trio.Event] = {}
+        """By VDI, the end of its group: two groups that share VDIs would deadlock."""
 
     async def take(self, first: Volume, group: Mapping[int, Wanted]) -> None:
         """Take a snapshot of each VDI of a group; `first` is one of them, and held here.
@@ -75,13 +75,27 @@ class GroupSnapshots:
             OutcomeUnknownError: there is a snapshot of each, or of none.
             SheepError: there is no snapshot of any.
         """
-        async with self._one_group, AsyncExitStack() as stack:
+        async with self._reserved(group), AsyncExitStack() as stack:
             others = [
                 await stack.enter_async_context(self._held(vdi, first))
                 for vdi in group
                 if vdi != first.record.id
             ]
             await self._take([first, *others], group)
+
+    @asynccontextmanager
+    async def _reserved(self, group: Mapping[int, Wanted]) -> AsyncIterator[None]:
+        await trio.lowlevel.checkpoint()
+        while shared := self._busy.keys() & group.keys():
+            await self._busy[min(shared)].wait()
+        ended = trio.Event()
+        self._busy |= dict.fromkeys(group, ended)
+        try:
+            yield
+        finally:
+            for vdi in group:
+                del self._busy[vdi]
+            ended.set()
 
     @asynccontextmanager
     async def _held(self, vdi: int, first: Volume) -> AsyncIterator[Volume]:

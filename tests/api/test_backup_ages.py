@@ -19,7 +19,7 @@ from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
 from sheepfs.api.backups import history, in_use, last_points, sending
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import lanes, manage, members, running, status, taking
+from sheepfs.api.schedules import lanes, manage, members, running, status, taking, turns
 from sheepfs.api.schedules.ages import Age
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.planning import new_run
@@ -136,6 +136,81 @@ async def test_a_fresh_disk_hides_no_stale_one_on_a_standby(client, two):
         await manage.remove(client, "out")
         await manage.promote(client, "s")
         assert await overdue(client, 9 * DAY) == []
+
+
+@simulated
+async def test_a_disk_that_leaves_a_standby_is_missed_unless_released_or_promoted(client, two):
+    async def follow(name):
+        await add(client, name, standby="t")
+        await running.run_now(client, name)
+
+    with target() as engine:
+        engine.may_end.set()
+        await follow("s")
+        narrow = manage.define(["db"], every_s=60, standby="t")
+        await manage.add(client, "s", narrow, replace_ok=True)
+        assert await overdue(client) == ["v1.raw"] == await manage.release(client, ["*"])
+        assert await overdue(client, 2 * DAY) == []
+        await follow("removed")
+        await manage.remove(client, "removed")
+        assert (await overdue(client), await overdue(client, 2 * DAY)) == ([], ["v1.raw"])
+        await follow("promoted")
+        for end in manage.promote, manage.remove:
+            await end(client, "promoted")
+            assert await overdue(client, 2 * DAY) == []
+
+
+@simulated
+async def test_a_failed_manual_backup_is_a_problem_until_its_disk_is_deleted(client, two):
+    disk = await vdis.create(client, "a.raw", MIB)
+    await snapshots.create(client, disk.id, "stays")
+    await history.note_failure(client, "t", disk.id, "full")
+    assert [each.key for each in await status.problems(client, 0)] == ["target:t:failed"]
+    await vdis.delete(client, disk.id)
+    assert not await status.problems(client, 0)
+
+
+@simulated
+async def test_more_slow_disks_than_lanes_let_another_pass(client, two):
+    with target() as engine, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(turns, "TURNS_S", (1, 60, 60, 60))
+        engine.slow = {f"a{n}.raw" for n in range(13)}
+        for name in sorted(engine.slow):
+            await vdis.create(client, name, MIB)
+        await add(client, patterns=["a*"], every_s=NEVER, backup="t")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(running.run_now, client, "s")
+            with trio.fail_after(20):
+                for name in sorted(engine.slow):
+                    await sent(engine, name, 1)
+            engine.may_end.set()
+        assert len(await history.all_last(client)) == 13
+        assert not (await manage.get(client, "s")).run.errors
+
+
+async def test_short_transfers_pass_and_long_ones_end_beside_hung_ones(autojump_clock, monkeypatch):
+    monkeypatch.setattr(turns, "POLL_S", 60)
+    monkeypatch.setattr(gc, "collect", lambda: 0)
+    shared, active, starts = turns.Turns(), [], []
+
+    async def work(seconds):
+        starts.append(seconds)
+        active.append(seconds)
+        try:
+            assert len(active) <= turns.LANES[0]
+            await trio.sleep(seconds)  # Resuming saves it nothing.
+        finally:
+            active.remove(seconds)
+
+    await shared.each(work, [3 * HOUR] * turns.LANES[0])
+    assert len(starts) == turns.LANES[0]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(shared.each, work, [NEVER] * 13)
+        for after_s, seconds, limit_s in (1, 9, 120), (5 * HOUR, 900, HOUR), (0, 3 * HOUR, 5 * DAY):
+            await trio.sleep(after_s)
+            with trio.fail_after(limit_s):
+                await shared.each(work, [seconds])
+        nursery.cancel_scope.cancel()
 
 
 @simulated

@@ -2,7 +2,7 @@
 
 import json
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -10,14 +10,17 @@ import trio
 from tools.test_guest_agent import running
 
 from api.test_operations import MIB, simulated
-from api.test_schedule_runs import keys_of_problems, tags
+from api.test_schedule_runs import add, held, keys_of_problems, tags, until
 from harness.prerequisites import needs
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
-from sheepfs.api.schedules import freezing
+from sheepfs.api.schedules import freezing, manage, status, taking
 from sheepfs.api.schedules.freezing import FREEZE, Freezer
 from sheepfs.api.schedules.records import FrozenRecord
+from sheepfs.api.schedules.running import run_now
+from sheepfs.api.services.scheduler import Scheduler
+from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.errors import UsageError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RequestRecord
@@ -116,7 +119,7 @@ async def test_requests_and_records_that_no_service_wrote_do_nothing(client, two
 
 
 @simulated
-async def test_a_guest_whose_snapshot_hangs_is_thawed_and_holds_up_the_next_once(client, two):
+async def test_a_guest_whose_snapshot_hangs_is_thawed_and_tried_again(client, two):
     take, events = snapshots.take, []
 
     async def hanging(client, group):
@@ -143,5 +146,70 @@ async def test_a_guest_whose_snapshot_hangs_is_thawed_and_holds_up_the_next_once
         patch.setattr(freezing, "GROUP_S", 3)
         patch.setattr(freezing, "MAX_FROZEN_S", 3)
         assert await Freezer(client, "ours", hypervisor).serve("ours", request, None)
-    assert events == ["freeze v1.raw", "hang", "thaw", "freeze v2.raw", "thaw", "hang"]
+    assert events == ["freeze v1.raw", "hang", "thaw", "hang", "freeze v2.raw", "thaw"]
     assert (await tags(client, "v2.raw"), await keys_of_problems(client)) == (["t"], [])
+
+
+async def beside_a_slow_disk(client, two, known, **options):
+    """Return the groups that exist after 20 s in which a1 hangs, those at the end, and the run."""
+    snapshot, freezers, may_end = Snapshots.snapshot, status.freezers, trio.Event()
+
+    async def slow(self, volume, *more):
+        if volume.name == "a1.raw":
+            await may_end.wait()
+        await snapshot(self, volume, *more)
+
+    async def groups():
+        found = {}
+        for each in await client.catalog.snapshots.all():
+            found.setdefault(each.mod_revision, []).append(each.file[0])
+        return sorted("".join(sorted(each)) for each in found.values())
+
+    async def on_its_host(client):
+        host = (await vdis.get(client, "a1.raw")).held_by.partition(":")[0]
+        return dict.fromkeys(await freezers(client), host)
+
+    async def nothing(_):
+        return {}
+
+    hypervisor = SimpleNamespace(
+        with_sockets=lambda disks: {Guest(g): [d for d in disks if d.name[0] == g] for g in known},
+        in_libvirt=nothing,
+        ping=nothing,
+        frozen=lambda _: nullcontext(Frozen(0)),
+    )
+    await add(client, patterns=["[abc]*"], every_s=300 * 86400, **options)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Snapshots, "snapshot", slow)
+        patch.setattr(status, "freezers", on_its_host)
+        names = [f"{guest}{n}.raw" for guest in "abc" for n in "12"]
+        async with held(client, two, names), trio.open_nursery() as service:
+            service.start_soon(Scheduler(client, hypervisor).run)
+            await until(lambda: freezers(client))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run_now, client, "s")
+                await trio.sleep(20)
+                early = await groups()
+                may_end.set()
+            service.cancel_scope.cancel()
+    return early, await groups(), (await manage.get(client, "s")).run
+
+
+@simulated
+async def test_a_slow_disk_holds_up_only_its_guest(client, two):
+    early, late, run = await beside_a_slow_disk(client, two, "ab")
+    assert (early, late, run.errors) == (["bb", "cc"], ["aa", "bb", "cc"], {})
+    assert [taking.APART in each for each in run.warnings.values()] == [True] * 6
+
+
+@simulated
+async def test_a_slow_disk_holds_up_only_its_frozen_guest(client, two):
+    early, late, run = await beside_a_slow_disk(client, two, "ab", freeze=True)
+    assert (early, late, run.errors) == (["bb", "cc"], ["aa", "bb", "cc"], {})
+    assert list(run.warnings) == ["c1.raw", "c2.raw"]
+
+
+@simulated
+async def test_disks_of_unknown_guests_stay_with_a_slow_one(client, two):
+    early, late, run = await beside_a_slow_disk(client, two, "")
+    assert (early, late, run.errors, run.warnings) == ([], ["aabbcc"], {}, {})

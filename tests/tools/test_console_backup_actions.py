@@ -10,7 +10,7 @@ from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users
 from sheepfs.api.backups import directory, sending, targets
-from sheepfs.api.schedules import members, status
+from sheepfs.api.schedules import manage, members, status
 from sheepfs.feedback import progress
 
 BACK_UP = {"what": "backup", "target": "nas"}
@@ -62,6 +62,21 @@ async def test_a_backup_shows_progress_and_failure_and_few_run_at_once(console, 
     may_end.set()
     await wait_until(lambda: job.is_failed)
     assert "ReadWritePaths=" in job.outcome
+
+
+async def test_the_overview_shows_a_failed_backup_without_a_schedule(console, tmp_path):
+    client, alice = console.outlook._client, await console.user()
+    (tmp_path / "nas").rename(tmp_path / "unmounted")
+    for disk in 2, 3:
+        await alice.send(f"/disks/{disk}", **BACK_UP)
+    await wait_until(lambda: all(job.is_failed for job in console.jobs.shown()))
+    text = (await alice.get("/")).text
+    assert "All is well" not in text
+    assert "last backup to nas failed: vm1.raw" in text
+    assert await manage.release(client, ["vm1"]) == ["vm1.raw"]
+    assert len(await status.problems(client, 0)) == 1
+    await console.catalog.vdis.delete("vm2.raw")
+    assert not await status.problems(client, 0)
 
 
 async def test_a_schedule_is_created_and_a_refused_form_keeps_its_values(console):

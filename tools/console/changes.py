@@ -267,8 +267,9 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
         SHOW_PROGRESS.set(partial(_counting, on_progress))
         gc.collect()  # The errors of earlier backups hold their packs in cycles.
         try:
-            async with targets.opened(desk.client, target.name) as repository:
-                done = await sending.run(desk.client, repository, disk.record.id)
+            vdi, opening = disk.record.id, targets.opened(desk.client, target.name)
+            async with sending.opened_for(desk.client, target.name, [vdi], opening) as repository:
+                done = await sending.run(desk.client, repository, vdi)
         except DeniedError as error:
             if getattr(error.__cause__, "errno", None) != errno.EROFS:
                 raise

@@ -86,6 +86,15 @@ async def note_failure(client: Client, target: str, vdi: int, error: str) -> Non
     await _update(client, target, vdi, lambda last: replace(last, error=error[:500], failed_at=now))
 
 
+async def forget_failure(client: Client, target: str, vdi: int) -> None:
+    """Keep only the last good backup, if there is one."""
+
+    def edit(last: LastBackup) -> LastBackup | None:
+        return replace(last, error="", failed_at=0.0) if last.point else None
+
+    await _update(client, target, vdi, edit)
+
+
 async def forget_target(client: Client, target: str) -> None:
     """Remove all records of a target."""
     for last in await all_last(client):

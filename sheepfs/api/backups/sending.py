@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 import trio
@@ -83,7 +83,7 @@ async def run(
     tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
     birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name})
     async with client.connected() as client:
-        async with _noting_failure(client, repository, found.id):
+        async with _noting_failure(client, repository.name, found.id):
             taken = await snapshots.create(client, found.id, tag, birth=birth)
         try:
             done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
@@ -120,7 +120,7 @@ async def back_up(
         inventory: lets the backups of several disks share one listing.
     """
     info = await snapshots.get(client, snapshot)
-    async with _noting_failure(client, repository, info.vdi_id), client.connect() as cluster:
+    async with _noting_failure(client, repository.name, info.vdi_id), client.connect() as cluster:
         access = Access(cluster, exact_names=True)
         found = await access.find(info.vdi_name, info.tag)
         inventory = inventory or Inventory(repository)
@@ -131,13 +131,30 @@ async def back_up(
 
 
 @asynccontextmanager
-async def _noting_failure(client: Client, repository: Repository, vdi: int) -> AsyncIterator[None]:
+async def opened_for(
+    client: Client,
+    target: str,
+    disks: Sequence[int],
+    opening: AbstractAsyncContextManager[Repository],
+) -> AsyncIterator[Repository]:
+    """Enter `opening`. If the target cannot be opened, the backups of these disks have failed."""
+    if not targets.is_url(target):
+        await targets.get(client, target)  # A mistyped name leaves no record.
+    async with AsyncExitStack() as stack:
+        async with _noting_failure(client, target, *disks):
+            repository = await stack.enter_async_context(opening)
+        yield repository
+
+
+@asynccontextmanager
+async def _noting_failure(client: Client, target: str, *disks: int) -> AsyncIterator[None]:
     try:
         yield
     except SheepError as error:
-        if not targets.is_url(repository.name):
+        if not targets.is_url(target):
             with suppress(SheepError):
-                await history.note_failure(client, repository.name, vdi, str(error))
+                for vdi in disks:
+                    await history.note_failure(client, target, vdi, str(error))
         raise
 
 

@@ -63,10 +63,24 @@ async def read(client: Client, schedules: Mapping[str, ScheduleRecord]) -> list[
     ranked = [a for a in ranked if not (schedules[a.schedule].paused and a.vdi in theirs)]
     still = {(each.schedule, each.vdi) for each in covered}
     left = [m for m in enrolled if m.vdi not in theirs and (m.schedule, m.vdi) not in still]
+    promoted = {name for name, each in schedules.items() if each.promoted}
+    ours = {each.vdi for each in enrolled if each.received and each.schedule in promoted}
+    left = [m for m in left if not (m.is_released or (m.received and m.vdi in ours))]
     found: dict[tuple[str, int], Age] = {}
     for each in (*ranked, *received, *_dropped(schedules, left, names, taken)):
         found.setdefault((each.target, each.vdi), each)
     return sorted(found.values(), key=lambda each: (each.taken, each.name))
+
+
+async def failures(
+    client: Client, measured: Iterable[Age], now: float
+) -> list[tuple[str, history.LastBackup]]:
+    """Return the failed last backups that no age speaks for, with the names of their disks."""
+    told = {(a.target, a.vdi) for a in measured if not a.is_dropped or a.is_overdue(now)}
+    failed = [each for each in await history.all_last(client) if each.error]
+    failed = [each for each in failed if (each.target, each.vdi) not in told]
+    names = {disk.id: name for name, disk, _ in await client.catalog.vdis.all()} if failed else {}
+    return [(names[each.vdi], each) for each in failed if each.vdi in names]
 
 
 def _covered(
@@ -109,9 +123,10 @@ def _dropped(
     names: Mapping[int, str],
     taken: Mapping[tuple[str, int], float],
 ) -> Iterator[Age]:
-    for each in left:
-        last, is_removed = taken.get((each.target, each.vdi), 0.0), each.schedule not in schedules
-        if not each.received and (last or not is_removed):
+    for each in sorted(left, key=lambda each: -each.received):
+        last = max(each.received, taken.get((each.target, each.vdi), 0.0))
+        is_removed = each.schedule not in schedules
+        if last or not is_removed:
             # Whoever removes a schedule knows of it, and gets time to add another.
             deadline = last + MAX_LAG_S if is_removed else last
             yield Age(names[each.vdi], each.vdi, each.target, each.schedule, last, deadline, True)

@@ -1,4 +1,4 @@
-"""Snapshots of one virtual machine at a time, taken by the service on the machine's host.
+"""Snapshots of each virtual machine on its own, taken by the service on the machine's host.
 
 Always holds:
 - The process that freezes a guest also takes the snapshots and thaws it, so a runner that dies on
@@ -30,9 +30,9 @@ from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import status
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import LEASE_S
-from sheepfs.api.schedules.outcome import Outcome, reason
+from sheepfs.api.schedules.outcome import MAX_REASON, Outcome, reason
 from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
-from sheepfs.api.schedules.taking import FLAW, GROUP_S, Taker, split
+from sheepfs.api.schedules.taking import FLAW, GROUP_S, MAX_GROUP, Taker, split
 from sheepfs.cluster.holder_requests import OnProgress, ask, ignore_progress
 from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -46,9 +46,12 @@ SNAPSHOT, FREEZE = "snapshot", "freeze and snapshot"
 
 
 async def ask_host(
-    taker: Taker, host: str, disks: Sequence[VdiInfo], lease: int, *, freeze: bool
+    taker: Taker, host: str, disks: Sequence[VdiInfo], lease: int, *, freeze: bool, flaw: str = ""
 ) -> None:
-    """Have a host's service snapshot those of `disks` that belong to a guest that it knows.
+    """Have a host's service snapshot `disks` by guest. It may leave those of no known guest.
+
+    Args:
+        flaw: for the snapshots of guests that are not to be frozen.
 
     Raises:
         SheepError: it has no service, or cannot list its guests.
@@ -62,7 +65,7 @@ async def ask_host(
         )
 
     ids = json.dumps([disk.id for disk in disks])
-    arguments = {"schedule": taker.name, "tag": taker.tag, "disks": ids}
+    arguments = {"schedule": taker.name, "tag": taker.tag, "disks": ids, "flaw": flaw}
     request = RequestRecord(FREEZE if freeze else SNAPSHOT, arguments)
     # After a crash, the host is also listed under its dead service, until that lease ends.
     for service, there in (await status.freezers(client)).items():
@@ -79,11 +82,22 @@ async def ask_host(
     raise UnreachableError(f"sheepfs-scheduler does not run on {host}")
 
 
+def unknown_on(host: str) -> str:
+    """Return why a host's service cannot freeze a disk."""
+    return f"no guest that the scheduler of {host} knows has it"
+
+
 def _is_guest(record: FrozenRecord) -> bool:
     """Return whether a service can have written it: virsh would run what follows a semicolon."""
     if record.socket:
         return record.socket.endswith(".qga") and record.socket.isprintable()
     return bool(re.fullmatch(r"[0-9a-f][0-9a-f-]*", record.uuid))
+
+
+async def _take_unfrozen(taker: Taker, disks: Sequence[VdiInfo], flaw: str) -> None:
+    with trio.move_on_after(GROUP_S + MAX_FROZEN_S):  # Then the requester takes what is left.
+        for group in split(disks):
+            await taker.somehow(group, flaw, Outcome())
 
 
 class Freezer:
@@ -119,34 +133,35 @@ class Freezer:
                     guests |= await self._hypervisor.in_libvirt(others)
                 except SheepError as error:
                     failure = error
-            await self._take(taker, guests, freeze=request.what == FREEZE)
+            freeze, flaw = request.what == FREEZE, request.arguments.get("flaw", "")[:MAX_REASON]
+            jobs = [
+                partial(self._take_guest, taker, guest, its)
+                if freeze
+                else partial(_take_unfrozen, taker, its, flaw)
+                for guest, its in guests.items()
+            ]
+            known = {disk.id for its in guests.values() for disk in its}
+            rest = [disk for disk in disks if disk.id not in known]
+            # The requester would take these only after a guest that hangs.
+            if guests and 0 < len(rest) <= MAX_GROUP:
+                if freeze:
+                    flaw = f"not frozen: {reason(failure) if failure else unknown_on(self._host)}"
+                jobs.append(partial(_take_unfrozen, taker, rest, flaw))
+            await Lanes(1).each(lambda job: job(), jobs)
             if failure:
                 raise failure
         return True
 
-    async def _take(self, taker: Taker, guests: dict[Guest, list[VdiInfo]], freeze: bool) -> None:
-        """Take what cannot be frozen last: a disk that hangs would hold up the others again."""
-        flaws = dict.fromkeys(guests, "")
-        # One at a time, as a mount takes one group at a time: the next would wait frozen.
-        for guest in guests if freeze else ():
-            try:
-                await self._wait_for_thaw(guest)
-                async with self._turns[guest]:
-                    await self._take_frozen(taker, guest, guests[guest])
-                del flaws[guest]
-            except SheepError as error:
-                flaws[guest] = f"{guest.name} was not frozen: {reason(error)}"
-                log.warning("schedule %s: %s", taker.name, flaws[guest])
-        # It may be only the thaw that has failed.
-        taken = await taker.taken() if flaws else {}
-
-        async def unfrozen(guest: Guest) -> None:
-            # The requester waits with the host's other disks, and takes what is left.
-            with trio.move_on_after(GROUP_S + MAX_FROZEN_S):
-                for group in split([disk for disk in guests[guest] if disk.id not in taken]):
-                    await taker.somehow(group, flaws[guest], Outcome())
-
-        await Lanes(1).each(unfrozen, flaws)
+    async def _take_guest(self, taker: Taker, guest: Guest, disks: list[VdiInfo]) -> None:
+        try:
+            await self._wait_for_thaw(guest)
+            async with self._turns[guest]:
+                await self._take_frozen(taker, guest, disks)
+        except SheepError as error:
+            flaw = f"{guest.name} was not frozen: {reason(error)}"
+            log.warning("schedule %s: %s", taker.name, flaw)
+            taken = await taker.taken()  # It may be only the thaw that has failed.
+            await _take_unfrozen(taker, [disk for disk in disks if disk.id not in taken], flaw)
 
     async def _wait_for_thaw(self, guest: Guest) -> None:
         """Wait while a guest is frozen by a service that died, until `thaw_leftovers` may act."""

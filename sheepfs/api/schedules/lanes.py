@@ -1,4 +1,4 @@
-"""Working on a few disks at a time, so that slow ones do not hold up the queue."""
+"""Taking a few snapshots at a time, so that slow ones do not hold up the queue."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ from typing import TypeVar
 
 import trio
 
-from sheepfs.feedback import SHOW_PROGRESS
 from sheepfs.tasks import plain_errors
 
 QUICK_LANES = 4
 SLOW_LANES = 8
-"""Together they bound the memory of a run."""
-SLOW_S = 30.0
+SLOW_S = 5.0
 
 _Item = TypeVar("_Item")
 
@@ -24,7 +22,6 @@ class Lanes:
     def __init__(self, quick: int = QUICK_LANES) -> None:
         self._quick = trio.Semaphore(quick)
         self._slow = trio.Semaphore(SLOW_LANES)
-        self._is_bar_free = True
 
     async def each(self, work: Callable[[_Item], Awaitable[None]], items: Iterable[_Item]) -> None:
         """Do `work` for all items; concurrent callers take turns. Raises what `work` does."""
@@ -44,14 +41,10 @@ class Lanes:
             self._quick.release()
             lane = self._slow
 
-        has_bar, self._is_bar_free = self._is_bar_free, False
-        if not has_bar:
-            SHOW_PROGRESS.set(None)  # A terminal shows one at a time.
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(move_over)
                 await work(item)
                 nursery.cancel_scope.cancel()
         finally:
-            self._is_bar_free |= has_bar
             lane.release()

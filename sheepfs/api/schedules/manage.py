@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 import trio
 
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import restoring, targets
+from sheepfs.api.backups import history, restoring, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
 from sheepfs.api.schedules import ages, leases, members, offsite, status
@@ -186,6 +186,11 @@ async def remove(client: Client, name: str) -> None:
             draft.delete(prefix + name)
         return claim.lease if claim else 0
 
+    enrolled = [each for each in await members.list_all(client) if each.received]
+    if own := {each.vdi for each in enrolled if each.schedule == name}:
+        schedule = await client.catalog.records.get(keys.schedules + name, ScheduleRecord)
+        if schedule and schedule.promoted:  # Its disks are this site's now, and are not missed.
+            await members.change(client, (), [each for each in enrolled if each.vdi in own])
     if lease := await client.catalog.records.commit(decide):
         await client.session.store.revoke(lease)
 
@@ -193,32 +198,38 @@ async def remove(client: Client, name: str) -> None:
 async def release(client: Client, patterns: Sequence[str]) -> list[str]:
     """Expect no more backups of disks that have left their schedules; return their names.
 
-    On a standby it applies to overdue disks, until their next backups arrive.
+    On a standby it applies to overdue disks, until their next backups arrive. Outside of
+    schedules, it dismisses the failure of a last backup.
 
     Raises:
         UsageError: no such disk matches.
     """
     wanted, now = define(patterns, every_s=MIN_EVERY_S), time.time()
     schedules = {each.name: each.schedule for each in await status.list_all(client)}
+    measured = await ages.read(client, schedules)
+    failed = await ages.failures(client, (age for age in measured if not age.is_dropped), now)
+    failed = [(name, last) for name, last in failed if wanted.matches(name)]
     found = [
         age
-        for age in await ages.read(client, schedules)
+        for age in measured
         if wanted.matches(age.name)
         and (age.is_dropped or (schedules[age.schedule].standby and age.is_overdue(now)))
     ]
-    if not found:
+    if not (found or failed):
         raise UsageError(
             "no matching disk has left its schedule, or is overdue on a standby; to take one out"
             " of a schedule, change its patterns: sheepctl schedule add --replace"
         )
-    pairs = {(age.target, age.vdi) for age in found}
-    records = [each for each in await members.list_all(client) if (each.target, each.vdi) in pairs]
+    stays = {(age.target, age.vdi): not age.is_dropped for age in found}
+    records = [m for m in await members.list_all(client) if (m.target, m.vdi) in stays]
     await members.change(
         client,
-        [replace(each, is_released=True) for each in records if each.received],
-        [each for each in records if not each.received],
+        [replace(m, is_released=True) for m in records if m.received and stays[m.target, m.vdi]],
+        [m for m in records if not (m.received and stays[m.target, m.vdi])],
     )
-    return sorted({age.name for age in found})
+    for _, last in failed:
+        await history.forget_failure(client, last.target, last.vdi)
+    return sorted({age.name for age in found} | {name for name, _ in failed})
 
 
 async def pause(client: Client, name: str) -> Status:

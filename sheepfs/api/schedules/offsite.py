@@ -10,7 +10,7 @@ from dataclasses import replace
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import following, restoring, sending, targets
+from sheepfs.api.backups import following, history, restoring, sending, targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
@@ -51,13 +51,14 @@ async def back_up(
         more: waits for some of those, and returns none at the end.
     """
     target, step = schedule.backup, target_step(schedule.backup)
+    based = {e.vdi for e in await history.all_last(client) if e.target == target and e.point}
     if not outcome.may_start(_OPENING):
         return
 
     def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
         return [
             (each, stack.enter_context(outcome.reserve(each.id, each.vdi_id, each.vdi_name)))
-            for each in sorted(some, key=lambda each: each.allocated)
+            for each in sorted(some, key=lambda each: (each.vdi_id not in based, each.allocated))
             if each.record.attributes.get(BACKED_UP) != target and outcome.may_start(each.vdi_id)
         ]
 
@@ -129,6 +130,7 @@ async def apply(
     """
     target, step = schedule.standby, target_step(schedule.standby)
     known = {m.vdi: m.received for m in await members.list_all(client) if m.schedule == name}
+    based = set((await client.catalog.names.all()).values())
     points: dict[str, Point] = {}
     current: dict[str, float] = {}
     if not outcome.may_start(step):
@@ -154,7 +156,7 @@ async def apply(
                 raise UnreachableError(f"no answer within {list_s:g} s")
         cluster = client.session.config.cluster
         theirs = [d for d in sorted(points) if schedule.matches(d) and points[d].cluster != cluster]
-        due = list(filter(outcome.may_start, theirs))
+        due = sorted(filter(outcome.may_start, theirs), key=lambda disk: disk not in based)
         with outcome.reserve(*due) as release:
             await outcome.transfers.each(update, due)
     await members.enrol(client, ())

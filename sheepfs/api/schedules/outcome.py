@@ -8,8 +8,8 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.records import RunRecord
+from sheepfs.api.schedules.turns import Turns
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.tasks import first_error, notes_of
 
@@ -48,7 +48,7 @@ class Outcome:
     older: tuple[str, float] | None = None
     tend_by: float | None = None
     """For these four, None means that this attempt has not looked."""
-    transfers: Lanes = field(default_factory=Lanes)
+    transfers: Turns = field(default_factory=Turns)
     busy: Counter[Hashable] = field(default_factory=Counter)
     """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
     has_skipped: bool = False

@@ -21,7 +21,7 @@ from sheepfs.api import attachments, snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
-from sheepfs.api.schedules.lanes import SLOW_S, Lanes
+from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import (
@@ -38,6 +38,10 @@ log = logging.getLogger(__name__)
 
 GROUPS_AT_ONCE = 4
 POLL_S = 2.0
+SLOW_S = 30.0
+"""After this long, later runs may start beside a run."""
+HOST_S, DISK_S = 5.0, 0.5
+"""How long a host's guests wait for each other's snapshots, and how much longer for each disk."""
 GATHER_S = 5.0
 """How long backups wait for the run's other snapshots."""
 _EXPIRING = object()
@@ -256,6 +260,18 @@ async def _take_missing(
     }
 
 
+async def _promptly(taker: taking.Taker, group: Sequence[VdiInfo]) -> str:
+    """Snapshot a host's disks together, or else return the flaw of taking them apart."""
+    limit_s = HOST_S + DISK_S * len(group)
+    try:
+        with trio.move_on_after(limit_s):
+            await taker.together(group)
+            return ""
+    except SheepError as error:
+        return f"{taking.APART}: {reason(error)}"
+    return f"{taking.APART}: no answer within {limit_s:g} s"
+
+
 async def _snapshot(
     taker: taking.Taker,
     held: Claim,
@@ -264,26 +280,45 @@ async def _snapshot(
     done: Callable[[VdiInfo], None],
 ) -> None:
     """Snapshot the disks that one mount holds together, and the free ones each on its own."""
-    users, freeze = await attachments.users(taker.client.catalog), held.schedule.freeze
+    users = await attachments.users(taker.client.catalog)
+    freeze, lease = held.schedule.freeze, held.lease
     by_holder: dict[str, list[VdiInfo]] = {}
     for disk in disks:
         if disk.id in users:
             by_holder.setdefault(users[disk.id], []).append(disk)
 
+    async def lacking(group: Sequence[VdiInfo]) -> list[VdiInfo]:
+        taken = await taker.taken()
+        for disk in group:
+            if disk.id in taken:
+                done(disk)
+        return [disk for disk in group if disk.id not in taken]
+
+    async def free_for_later_runs(group: Sequence[VdiInfo]) -> None:
+        while True:
+            await trio.sleep(SLOW_S)
+            with suppress(SheepError):
+                await lacking(group)
+
     async def take(group: Sequence[VdiInfo]) -> None:
         host, flaw = users.get(group[0].id, "").partition(":")[0], ""
-        if host and (freeze or len(group) > taking.MAX_GROUP):
-            why = f"no guest that the scheduler of {host} knows has it"
-            try:
-                await freezing.ask_host(taker, host, group, held.lease, freeze=freeze)
-            except SheepError as error:
-                why = reason(error)
-            taken = await taker.taken()
+        is_by_guest = freeze or len(group) > taking.MAX_GROUP
+        if len(group) > 1 and not is_by_guest and not (flaw := await _promptly(taker, group)):
             for disk in group:
-                if disk.id in taken:
-                    done(disk)
-            group = [disk for disk in group if disk.id not in taken]
-            flaw = f"not frozen: {why}" if freeze else ""
+                done(disk)
+            return
+        if host and (is_by_guest or flaw):
+            why, count = freezing.unknown_on(host), len(group)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(free_for_later_runs, group)
+                try:
+                    await freezing.ask_host(taker, host, group, lease, freeze=freeze, flaw=flaw)
+                except SheepError as error:
+                    why = reason(error)
+                nursery.cancel_scope.cancel()
+            group = await lacking(group)
+            # If no guest is known, any of them may belong together: they get more time as one.
+            flaw = f"not frozen: {why}" if freeze else flaw if len(group) < count else ""
             if len(group) > taking.MAX_GROUP:
                 out.notes.append(f"the disks of {host} were grouped by name: {why}")
         await Lanes(1).each(lambda part: taker.somehow(part, flaw, out, done), taking.split(group))

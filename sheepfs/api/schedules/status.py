@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from sheepfs.api.backups.history import LastBackup
 from sheepfs.api.client import Client
 from sheepfs.api.schedules import ages
 from sheepfs.api.schedules.ages import Age
@@ -209,6 +210,7 @@ async def report(client: Client, now: float) -> Report:
     found = list(_overdue_disks(measured, schedules, now))
     named = {problem.key for problem in found}
     found += [p for status in statuses for p in problems_of(status, now) if p.key not in named]
+    found += _failed_backups(await ages.failures(client, measured, now))
     if not running and any(not status.schedule.paused for status in statuses):
         text = "no host runs the schedules"
         found.insert(0, Problem("schedules:no-service", text, f"on each host: {START_SERVICE}"))
@@ -236,8 +238,8 @@ def _overdue_disks(
         gist = str(sorted(each.vdi for each in late))
         release = "if that is intended, sheepctl schedule release VDI"
         if is_dropped:
-            kind, title = "dropped", f"schedule {name} no longer backs up {disks}"
-            remedy = f"cover them with a schedule to {late[0].target}; {release}"
+            kind, title = "dropped", f"schedule {name} no longer covers {disks}"
+            remedy = f"cover them with a schedule for {late[0].target}; {release}"
         else:
             kind, title = "stale", f"schedule {name} has no recent backup of {disks}"
             remedy = "see sheepctl schedule list, and journalctl -u sheepfs-scheduler"
@@ -254,6 +256,14 @@ def _overdue_disks(
         shown = {each.name: _last_good(each, now) for each in late[: MOST_NAMED + 1]}
         text = f"{title}: {summary(shown, MOST_NAMED)}"
         yield Problem(f"schedule:{name}:{kind}", text, remedy, gist)
+
+
+def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Problem]:
+    for target in sorted({last.target for _, last in failed}):
+        errors = dict(sorted((name, last.error) for name, last in failed if last.target == target))
+        text = f"the last backup to {target} failed: {summary(errors)}"
+        remedy = f"sheepctl backup run {target} VDI; or give it up: sheepctl schedule release VDI"
+        yield Problem(f"target:{target}:failed", text, remedy, _causes(errors))
 
 
 def _last_good(age: Age, now: float) -> str:

@@ -35,6 +35,7 @@ MAX_GROUP = 32
 """The disks of a group wait for each other, and one transaction publishes them."""
 GROUP_S = 60.0
 """How long they wait."""
+APART = "not at one instant with the other disks of its host"
 _PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 
 
@@ -75,7 +76,7 @@ class Taker:
                     return
             except SheepError as error:
                 why = reason(error)
-            flaw = f"not at one instant with the other disks of its host: {why}"
+            flaw = f"{APART}: {why}"
 
         async def alone(disk: VdiInfo) -> None:
             with outcome.step(disk.name):

@@ -21,6 +21,7 @@ from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.names import is_incoming, mount_name
+from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.text import command, moment, printable
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
 from sheepfs.service import keep_freed_memory, share_one_heap
@@ -102,7 +103,9 @@ async def backup_run(arguments: Namespace) -> int:
             await (snapshots.resolve if "@" in text else vdis.resolve)(client, text)
             for text in arguments.names
         ] or [disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)]
-        async with _opened(arguments, client) as repository:
+        disks = [each.vdi_id if isinstance(each, SnapshotInfo) else each.id for each in found]
+        opening = _opened(arguments, client)
+        async with sending.opened_for(client, arguments.target, disks, opening) as repository:
             inventory = Inventory(repository)
 
             async def work(item: int) -> tuple[str, dict[str, Any]]:
