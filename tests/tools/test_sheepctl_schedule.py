@@ -1,9 +1,12 @@
 """`sheepctl schedule` on a cluster without nodes."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepfs.api import session
+from sheepfs.api.client import Client
 
 
 def test_a_schedule_is_added_changed_paused_and_removed(sheepctl):
@@ -73,3 +76,14 @@ def test_schedules_survive_an_export_and_import(sheepctl, tmp_path, monkeypatch)
     monkeypatch.setattr(session, "Etcd", lambda _endpoint: FakeEtcd(other))
     sheepctl.good("metadata import", str(tmp_path / "export"))
     assert sheepctl.good("schedule list --json").json == before
+
+
+def test_a_manual_backup_whose_target_is_away_is_reported(sheepctl, tmp_path, monkeypatch):
+    monkeypatch.setattr(Client, "connected", lambda self: nullcontext(self))
+    sheepctl.good("vdi create vm1 1M")
+    sheepctl.good(f"backup target add nas {tmp_path}/nas --key-file {tmp_path}/key")
+    (tmp_path / "nas").rename(tmp_path / "unmounted")
+    for target in "nas", "mistyped":
+        assert target in sheepctl(f"backup run {target} vm1").err
+    (problem,) = sheepctl("cluster status --json").json["backups"]["problems"]
+    assert problem["text"].startswith("the last backup to nas failed: vm1.raw")
