@@ -139,6 +139,7 @@ class Oracle:
     async def end_week(self) -> None:
         """Take all figures, of a cluster at rest."""
         site = self._site
+        await self._wait_quiet(PACKING_S)  # A replaced pack goes with the next census.
         await self.catch_up()
         figures = site.memory() + await self._etcd()
         for node, usage in site.usage().items():
