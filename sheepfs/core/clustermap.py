@@ -19,6 +19,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
+from sheepfs.core.features import FEATURES, UPGRADE
 from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
@@ -30,6 +31,8 @@ HDD = "hdd"
 DEVICE_CLASSES = (SSD, HDD)
 HOT = "hot"
 """In `ClusterMap.class_rules`: all replicated pools."""
+FORMAT_2 = "2 (this cluster needs a newer version of sheepfs: upgrade this host)"
+"""Format 1 with `requires`. It is text, because older programs quote it when they refuse a map."""
 
 
 class NodeState(StrEnum):
@@ -146,6 +149,7 @@ class ClusterMap:
         deleted_cold: the numbers of cold pools that were deleted.
         restore: set while collection is held after a restore of metadata.
         unwritten: the groups that have taken no write since they lost members.
+        requires: features without which a program is refused; none is ever dropped.
     """
 
     epoch: int
@@ -160,6 +164,7 @@ class ClusterMap:
     deleted_cold: frozenset[int] = frozenset()
     restore: Restore | None = None
     unwritten: Marks = field(default_factory=dict)
+    requires: frozenset[str] = frozenset()
 
     @property
     def awaits_saved_maps(self) -> bool:
@@ -235,7 +240,7 @@ class ClusterMap:
     def _as_json(self) -> dict[str, Any]:
         return {
             **self.unknown,
-            "format": 1,
+            "format": FORMAT_2 if self.requires else 1,
             "epoch": self.epoch,
             "cluster": self.cluster,
             "nodes": [
@@ -256,6 +261,7 @@ class ClusterMap:
             **({"deleted_cold": sorted(self.deleted_cold)} if self.deleted_cold else {}),
             **({"restore": self.restore} if self.restore else {}),
             **({"unwritten": {self.epoch: encode_marks(self.unwritten)}} if self.unwritten else {}),
+            **({"requires": sorted(self.requires)} if self.requires else {}),
         }
 
     @classmethod
@@ -267,8 +273,11 @@ class ClusterMap:
         """
         try:
             raw = json.loads(bytes(data))
-            if raw["format"] != 1:
-                raise ProtocolError(f"cluster map of format {raw['format']}; this version knows 1")
+            if raw["format"] not in (1, FORMAT_2):
+                raise ProtocolError(f"cluster map of format {raw['format']}: {UPGRADE}")
+            requires = frozenset(map(str, raw.get("requires", ())))
+            if lacking := sorted(requires.difference(FEATURES.split())):
+                raise ProtocolError(f"the cluster map requires {', '.join(lacking)}: {UPGRADE}")
             nodes = {node.id: node for node in map(_node, raw["nodes"])}
             pools = {int(copies): tuple(map(_group, pgs)) for copies, pgs in raw["pools"].items()}
             unknown = {name: raw[name] for name in raw.keys() - _FIELDS}
@@ -284,7 +293,7 @@ class ClusterMap:
             restore = Restore.parse(raw["restore"]) if "restore" in raw else None
             return cls(
                 *(epoch, cluster, nodes, pools, unknown, sick, cold, rules),
-                *(retired, deleted, restore, marks),
+                *(retired, deleted, restore, marks, requires),
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -305,7 +314,7 @@ class ClusterMap:
 
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
-    *("retired", "deleted_cold", "restore", "unwritten"),
+    *("retired", "deleted_cold", "restore", "unwritten", "requires"),
 }
 
 

@@ -291,6 +291,8 @@ class HolderRecord(Record):
     """The mount's id at the storage nodes; empty after an unclean detach."""
     resumes: bool = field(default=False, metadata=LATER)
     """Programs write to the VDI, and outlive the mount's process: its next one goes on."""
+    features: str = field(default="", metadata=LATER)
+    """Those of the mount that a cluster may come to require."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from sheepfs.core.errors import (
     UnreachableError,
     VdiNotFoundError,
 )
+from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import copies_of, serial_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.metadata_export import ID_GAPS
@@ -294,7 +295,7 @@ class Attachment:
     def put_holder(self, client: str, draft: Draft) -> None:
         """Add the holder record, which outlives the lock, to a transaction."""
         resumes = bool(client) and self.purpose is Purpose.USE and self.journal.file >= 0
-        holder = HolderRecord(self.generation, self.owner, client, resumes)
+        holder = HolderRecord(self.generation, self.owner, client, resumes, SCALE)
         draft.put(self.catalog.keys.holder(self.vdi), holder)
 
 

@@ -24,6 +24,7 @@ from sheepfs.core.errors import (
     WrongClusterError,
     error_for,
 )
+from sheepfs.core.features import FEATURES
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Buffer, Header, Op
 from sheepfs.net.connection import Connection
@@ -96,7 +97,7 @@ async def connect(
 
 
 async def _greet(connection: Connection, **about: Any) -> Greeting:
-    hello = {"protocol": VERSION, **about}
+    hello = {"protocol": VERSION, "features": FEATURES, **about}
     payload = json.dumps(hello).encode()
     connection.send(Op.HELLO, 0, payload)
     await connection.flush()

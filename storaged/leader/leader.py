@@ -43,6 +43,7 @@ from storaged.leader.liveness import Liveness, Ping
 from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
 from storaged.leader.relief import Relief
+from storaged.leader.requirements import Requirements, able
 from storaged.membership.membership import ALIVE_TTL_S, Announcer, refuse_older_map
 from storaged.replica.joining import JoinedGroup
 
@@ -80,6 +81,7 @@ class Leader:
         served: the map that this daemon uses; an etcd with an older one was rolled back.
         wall: seconds since 1970, read once; stamps `down_since`.
         rooms: how full nodes are, as far as known.
+        older_hosts: as `Server.older_hosts`.
     """
 
     def __init__(
@@ -98,12 +100,11 @@ class Leader:
         served: Callable[[], ClusterMap] = lambda: ClusterMap(0, ""),
         wall: Callable[[], float] = wall_clock,
         rooms: Callable[[], Mapping[int, Room]] = dict,
+        older_hosts: Callable[[], list[str] | None] = list,
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
-        self._store = store
-        self._keys = keys
-        self._config = config
+        self._store, self._keys, self._config = store, keys, config
         self._announcer = announcer
         announcer.on_renewal = self._note_answer
         self._liveness = Liveness(announcer.node, ping, heard, has_company, self._hear_news)
@@ -114,6 +115,7 @@ class Leader:
         self._served = served
         self._wall = wall
         self._rooms = rooms
+        self._requirements = Requirements(store, keys, older_hosts)
         self._relief = Relief()
         self._complaints = Complaints()
         self._ejection = Ejection()
@@ -161,8 +163,10 @@ class Leader:
 
     def lasting_complaints(self) -> list[str]:
         """Describe trouble for which no node was taken out; only the leader knows all of it."""
-        seen = self._seen
-        return self._complaints.lasting(seen.map, seen.patience.slow_s) if self.is_leader else []
+        if not self.is_leader:
+            return []
+        lasting = self._complaints.lasting(self._seen.map, self._seen.patience.slow_s)
+        return lasting + self._requirements.complaints
 
     @property
     def known_leader(self) -> LeaderRecord | None:
@@ -262,7 +266,7 @@ class Leader:
         is_late = trio.current_time() >= self._leads_since + self._peer_wait_s()
         if awaited(seen.map, seen.alive, is_late=is_late):
             return None
-        alive = dict(seen.alive)
+        alive = able(seen.map, seen.alive)
         if trio.current_time() < self._grace_until:
             alive = {**as_in_map(seen.map), **alive}
         me = self._announcer.record
@@ -283,7 +287,7 @@ class Leader:
     async def _decide(self, seen: EtcdState) -> None:
         self._publish(seen.map)
         alive = await self._nodes_to_judge(seen)
-        if alive is None:
+        if alive is None or await self._require(seen):
             return
         taken = list(self._joined)
         empty, self._empty = self._empty, None
@@ -330,6 +334,17 @@ class Leader:
             self._publish(following)
         for report in taken:
             self._joined.pop(report, None)
+
+    async def _require(self, seen: EtcdState) -> bool:
+        """Shut older programs out if that is due, in an epoch of its own; return whether it was."""
+        # An accepted loss is used up by the next map, so a decision must come first.
+        following = None if seen.accepted_revision else await self._requirements.next_map(seen)
+        if following is None:
+            return False
+        if await self._commit(seen, following, None):
+            self._publish(following)
+        self._wake.set()
+        return True
 
     def _find_sick(self) -> dict[int, Sickness]:
         seen, now = self._seen, trio.current_time()
