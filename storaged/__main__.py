@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import signal
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ from sheepfs.core.clustermap import DEVICE_CLASSES
 from sheepfs.core.errors import DiskError, SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
+from sheepfs.core.racks import check_rack
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
@@ -53,7 +55,7 @@ itself and gets its share of the data. The first daemon makes the cluster. To le
 stop it with SIGTERM; what it missed is copied when it is back.
 
   sheepfs-storaged /srv/sheep/disk1 --etcd 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
-  sheepfs-storaged /srv/sheep/disk2 --listen 0.0.0.0:7001 --zone rack2
+  sheepfs-storaged /srv/sheep/disk2 --listen 0.0.0.0:7001 --rack rack2
 """
 
 
@@ -117,6 +119,14 @@ def _add_placement_options(parser: argparse.ArgumentParser) -> None:
         type=argument_type(_zone),
         help="failure domain; copies go to different zones (default: the host's name)",
     )
+    rack = parser.add_argument(
+        "--rack",
+        metavar="NAME",
+        type=argument_type(check_rack),
+        default=os.environ.get("SHEEPFS_RACK") or None,
+        help="copies spread over racks, then zones (default: SHEEPFS_RACK, or none)",
+    )
+    added_in(2, rack)
     parser.add_argument(
         "--weight",
         metavar="GIB",
@@ -135,8 +145,8 @@ def _add_placement_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=argument_type(lambda text: parse_count(text, "number", 1, 65536)),
         default=256,
-        help="placement groups of each pool, fixed when the first daemon creates the cluster. 7 per"
-        " planned node keep the data balanced within 5 %% (default 256: up to 38 nodes)",
+        help="placement groups that a pool begins with, if this daemon creates the cluster;"
+        " they split as it grows (default 256)",
     )
 
 
@@ -187,7 +197,7 @@ def main() -> None:
         TCP.use_identity(find_identity(args.identity))
         options = Options(
             args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
-            args.weight, args.pgs, args.metrics, args.device_class,
+            args.weight, args.pgs, args.metrics, args.device_class, args.rack or "",
         )  # fmt: skip
         become_io_flusher()
         poller.run(_main, Daemon(options), Standstill(args.data_dir))

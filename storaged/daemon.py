@@ -25,6 +25,7 @@ from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
+from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.restore_hold import check_in
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.transactions import Records
@@ -88,6 +89,7 @@ class Options:
     """Where metrics are served (ADDR:PORT), if they are."""
     device_class: str | None = None
     """None: as the kernel says."""
+    rack: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +231,8 @@ class Daemon:
         pings = partial(ping, cluster=config.cluster, network=network)
         alone = partial(refuse_twin, store, keys, node, pings)
         await alone()
+        # First, or the node would be given groups without regard to its rack.
+        await change_racks(Records(store, keys), [node], announced=options.rack)
         advertise = options.advertise
         host = host_of(advertise) if advertise else own_host(options.listen, options.etcd)
         listener = await network.listen(listen_address(options.listen, host))

@@ -74,6 +74,7 @@ class Node:
         device_class: `ssd` or `hdd`.
         features: what its daemon announced (sheepfs.core.features), ...
         features_of: ... in this incarnation: an older leader keeps those of former runs.
+        rack: the failure domain above its zone; empty: none.
     """
 
     id: int
@@ -92,6 +93,7 @@ class Node:
     device_class: str = SSD
     features: str = ""
     features_of: int = 0
+    rack: str = ""
 
     def is_of(self, device_class: str) -> bool:
         """Return whether it has this class; all have the empty one."""
@@ -150,6 +152,7 @@ class ClusterMap:
         restore: set while collection is held after a restore of metadata.
         unwritten: the groups that have taken no write since they lost members.
         requires: features without which a program is refused; none is ever dropped.
+        has_grown: a node has joined since pools can split, and the cluster was not small then.
     """
 
     epoch: int
@@ -165,6 +168,7 @@ class ClusterMap:
     restore: Restore | None = None
     unwritten: Marks = field(default_factory=dict)
     requires: frozenset[str] = frozenset()
+    has_grown: bool = False
 
     @property
     def awaits_saved_maps(self) -> bool:
@@ -262,6 +266,7 @@ class ClusterMap:
             **({"restore": self.restore} if self.restore else {}),
             **({"unwritten": {self.epoch: encode_marks(self.unwritten)}} if self.unwritten else {}),
             **({"requires": sorted(self.requires)} if self.requires else {}),
+            **({"grown": True} if self.has_grown else {}),
         }
 
     @classmethod
@@ -293,7 +298,7 @@ class ClusterMap:
             restore = Restore.parse(raw["restore"]) if "restore" in raw else None
             return cls(
                 *(epoch, cluster, nodes, pools, unknown, sick, cold, rules),
-                *(retired, deleted, restore, marks, requires),
+                *(retired, deleted, restore, marks, requires, bool(raw.get("grown"))),
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -314,7 +319,7 @@ class ClusterMap:
 
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
-    *("retired", "deleted_cold", "restore", "unwritten", "requires"),
+    *("retired", "deleted_cold", "restore", "unwritten", "requires", "grown"),
 }
 
 
@@ -322,8 +327,9 @@ def _later_fields(node: Node) -> tuple[Any, ...]:
     """Return the end of a node's row, as far as it differs from the defaults."""
     room = (node.share, int(node.is_full))
     announced = (node.device_class, node.features, node.features_of)
-    if node.unknown or announced != (SSD, "", 0):
-        return (*room, *announced, *node.unknown)
+    rest = ({"rack": node.rack}, *node.unknown) if node.rack else node.unknown
+    if rest or announced != (SSD, "", 0):
+        return (*room, *announced, *rest)
     return room if room != (1, 0) else ()
 
 
@@ -347,6 +353,9 @@ def _group(row: list[Any]) -> PlacementGroup:
 def _node(row: list[Any]) -> Node:
     # Maps from older versions lack these three fields.
     returns, up_since, held_until = row[7:10] if len(row) > 7 else (0, 0.0, 0.0)
+    rest = row[15:]
+    has_rack = rest and isinstance(rest[0], dict) and rest[0].keys() == {"rack"}
+    rack = (str(rest.pop(0)["rack"]),) if has_rack else ()
     return Node(
         int(row[0]),
         NodeState(row[1]),
@@ -358,6 +367,7 @@ def _node(row: list[Any]) -> Node:
         int(returns),
         float(up_since),
         float(held_until),
-        *((float(row[10]), bool(row[11]), tuple(row[15:])) if len(row) > 11 else ()),
+        *((float(row[10]), bool(row[11]), tuple(rest)) if len(row) > 11 else ()),
         *((str(row[12]), str(row[13]), int(row[14])) if len(row) > 14 else ()),
+        *rack,
     )

@@ -43,6 +43,7 @@ class Keys:
         self.counters = self.root + "counters/"
         self.reserved = self.root + "reserved/"
         self.settings = self.root + "settings/"
+        self.racks = self.settings + "racks/"
         self.fencing = self.root + "fencing"
         self.importing = self.root + "importing"
         self.wishes = self.root + "wishes/"

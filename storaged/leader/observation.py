@@ -13,8 +13,10 @@ from typing import TypeVar
 from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
+from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, ClassesRecord, NodeWish, Patience
 from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
@@ -25,10 +27,11 @@ Complain = Callable[[str, SheepError], None]
 """Called with a log format and the error to fill in."""
 
 _POOLS = frozenset("12345")
-_NodeRecord = TypeVar("_NodeRecord", AliveRecord, NodeWish)
+_NodeRecord = TypeVar("_NodeRecord", AliveRecord, NodeWish, RackRecord)
 _UNREADABLE = {
     AliveRecord: "a daemon of another version wants to join: %s",
     NodeWish: "cannot read a node's settings: %s",
+    RackRecord: "cannot read a node's rack: %s",
 }
 
 
@@ -54,6 +57,8 @@ class EtcdState:
     cold_pools: Mapping[int, Code] = field(default_factory=dict)
     classes: Mapping[str, str] = field(default_factory=dict)
     cold_closed: Mapping[int, int] = field(default_factory=dict)
+    racks: Mapping[int, RackRecord] = field(default_factory=dict)
+    groups: GroupsRecord = field(default_factory=GroupsRecord)
 
 
 async def look(
@@ -69,9 +74,9 @@ async def look(
             not in etcd.
     """
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
-    groups = (keys.alive, keys.ended, keys.wishes, keys.pools, keys.cold_pools)
+    groups = (keys.alive, keys.ended, keys.wishes, keys.pools, keys.cold_pools, keys.racks)
     # One call for everything: an idle cluster is polled as often as a busy one.
-    reading = await store.read((*single, keys.setting("classes")), groups, 0)
+    reading = await store.read((*single, keys.setting("classes"), keys.setting(SETTING)), groups, 0)
     there = {kv.key: kv for kv in reading.found}
 
     def below(prefix: str) -> list[KeyValue]:
@@ -106,6 +111,8 @@ async def look(
         cold_pools=_codes(below(keys.cold_pools), complain),
         classes=_classes(there.get(keys.setting("classes")), below(keys.cold_pools), complain),
         cold_closed=_closed(keys.cold_pools, below(keys.cold_pools)),
+        racks=_records(RackRecord, below(keys.racks), complain),
+        groups=_groups(there.get(keys.setting(SETTING)), complain),
     )
 
 
@@ -119,6 +126,14 @@ def _map(there: Mapping[str, KeyValue], keys: Keys, known: EtcdState) -> tuple[C
         return ClusterMap(0, known.map.cluster), 0
     is_known = found.mod_revision == known.map_revision
     return known.map if is_known else ClusterMap.decode(found.value), found.mod_revision
+
+
+def _groups(setting: KeyValue | None, complain: Complain) -> GroupsRecord:
+    try:
+        return GroupsRecord.decode(setting.value) if setting else GroupsRecord()
+    except ProtocolError as error:
+        complain("cannot read when pools split: %s", error)
+        return GroupsRecord(auto=False)  # A split cannot be undone.
 
 
 def _classes(setting: KeyValue | None, pools: list[KeyValue], complain: Complain) -> dict[str, str]:

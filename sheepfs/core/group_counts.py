@@ -1,0 +1,91 @@
+"""How many placement groups each pool should have. Pure.
+
+Always holds:
+- A count only doubles, and never exceeds `MAX_GROUPS`.
+- It changes only because an operator asks, or in a cluster that has grown (`ClusterMap.has_grown`):
+  an upgrade alone moves no data.
+- Nodes that are down count, so a failure splits nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.record_format import Record
+
+SETTING = "groups"
+MAX_GROUPS = 1 << 16
+"""A group's number has 16 bits on the wire."""
+SMALL_CLUSTER = 10
+"""Up to so many nodes, the count that a cluster was created with is kept."""
+PER_NODE = 32
+"""Copies of groups on the average node."""
+ON_LIGHTEST = 10
+"""Placement is exact to one group, so with as many a node is within 10 % of its share."""
+LIGHTEST = 0.1
+"""A node below this fraction of the average weight does not drive the count further up."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupsRecord(Record):
+    """`settings/groups`: when pools split."""
+
+    auto: bool = True
+    """They split as the cluster grows."""
+    at_least: dict[str, str] = field(default_factory=dict)
+    """A pool's number -> the groups that an operator has asked for."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if a count is no number."""
+        for count in self.at_least.values():
+            int(count)
+
+
+def counts(cluster_map: ClusterMap) -> dict[int, int]:
+    """Return pool -> its groups, for the pools in use, cold ones included."""
+    cold = {n: len(pool.stripes) for n, pool in cluster_map.cold.items() if not pool.closed}
+    return {n: len(groups) for n, groups in cluster_map.used_pools.items()} | cold
+
+
+def width_of(cluster_map: ClusterMap, pool: int) -> int:
+    """Return the copies or shards of each group of a pool."""
+    return cluster_map.cold[pool].code.shards if pool in cluster_map.cold else pool
+
+
+def weights_of(cluster_map: ClusterMap, pool: int) -> list[float]:
+    """Return the weights of the nodes that share a pool."""
+    rule = cluster_map.cold_class(pool) if pool in cluster_map.cold else cluster_map.hot_class
+    return [n.weight for n in cluster_map.nodes.values() if n.weight > 0 and n.is_of(rule)]
+
+
+def doubled(count: int, least: float) -> int:
+    """Double a count until it reaches `least`, or cannot be doubled."""
+    while 0 < count < least and 2 * count <= MAX_GROUPS:
+        count *= 2
+    return count
+
+
+def advised(cluster_map: ClusterMap, pool: int, count: int, per_node: int = PER_NODE) -> int:
+    """Return the count that suits the nodes, for a pool that has `count`."""
+    weights = weights_of(cluster_map, pool)
+    if len(weights) <= SMALL_CLUSTER:
+        return count
+    lightest = max(min(weights), LIGHTEST * sum(weights) / len(weights))
+    copies = max(per_node * len(weights), ON_LIGHTEST * sum(weights) / lightest)
+    return doubled(count, copies / width_of(cluster_map, pool))
+
+
+def wanted(cluster_map: ClusterMap, setting: GroupsRecord, pool: int, count: int) -> int:
+    """Return the count that a pool of `count` groups is to get."""
+    count = doubled(count, int(setting.at_least.get(str(pool), 0)))
+    return advised(cluster_map, pool, count) if setting.auto and cluster_map.has_grown else count
+
+
+def due_splits(cluster_map: ClusterMap, setting: GroupsRecord) -> dict[int, int]:
+    """Return pool -> its new count, for those that are to split."""
+    return {
+        pool: target
+        for pool, count in counts(cluster_map).items()
+        if (target := wanted(cluster_map, setting, pool, count)) > count
+    }
