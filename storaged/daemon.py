@@ -55,6 +55,7 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
+from storaged.replica.pacing import Work
 from storaged.store.base_directory import Directory
 from storaged.store.disk import Disk
 from storaged.store.reserve import SpaceGuard
@@ -259,7 +260,7 @@ class Daemon:
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
-            parts.replica.local.engine.start(nursery, parts.replica.pacer.turn)
+            parts.replica.local.engine.start(nursery, parts.replica.pacer.steps(Work.MOVE))
             nursery.start_soon(parts.epochs.run)
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)

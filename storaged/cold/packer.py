@@ -28,6 +28,7 @@ from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
 from storaged.cold.packing import build
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_server import Frees, open_pool
+from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
@@ -78,8 +79,9 @@ class Packer:
     @asynccontextmanager
     async def _paced(self, users: Users) -> AsyncIterator[None]:
         await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
-        began, requests = trio.current_time(), self._counters.client_requests
-        yield
+        async with self._pacer.piece(Work.MOVE):
+            began, requests = trio.current_time(), self._counters.client_requests
+            yield
         busy_s = (self._counters.client_requests - requests) / BUSY_REQUESTS
         if busy_s and not self.is_pressed:
             await trio.sleep(min(REST * min(trio.current_time() - began, busy_s), LONGEST_REST_S))

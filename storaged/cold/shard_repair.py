@@ -25,7 +25,7 @@ from storaged.cold.shard_search import Place, Salvage, ShardSearch, up_nodes
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.replica.damage import SHARD, Problem
-from storaged.replica.pacing import cost
+from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,7 @@ class ShardRepair:
         self._local = replica.local
         self._gate = replica.gate
         self._pacer = replica.pacer
+        self._priority = replica.priority
         self._server = server
         self._client = client
         self._search = ShardSearch(replica.local, client)
@@ -87,6 +88,12 @@ class ShardRepair:
             raise RetryableError("recovery is paused")
         is_copy = name not in self.damaged and any(place.slot == name.slot for place in places)
         await self._pacer.turn(OBJECT_SIZE // code.data if is_copy else OBJECT_SIZE)
+        async with self._pacer.piece(self._priority.work if is_copy else Work.REPAIR):
+            return await self._restore(name, code, stripe, places)
+
+    async def _restore(
+        self, name: ShardName, code: Code, stripe: Stripe, places: Collection[Place]
+    ) -> int:
         found = Salvage(name.pg, name.pack, set(places))
         decoder = await self._gather(found, name.slot, code)
         if decoder is None or decoder.lacking[name.slot]:
@@ -157,10 +164,11 @@ class ShardRepair:
 
     async def release(self, name: ShardName, code: Code, stripe: Stripe, holder: int) -> bool:
         """Give up a shard of another node's slot; return False if that node still needs it."""
-        await self._pacer.turn(cost(OBJECT_SIZE // code.data, 0))
+        await self._pacer.turn(OBJECT_SIZE // code.data // 8)  # It is read, but not sent.
         remove = self._server.store.drop
         try:
-            await self._client.verify(holder, name)
+            async with self._pacer.piece(self._priority.work):
+                await self._client.verify(holder, name)
         except ObjectNotFoundError:
             return False
         except CorruptError:

@@ -35,22 +35,20 @@ from sheepfs.core.errors import (
     UnreachableError,
     UsageError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
-from sheepfs.core.wire import FLAG_YIELD, Header
+from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.damage_queries import WHOLE_GROUP, entries_of
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.engine.waiting import change_if
+from storaged.recovery.fetcher import Fetcher
 from storaged.recovery.progress import Progress
 from storaged.recovery.same_lineage import with_other_tables
 from storaged.replica.damage import OUTDATED
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S, Examine
-from storaged.replica.pacing import cost
 from storaged.replica.replica import Replica
-from storaged.replica.resync_from_peer import Transfer
 from storaged.store.format import TABLE_SIZE
 
 log = logging.getLogger(__name__)
@@ -66,11 +64,6 @@ LONGEST_REST_S = 300.0
 the map changes: a disk may stay full for long, and listing millions of objects is expensive."""
 PAUSED = "paused"
 NO_ROOM = "the disk is full up to the reserve"
-FINAL_TRIES = 4
-"""Attempts to pull what changed during a fetch, before the object is held for the whole resync."""
-YIELD_S = 0.05
-YIELD_PATIENCE_S = 10.0
-"""Retry interval and timeout for a piece whose source is busy with clients."""
 
 
 class Recovery:
@@ -238,9 +231,11 @@ class Recovery:
         pool, pg, _ = join.group
         return not self._replica.gate.map.writable(pool, pg)
 
-    def _urgency(self, join: Join) -> tuple[bool, int]:
-        """Return a priority: highest for groups that take no writes, then by objects missed."""
-        return self._is_stopped(join), len(join.missed)
+    def _urgency(self, join: Join) -> tuple[bool, int, int]:
+        """Return a priority: groups that take no writes, then by copies and objects missing."""
+        pool, pg, _ = join.group
+        lacking = pool - len(self._replica.gate.map.pools[pool][pg].sync)
+        return self._is_stopped(join), lacking, len(join.missed)
 
     async def _join(self, join: Join) -> None:
         await self._resync_group(join)
@@ -500,80 +495,6 @@ class Recovery:
             self.progress.waits = NO_ROOM
             log.error("recovery waits: %s", NO_ROOM)
         return room
-
-
-class Fetcher:
-    """Resyncs objects in the background, throttled in favour of clients.
-
-    An object is held only while the fetched data is applied, so clients' changes continue. Blocks
-    that changed meanwhile are pulled first, so a copy of mixed versions never counts as in sync.
-    """
-
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-
-    async def fetch(self, oid: int) -> bool:
-        """Resync an object in pieces, and hold it only at the end.
-
-        If the pieces are of different versions, one more pull gets what changed meanwhile. Returns
-        False if the object changes faster than it can be fetched, or its group changed.
-        Raises SheepError: the source cannot serve it now.
-        """
-        replica, store = self._replica, self._replica.store
-        join = replica.local.joins.of(oid)
-        link = replica.peers.source(*replica.gate.place_of(oid))
-        transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
-        if store.get(oid) is None:
-            await replica.requests.until_free(oid)
-        before = store.get(oid)
-        await transfer.begin()
-        try:
-            header, is_whole = await self._gather(transfer)
-            for _ in range(FINAL_TRIES):
-                if not is_whole:
-                    header, _ = await transfer.ask()
-                async with replica.requests.holding(oid):
-                    if store.get(oid) is not before or not replica.local.joins.is_current(join):
-                        return False
-                    is_whole = header.version >= join.missed.get(oid, 0)
-                    if is_whole:
-                        await transfer.finish(header)
-                        return True
-        except ObjectNotFoundError:
-            async with replica.requests.holding(oid):
-                if not replica.local.is_in_sync(oid):
-                    await transfer.remove_here()
-            raise
-        return False
-
-    async def _gather(self, transfer: Transfer) -> tuple[Header, bool]:
-        """Ask for all pieces; return the last's header, and whether all are of one version."""
-        size = self._replica.pacer.piece_bytes
-        versions = set()
-        for offset in range(0, OBJECT_SIZE, size):
-            header = await self._ask_in_turn(transfer, offset, size)
-            versions.add((header.version, header.span))
-        return header, len(versions) == 1
-
-    async def _ask_in_turn(self, transfer: Transfer, offset: int, size: int) -> Header:
-        """Pull a piece once the throttles of this node and of the source allow it."""
-        pacer = self._replica.pacer
-        give_up = trio.current_time() + YIELD_PATIENCE_S
-        while True:
-            await pacer.turn(size)
-            used = 0
-            try:
-                header, moved = await transfer.ask(FLAG_YIELD, offset=offset, span=size)
-                used = cost(size, moved)
-                return header
-            except UnreachableError:
-                raise
-            except RetryableError:
-                if trio.current_time() > give_up or transfer.link.lost:
-                    raise
-            finally:
-                pacer.give_back(size - used)
-            await trio.sleep(YIELD_S)
 
 
 def parse_joined(content: object) -> list[JoinedGroup]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import compress, islice
+from operator import ne
 
 import trio
 from xxhash import xxh3_128_hexdigest
 
-from sheepfs.core.errors import SheepError, Status
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
+from sheepfs.core.errors import CorruptError, SheepError, Status
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import (
     FLAG_FORWARD,
     FLAG_ORIGINS,
@@ -27,14 +30,14 @@ from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
-from storaged.replica.pacing import Pacer
+from storaged.replica.pacing import Pacer, Work
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import SMALL
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, StoredObject
-from storaged.store.format import TABLE_SIZE
+from storaged.store.format import SUMS, TABLE_SIZE
 
 log = logging.getLogger(__name__)
 
@@ -159,14 +162,25 @@ class Comparing:
             await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:
-        if not await self._pacer.turn_to_serve(header.span):
-            raise Refusal(Status.BUSY, "clients come first")
-        self._gate.check_sync(header)
-        size = await self._export(client, header, hashes)
-        self._pacer.served(header.span, size)
+        async with self._pacer.piece(Work.SERVE):
+            piece = await self._first_piece(header, hashes)
+            self._gate.check_sync(header)
+            await self._export(client, piece, hashes)
 
-    async def _export(self, client: Client, header: Header, hashes: bytes) -> int:
-        """Send the blocks that differ; return the size of the reply's payload."""
+    async def _first_piece(self, header: Header, hashes: bytes) -> Header:
+        """Shorten a pull's range, if `prev` allows it, to as many differing blocks as both take."""
+        most = min(header.prev, self._pacer.piece_bytes // BLOCK_SIZE)
+        if 0 < most < header.span // BLOCK_SIZE:
+            first, unpack = header.offset // BLOCK_SIZE, SUMS[BLOCKS_PER_OBJECT].unpack
+            with suppress(CorruptError):  # The export tells.
+                ours = unpack(await self._local.engine.sums(header.oid))
+                differs = map(ne, ours[first:], unpack(hashes)[first:])
+                starts = compress(range(0, header.span, BLOCK_SIZE), differs)
+                return header._replace(span=next(islice(starts, most, None), header.span))
+        return header
+
+    async def _export(self, client: Client, header: Header, hashes: bytes) -> None:
+        """Send the blocks that differ, and where their range ends."""
         first = header.offset // BLOCK_SIZE
         end = first + (header.span or OBJECT_SIZE) // BLOCK_SIZE
         salvage = bool(header.flags & FLAG_SALVAGE)
@@ -175,8 +189,9 @@ class Comparing:
         found = await self._local.packs.read(compare, header.oid, hashes, first, end, salvage)
         is_large = sum(map(len, found.blocks)) > SMALL
         body = await trio.to_thread.run_sync(found.encode) if is_large else found.encode()
-        client.reply(header, body, version=found.version, span=found.lineage)
-        return len(body)
+        client.reply(
+            header, body, version=found.version, span=found.lineage, offset=end * BLOCK_SIZE
+        )
 
     def adopt(self, client: Client, header: Header, payload: Buffer) -> None:
         """ADOPT: a PULL by a sync member that has less than this node, which need not be one.

@@ -1,78 +1,66 @@
-"""The recovery throttle: full speed while clients are idle, else adapted to their latency.
+"""The arithmetic of throttles: a share of the time, and a limit in bytes per second. Pure.
 
-Pure. Always holds:
+A share of the time follows the idle rate of any drive, network and processor.
+
+Always holds:
+- Work that overlaps is charged once, and only when it ends: what hangs holds up nothing else.
 - The operators' limit is never exceeded by more than one object.
-- While clients send requests and the event loop lags, the rate falls, but never below `FLOOR`.
-  While the loop keeps up, the rate rises.
-- Without requests for `IDLE_S` there is no limit but the operators'.
 """
 
 from __future__ import annotations
 
-FLOOR = float(8 << 20)
-START = float(16 << 20)
-CEILING = float(2 << 30)
-"""Bytes per second: the minimum, the initial rate under client load, and practically unlimited."""
-IDLE_S = 0.5
-LATE_S = 0.001
-"""An event loop that lags by more makes clients wait."""
-LESS = 0.7
-"""Factor on the rate after a sample in which the loop lagged."""
-MORE_PER_S = 2.0
-"""Factor on the rate for each second without lag."""
+from math import inf
+from typing import NamedTuple
+
+LONGEST_PIECE_S = 1.0
+"""A piece that took longer has waited rather than worked."""
 
 
-class Pace:
-    """The rate of one direction of one node. Times are seconds on one clock.
+class Moment(NamedTuple):
+    """A time in seconds, and how many of them clients have used so far."""
 
-    `limit`: bytes per second that operators allow; 0 for any.
+    at: float
+    clients_s: float
+
+
+class DutyCycle:
+    """Rests between pieces of work, so that they take `share` of the time.
+
+    Attributes:
+        free_at: when the next piece may begin.
     """
 
-    def __init__(self, now: float, limit: float = 0) -> None:
-        self.limit = limit
-        self._rate = START
+    def __init__(self, share: float) -> None:
+        self.free_at = -inf
+        self._share = share
+        self._charged = Moment(-inf, 0.0)
+
+    def charge(self, began: Moment, ended: Moment) -> None:
+        """Account for a piece that has just ended."""
+        began, self._charged = max(began, self._charged), ended
+        took_s = ended.at - began.at
+        # Busy clients have had their turn already, and would otherwise slow it down twice.
+        own_s = max(took_s / 2, took_s - (ended.clients_s - began.clients_s))
+        rest_s = max(0.0, min(own_s, LONGEST_PIECE_S) / self._share - took_s)
+        self.free_at = ended.at + max(0.0, self.free_at - began.at) + rest_s
+
+
+class Bandwidth:
+    """Admits bytes at a rate that may change."""
+
+    def __init__(self) -> None:
         self._owed = 0.0
-        """Bytes let through that the rate has not paid for yet."""
-        self._looked = self._requested = self._paid = now
+        self._paid_at = -inf
 
-    @property
-    def rate(self) -> float:
-        """Bytes per second let through now."""
-        return min(self._rate, self.limit) if self.limit else self._rate
-
-    @property
-    def yields(self) -> bool:
-        """Whether recovery is being throttled in favour of clients."""
-        return self._rate < CEILING
-
-    def observe(self, now: float, requests: int, late_s: float) -> None:
-        """Adjust the rate by the client requests and the loop's lag since the last sample."""
-        self._pay(now)
-        elapsed = now - self._looked
-        self._looked = now
-        if requests:
-            if now - self._requested >= IDLE_S:
-                self._rate = START
-            self._requested = now
-        if now - self._requested >= IDLE_S:
-            self._rate = CEILING
-        elif late_s > LATE_S:
-            self._rate = max(FLOOR, self._rate * LESS)
-        else:
-            self._rate = min(CEILING, self._rate * MORE_PER_S ** min(elapsed, 1.0))
-
-    def take(self, now: float, size_bytes: int) -> float:
-        """Admit `size_bytes` and return 0, or return the seconds to wait first."""
-        self._pay(now)
+    def take(self, now: float, size_bytes: int, limit: float) -> float:
+        """Admit `size_bytes` and return 0, or the seconds to wait first. `limit` 0 is none."""
+        self._owed = max(0.0, self._owed - limit * (now - self._paid_at)) if limit else 0.0
+        self._paid_at = now
         if self._owed >= 1:
-            return self._owed / self.rate
+            return self._owed / limit
         self._owed += size_bytes
         return 0.0
 
     def give_back(self, size_bytes: int) -> None:
         """Refund bytes that were admitted but not transferred."""
         self._owed -= size_bytes
-
-    def _pay(self, now: float) -> None:
-        self._owed = max(0.0, self._owed - self.rate * (now - self._paid))
-        self._paid = now

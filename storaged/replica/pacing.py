@@ -1,38 +1,56 @@
-"""Keeping recovery out of the clients' way: a node's own pulls, and those that it serves."""
+"""Sharing a node between its clients and background work.
+
+Without clients, work runs at full speed. Beside them it is done in small pieces, so that no request
+waits long, and rests in proportion to the time that they took.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from enum import Enum, auto
+from math import inf
 
 import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
-from storaged.replica.pace import Pace
+from storaged.replica.pace import Bandwidth, DutyCycle, Moment
 
+PIECE = 512 << 10
+IDLE_S = 0.5
+"""Clients count as gone after so long without a request."""
+REQUEST_S = 100e-6
+"""About what a client's request costs a daemon. Measuring it would slow each one down."""
 LOOK_EVERY_S = 0.02
-PIECE = 256 << 10
-SERVE_PATIENCE_S = 2.0
-"""A peer whose turn has not come by then is told to ask again."""
-LOOK_FOR_S = 2.0
-"""Sampling stops this long after the last object."""
+"""While it waits for bandwidth: others may give some back, or the limit may change."""
 
 
-def cost(read_bytes: int, moved_bytes: int) -> int:
-    """Return the cost of comparing `read_bytes`, of which `moved_bytes` were transferred."""
-    return min(read_bytes, max(moved_bytes, read_bytes // 8))
+class Work(Enum):
+    """Kinds of background work. None waits for the rests of another."""
+
+    REPAIR = auto()
+    """Getting copies or shards that are missing."""
+    MOVE = auto()
+    """Rebalancing, conversion and packing: no redundancy depends on them."""
+    SERVE = auto()
+    """Reading for other nodes' repairs and moves, however many ask."""
+
+
+SHARES = {Work.REPAIR: 0.5, Work.MOVE: 0.2, Work.SERVE: 0.5}
+"""Of the time, beside clients. Small pieces cost more, so a third of the rate takes half of it."""
 
 
 class Pacer:
-    """Throttles one node's recovery. `requests` returns the number of client requests so far."""
+    """Throttles one node's work. `requests` returns the number of client requests so far."""
 
     def __init__(self, requests: Callable[[], int]) -> None:
         self._requests = requests
         self._setting: Callable[[], RecoveryRecord] = RecoveryRecord
-        self._pulling = Pace(0.0)
-        self._serving = Pace(0.0)
-        self._look_until = float("-inf")
-        self._wanted = trio.Event()
+        self._cycles = {work: DutyCycle(share) for work, share in SHARES.items()}
+        self._bandwidth = Bandwidth()
+        self._seen = 0
+        self._requested_at = -inf
 
     @property
     def setting(self) -> RecoveryRecord:
@@ -43,53 +61,61 @@ class Pacer:
         """Use what `setting` returns instead of the defaults."""
         self._setting = setting
 
-    async def run(self) -> None:
-        """Sample client load and event loop lag while there is something to throttle."""
-        while True:
-            await self._wanted.wait()
-            seen = self._requests()
-            while (began := trio.current_time()) < self._look_until:
-                await trio.sleep(LOOK_EVERY_S)
-                now, count = trio.current_time(), self._requests()
-                for pace in (self._pulling, self._serving):
-                    pace.observe(now, count - seen, now - began - LOOK_EVERY_S)
-                seen = count
-            self._wanted = trio.Event()
-
     @property
     def piece_bytes(self) -> int:
-        """How much to pull at once: little under client load, so that no client waits long."""
-        return PIECE if self._pulling.yields else OBJECT_SIZE
+        """How much data to move at once."""
+        return PIECE if self._has_clients() else OBJECT_SIZE
+
+    @asynccontextmanager
+    async def piece(self, work: Work) -> AsyncIterator[None]:
+        """Wait for the turn of a piece of work, and charge the time that it takes."""
+        began = await self._rest(work)
+        try:
+            yield
+        finally:
+            self._charge(work, began)
+
+    def steps(self, work: Work) -> Callable[[int], Awaitable[None]]:
+        """Return a `turn` for a task that does one piece of work from each call to the next."""
+        began: Moment | None = None
+
+        async def step(size_bytes: int) -> None:
+            nonlocal began
+            if began:
+                self._charge(work, began)
+            await self.turn(size_bytes)
+            began = await self._rest(work)
+
+        return step
 
     async def turn(self, size_bytes: int) -> None:
-        """Wait until this node may pull `size_bytes` more."""
+        """Wait until the operators' limit allows `size_bytes` more."""
         while True:
-            self._pulling.limit = self._setting().bandwidth
-            wait_s = self._pulling.take(self._look(), size_bytes)
+            wait_s = self._bandwidth.take(trio.current_time(), size_bytes, self.setting.bandwidth)
             if not wait_s:
                 return
             await trio.sleep(min(wait_s, LOOK_EVERY_S))
 
     def give_back(self, size_bytes: int) -> None:
-        """Refund bytes that `turn` admitted but that were not pulled."""
-        self._pulling.give_back(size_bytes)
+        """Refund bytes that `turn` admitted but that were not moved."""
+        self._bandwidth.give_back(size_bytes)
 
-    async def turn_to_serve(self, size_bytes: int) -> bool:
-        """Wait until a peer's pull of `size_bytes` may be served; False on timeout."""
-        give_up = trio.current_time() + SERVE_PATIENCE_S
-        while wait_s := self._serving.take(self._look(), size_bytes):
-            if trio.current_time() > give_up:
-                return False
-            await trio.sleep(min(wait_s, LOOK_EVERY_S))
-        return True
+    async def _rest(self, work: Work) -> Moment:
+        cycle, until = self._cycles[work], trio.current_time()
+        while until < cycle.free_at:  # Pieces that end meanwhile move it.
+            until = cycle.free_at
+            await trio.sleep_until(until)
+        return self._now()
 
-    def served(self, size_bytes: int, moved_bytes: int) -> None:
-        """Refund the unused part of what `turn_to_serve` admitted."""
-        self._serving.give_back(size_bytes - cost(size_bytes, moved_bytes))
+    def _charge(self, work: Work, began: Moment) -> None:
+        if self._has_clients():
+            self._cycles[work].charge(began, self._now())
 
-    def _look(self) -> float:
-        """Keep sampling for a while; return the current time."""
-        now = trio.current_time()
-        self._look_until = now + LOOK_FOR_S
-        self._wanted.set()
-        return now
+    def _now(self) -> Moment:
+        return Moment(trio.current_time(), self._requests() * REQUEST_S)
+
+    def _has_clients(self) -> bool:
+        now, count = trio.current_time(), self._requests()
+        if count != self._seen:
+            self._seen, self._requested_at = count, now
+        return now < self._requested_at + IDLE_S

@@ -1,119 +1,83 @@
-"""How fast a node recovers beside its clients."""
-
-from __future__ import annotations
+"""How fast a node works in the background beside its clients."""
 
 import pytest
 import trio
-from hypothesis import given
-from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from sheepfs.core.records import RecoveryRecord
-from storaged.replica.pace import CEILING, FLOOR, IDLE_S, LATE_S, Pace
-from storaged.replica.pacing import LOOK_EVERY_S, Pacer
+from storaged.replica.pacing import PIECE, REQUEST_S, SHARES, Pacer, Work
 
 MIB = 1 << 20
-looks = st.lists(
-    st.tuples(
-        st.floats(0.0001, 3600), st.integers(0, 1000), st.floats(0, 0.1), st.integers(1, 4 * MIB)
-    ),
-    max_size=60,
-)
 
 
-@given(looks, st.sampled_from([0, MIB, 5 * MIB, 100 * MIB]))
-def test_never_more_than_the_limit_and_never_less_than_the_floor(
-    events: list[tuple[float, int, float, int]], limit: int
-) -> None:
-    pace = Pace(0.0, limit)
-    now, through, last = 0.0, 0, 0
-    for elapsed, requests, late_s, size in events:
-        now += elapsed
-        pace.observe(now, requests, late_s)
-        floor = min(FLOOR, limit) if limit else FLOOR
-        assert floor <= pace.rate <= (limit or CEILING)
-        wait_s = pace.take(now, size)
-        if not wait_s:
-            through, last = through + size, size
-            if limit:
-                # All but the last was paid for by the time that has passed.
-                assert through - last <= limit * now + 4 * MIB
-        else:
-            assert wait_s <= 4 * MIB / floor
-            assert pace.take(now + wait_s * 1.001 + 1e-6, 1) == 0.0
-            now += wait_s * 1.001 + 1e-6
-            through, last = through + 1, 1
+def beside(requests_per_s):
+    return Pacer(lambda: int(trio.current_time() * requests_per_s))
 
 
-@given(st.integers(1, 100), st.floats(2 * LATE_S, 1))
-def test_a_node_that_is_late_for_its_clients_slows_down_to_the_floor(
-    requests: int, late_s: float
-) -> None:
-    pace = Pace(0.0)
-    rates = []
-    for look in range(1, 40):
-        pace.observe(look * 0.02, requests, late_s)
-        rates.append(pace.rate)
-    assert rates == sorted(rates, reverse=True)
-    assert rates[-1] == FLOOR
+async def pieces_in(seconds, pacer, work, piece_s, workers=1, depth=1):
+    """Count the pieces done on a drive that takes `depth` at a time."""
+    done, drive = 0, trio.Semaphore(depth)
 
-
-def test_without_clients_it_goes_at_full_speed_and_yields_when_they_come() -> None:
-    pace = Pace(0.0)
-    pace.observe(IDLE_S + 0.1, 0, 0.5)
-    assert (pace.rate, pace.yields) == (CEILING, False)
-    pace.observe(IDLE_S + 0.12, 1, 0.0)
-    assert pace.rate < CEILING / 50
-    assert pace.yields
-
-
-def test_clients_that_are_served_in_time_let_it_become_faster() -> None:
-    pace = Pace(0.0)
-    for look in range(1, 1000):
-        pace.observe(look * 0.02, 5, LATE_S / 2)
-    assert pace.rate == CEILING
-
-
-async def moved_in(pacer: Pacer, seconds: float) -> int:
-    moved = 0
-    with trio.move_on_after(seconds):
+    async def worker():
+        nonlocal done
         while True:
-            await pacer.turn(MIB)
-            moved += MIB
-            await trio.lowlevel.checkpoint()
-    return moved
+            async with pacer.piece(work), drive:
+                await trio.sleep(piece_s)
+            done += 1
+
+    with trio.move_on_after(seconds):
+        async with trio.open_nursery() as nursery:
+            for _ in range(workers):
+                nursery.start_soon(worker)
+    return done
+
+
+@pytest.mark.parametrize("work", [Work.REPAIR, Work.MOVE])
+@pytest.mark.parametrize("piece_s", [0.002, 0.2])
+@pytest.mark.parametrize(("workers", "depth"), [(1, 1), (4, 1), (4, 4)])
+async def test_work_gets_its_share_of_the_idle_rate(work, piece_s, workers, depth, autojump_clock):
+    idle = await pieces_in(100 * piece_s, beside(0), work, piece_s, workers, depth)
+    assert idle == pytest.approx(100 * depth, rel=0.02)
+    done = await pieces_in(200 * piece_s, beside(50), work, piece_s, workers, depth)
+    assert done / 2 / idle == pytest.approx(SHARES[work], rel=0.11)
+
+
+async def test_a_repair_that_busy_clients_slow_down_does_not_rest_as_well(autojump_clock):
+    assert await pieces_in(1, beside(0.6 / REQUEST_S), Work.REPAIR, 0.01 / 0.4) > 100 / 3
+
+
+async def test_a_repair_waits_neither_for_moves_nor_for_one_that_hangs(nursery, autojump_clock):
+    pacer = beside(50)
+    nursery.start_soon(pieces_in, 99, pacer, Work.MOVE, 0.5)
+    nursery.start_soon(pieces_in, 99, pacer, Work.REPAIR, 50)
+    assert await pieces_in(10, pacer, Work.REPAIR, 0.1) > 100 / 3
+
+
+async def test_a_timeout_is_not_followed_by_a_rest(autojump_clock):
+    assert await pieces_in(35, beside(50), Work.MOVE, 10) == 3
+
+
+async def test_pieces_are_small_only_while_there_are_clients(autojump_clock):
+    pacer = Pacer(lambda: 1)
+    assert pacer.piece_bytes == PIECE
+    await trio.sleep(1)
+    assert pacer.piece_bytes == 4 * MIB
+
+
+async def test_steps_are_charged_from_one_to_the_next(autojump_clock):
+    step = beside(50).steps(Work.MOVE)
+    for _ in range(100):
+        await step(MIB)
+        await trio.sleep(0.1)
+    assert trio.current_time() == pytest.approx(10 / SHARES[Work.MOVE], rel=0.05)
 
 
 @pytest.mark.parametrize("limit", [2 * MIB, 20 * MIB])
-async def test_a_node_pulls_as_much_as_operators_allow(
-    limit: int, nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    pacer = Pacer(lambda: 0)
+async def test_a_node_pulls_as_much_as_operators_allow(limit, autojump_clock):
+    pacer, moved = beside(0), 0
     pacer.follow(lambda: RecoveryRecord(bandwidth=limit))
-    nursery.start_soon(pacer.run)
-    await moved_in(pacer, 2)
-    moved = await moved_in(pacer, 10)
+    with trio.move_on_after(10):
+        while True:
+            await pacer.turn(4 * MIB)
+            pacer.give_back(3 * MIB)
+            moved += MIB
     assert 9 * limit <= moved <= 10 * limit + 2 * MIB
-
-
-async def test_a_source_that_is_busy_with_clients_serves_fewer_pulls(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    requests = 0
-    pacer = Pacer(lambda: requests)
-    nursery.start_soon(pacer.run)
-
-    async def served(count: int) -> int:
-        nonlocal requests
-        served = 0
-        until = trio.current_time() + 2
-        while trio.current_time() < until:
-            if await pacer.turn_to_serve(4 * MIB):
-                served += 1
-            requests += count
-            await trio.sleep(LOOK_EVERY_S)
-        return served
-
-    await served(0)
-    assert await served(0) == 100
-    assert 2 <= await served(3) < 50

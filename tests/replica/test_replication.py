@@ -487,6 +487,7 @@ async def test_of_an_object_that_changes_while_it_is_fetched_only_the_changes_ar
         await holder.create(OID, b"a" * OBJECT_SIZE)
         await holder.flush()
         await node.start()
+        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
         ask_in_turn = node.recovery.fetcher._ask_in_turn
         asked: list[int] = []
 

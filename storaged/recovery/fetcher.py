@@ -1,0 +1,95 @@
+"""Fetching one object in the background, in pieces that leave room for clients."""
+
+from __future__ import annotations
+
+import trio
+
+from sheepfs.core.errors import ObjectNotFoundError, RetryableError, UnreachableError
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.wire import FLAG_YIELD, Header
+from storaged.replica.replica import Replica
+from storaged.replica.resync_from_peer import Transfer
+
+FINAL_TRIES = 4
+"""Attempts to pull what changed during a fetch, before the object is held for the whole resync."""
+YIELD_S = 0.05
+YIELD_PATIENCE_S = 10.0
+"""Retry interval and timeout for a piece whose source is busy with clients."""
+
+
+class Fetcher:
+    """Resyncs objects in the background, throttled in favour of clients.
+
+    An object is held only while the fetched data is applied, so clients' changes continue. Blocks
+    that changed meanwhile are pulled first, so a copy of mixed versions never counts as in sync.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    async def fetch(self, oid: int) -> bool:
+        """Resync an object in pieces, and hold it only at the end.
+
+        If the pieces are of different versions, one more pull gets what changed meanwhile. Returns
+        False if the object changes faster than it can be fetched, or its group changed.
+        Raises SheepError: the source cannot serve it now.
+        """
+        replica, store = self._replica, self._replica.store
+        join = replica.local.joins.of(oid)
+        link = replica.peers.source(*replica.gate.place_of(oid))
+        transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
+        async with replica.pacer.piece(replica.priority.work):
+            if store.get(oid) is None:
+                await replica.requests.until_free(oid)
+            before = store.get(oid)
+            await transfer.begin()
+        try:
+            header, is_whole = await self._gather(transfer)
+            async with replica.pacer.piece(replica.priority.work):
+                for _ in range(FINAL_TRIES):
+                    if not is_whole:
+                        header, _ = await transfer.ask()
+                    async with replica.requests.holding(oid):
+                        if store.get(oid) is not before or not replica.local.joins.is_current(join):
+                            return False
+                        is_whole = header.version >= join.missed.get(oid, 0)
+                        if is_whole:
+                            await transfer.finish(header)
+                            return True
+        except ObjectNotFoundError:
+            async with replica.requests.holding(oid):
+                if not replica.local.is_in_sync(oid):
+                    await transfer.remove_here()
+            raise
+        return False
+
+    async def _gather(self, transfer: Transfer) -> tuple[Header, bool]:
+        """Ask for all pieces; return the last's header, and whether all are of one version."""
+        versions, offset = set(), 0
+        while offset < OBJECT_SIZE:
+            header = await self._ask_in_turn(transfer, offset, self._replica.pacer.piece_bytes)
+            versions.add((header.version, header.span))
+            # An older version sends all the rest, and names no end.
+            offset = header.offset if header.offset > offset else OBJECT_SIZE
+        return header, len(versions) == 1
+
+    async def _ask_in_turn(self, transfer: Transfer, offset: int, size: int) -> Header:
+        """Pull the next `size` bytes that differ, once the throttles of both nodes allow it."""
+        pacer = self._replica.pacer
+        part = {"offset": offset, "span": OBJECT_SIZE - offset, "prev": size // BLOCK_SIZE}
+        give_up = trio.current_time() + YIELD_PATIENCE_S
+        while True:
+            await pacer.turn(size)
+            used = 0
+            try:
+                async with pacer.piece(self._replica.priority.work):
+                    header, used = await transfer.ask(FLAG_YIELD, **part)
+                return header
+            except UnreachableError:
+                raise
+            except RetryableError:
+                if trio.current_time() > give_up or transfer.link.lost:
+                    raise
+            finally:
+                pacer.give_back(size - used)
+            await trio.sleep(YIELD_S)
