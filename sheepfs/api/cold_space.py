@@ -14,6 +14,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, map_object, pool_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.replication.object_reader import ObjectReader
 
@@ -70,7 +71,10 @@ def _survives(
     """A packed object counts too: its header and checksums stay replicated."""
     found = gaps.applied_to(survey.map)
     groups = {found.group(oid).sync for oid in objects}
-    stripes = {(pack >> POOL_SHIFT, found.place(survey.deciders[pack])[1]) for pack in packs}
+    stripes = {
+        (pack >> POOL_SHIFT, stripe_of(found, found.place(survey.deciders[pack])[1], pack))
+        for pack in packs
+    }
     return weakest(
         [protection(found, members, 1) for members in groups]
         + [stripe_protection(found, *stripe) for stripe in stripes]

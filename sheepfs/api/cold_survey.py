@@ -16,6 +16,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, copies_of, is_map_object, layer_of
 from sheepfs.core.records import VdiRecord
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.net.link import Link
 from sheepfs.net.pack_usage import ObjectUse, objects_of, pack_sizes
@@ -100,7 +101,7 @@ async def stored_bytes(session: Session, survey: Survey, blocks: Mapping[int, in
     known = [pack for pack in blocks if pack >> POOL_SHIFT in pools]
     # The low bits of an id are random.
     for pack in sorted(known, key=lambda pack: pack & 0xFFFF)[:MEASURED_PACKS]:
-        _, pg = survey.map.place(survey.deciders[pack])
+        pg = stripe_of(survey.map, survey.map.place(survey.deciders[pack])[1], pack)
         for index, slot in enumerate(pools[pack >> POOL_SHIFT].stripes[pg].slots):
             node = survey.map.nodes.get(slot.holder or 0)
             if node is not None and node.state is not NodeState.DOWN:

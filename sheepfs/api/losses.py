@@ -45,6 +45,7 @@ from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.names import DIGEST, LOSS
 from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord, SnapshotRecord
 from sheepfs.core.runs import set_bits
+from sheepfs.core.splitting import groups_of_stripe, stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import RootMap
@@ -138,7 +139,7 @@ async def _forget_digests(client: Client, losses: Assessment) -> None:
 def _situation(cluster_map: ClusterMap) -> object:
     """Return all that an assessment depends on."""
     runs = {n.id: (n.incarnation, n.state is NodeState.DOWN) for n in cluster_map.nodes.values()}
-    return runs, waiting_groups(cluster_map), waiting_stripes(cluster_map)
+    return runs, cluster_map.splits, waiting_groups(cluster_map), waiting_stripes(cluster_map)
 
 
 async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
@@ -173,11 +174,12 @@ async def _in_waiting_stripes(
 ) -> set[int]:
     """Return the objects that name a pack of a stripe that waits."""
     stripes = {(stripe.pool, stripe.pg) for stripe in waiting_stripes(cluster_map)}
-    groups = {(copies, pg) for copies in cluster_map.used_pools for _, pg in stripes}
+    pools = cluster_map.used_pools
+    groups = {g for _, pg in stripes for g in groups_of_stripe(cluster_map, pg) if g[0] in pools}
 
     def is_hit(oid: int, packs: Iterable[int]) -> bool:
         pg = group_of(cluster_map, oid)[1]
-        return any((pack >> POOL_SHIFT, pg) in stripes for pack in packs)
+        return any((p >> POOL_SHIFT, stripe_of(cluster_map, pg, p)) in stripes for p in packs)
 
     hit: set[int] = set()
     for group in sorted(groups - waiting_groups(cluster_map).keys()):

@@ -136,6 +136,13 @@ class Sickness(NamedTuple):
     reason: str
 
 
+class Split(NamedTuple):
+    """With how many groups a pool began, and when it was last split (sheepfs.core.splitting)."""
+
+    first_count: int
+    epoch: int
+
+
 @dataclass(frozen=True)
 class ClusterMap:
     """One epoch's map.
@@ -153,6 +160,7 @@ class ClusterMap:
         unwritten: the groups that have taken no write since they lost members.
         requires: features without which a program is refused; none is ever dropped.
         has_grown: a node has joined since pools can split, and the cluster was not small then.
+        splits: the replicated pools that were split.
     """
 
     epoch: int
@@ -169,6 +177,7 @@ class ClusterMap:
     unwritten: Marks = field(default_factory=dict)
     requires: frozenset[str] = frozenset()
     has_grown: bool = False
+    splits: Mapping[int, Split] = field(default_factory=dict)
 
     @property
     def awaits_saved_maps(self) -> bool:
@@ -267,6 +276,7 @@ class ClusterMap:
             **({"unwritten": {self.epoch: encode_marks(self.unwritten)}} if self.unwritten else {}),
             **({"requires": sorted(self.requires)} if self.requires else {}),
             **({"grown": True} if self.has_grown else {}),
+            **({"splits": self.splits} if self.splits else {}),
         }
 
     @classmethod
@@ -299,6 +309,7 @@ class ClusterMap:
             return cls(
                 *(epoch, cluster, nodes, pools, unknown, sick, cold, rules),
                 *(retired, deleted, restore, marks, requires, bool(raw.get("grown"))),
+                {int(n): Split(int(r[0]), int(r[1])) for n, r in raw.get("splits", {}).items()},
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -319,7 +330,7 @@ class ClusterMap:
 
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
-    *("retired", "deleted_cold", "restore", "unwritten", "requires", "grown"),
+    *("retired", "deleted_cold", "restore", "unwritten", "requires", "grown", "splits"),
 }
 
 

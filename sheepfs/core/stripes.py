@@ -16,6 +16,9 @@ from sheepfs.core.geometry import pool_of
 
 COLD_POOLS = range(129, 256)
 POOL_SHIFT = 56
+COPIES_SHIFT = 53
+AFTER_SPLIT = 6
+"""In a pack's id in place of the copies, which follow in 3 bits, and the doublings less 1 in 4."""
 MAX_DATA = 8
 MAX_PARITY = 3
 _LIMITS = f"a code is k+m, like 4+2: 1 to {MAX_DATA} data and 1 to {MAX_PARITY} parity shards"
@@ -24,6 +27,17 @@ _LIMITS = f"a code is k+m, like 4+2: 1 to {MAX_DATA} data and 1 to {MAX_PARITY} 
 def is_pack(number: int) -> bool:
     """Return whether a number is the id of a pack, and so of no layer and no object."""
     return number >> POOL_SHIFT in COLD_POOLS and not pool_of(number)
+
+
+def copies_of_pack(pack: int) -> int:
+    """Return the replicated pool of the objects that may name a pack."""
+    copies = pack >> COPIES_SHIFT & 7
+    return pack >> COPIES_SHIFT - 3 & 7 if copies == AFTER_SPLIT else copies
+
+
+def doublings_of_pack(pack: int) -> int:
+    """Return how often the groups of that pool had doubled when a pack was made."""
+    return 1 + (pack >> COPIES_SHIFT - 7 & 15) if pack >> COPIES_SHIFT & 7 == AFTER_SPLIT else 0
 
 
 @dataclass(frozen=True, slots=True)

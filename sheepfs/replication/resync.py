@@ -120,8 +120,9 @@ class Resyncer:
 
     def _ask(self, state: ObjectState) -> bool:
         """Ask all sync members for an object's version; False if not all of them can be asked."""
-        replicator, (pool, pg) = self._replicator, state.group
+        replicator = self._replicator
         router, cluster_map = replicator.router, replicator.router.map
+        pool, pg = cluster_map.place(state.oid)
         sync = cluster_map.pools[pool][pg].sync
         links = [link for node in sync if (link := router.link(node))]
         if len(links) < len(sync) or not cluster_map.writable(pool, pg):
@@ -202,7 +203,7 @@ class Resyncer:
         """
         router = self._replicator.router
         cluster_map = router.map
-        pool, pg = state.group
+        pool, pg = cluster_map.place(state.oid)
         group = cluster_map.pools[pool][pg]
         links = [router.link(node) for node in group.sync]
         if not all(links) or not cluster_map.writable(pool, pg):

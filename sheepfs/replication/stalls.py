@@ -8,6 +8,7 @@ from typing import Protocol
 import trio
 
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.splitting import ancestors
 from sheepfs.core.stripe_placement import unreadable
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.router import Router
@@ -83,6 +84,9 @@ def why_silent(router: Router, group: Group) -> str:
     why = f"group {pg}: members {', '.join(map(str, found.members))} have not answered"
     up = [n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN]
     # Only the members know whether the request needs a pack.
-    if any(s is cluster_map.cold[n].stripes[pg] for n, s in unreadable(cluster_map, up)):
+    stripes = [
+        c.stripes[n] for c in cluster_map.cold.values() for _, n in ancestors(cluster_map, group)
+    ]
+    if any(stripe in stripes for _, stripe in unreadable(cluster_map, up)):
         return f"{why}, and too few shards of its cold data are up"
     return why

@@ -10,6 +10,7 @@ Always holds:
 - The notes are journaled: the program that has read outlives the process of its mount.
   Beyond `MAX_JOURNALED` they are only in memory, and the next process takes them for outdated as
   soon as their group changes.
+- A note stays under its group when that is split, so a group stands for all its descendants.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import describe_oid, layer_of
+from sheepfs.core.splitting import descendants
 from sheepfs.core.wire import FLAG_READER, Op
 from sheepfs.replication.object_writes import Group
 from sheepfs.tasks import for_each
@@ -77,10 +79,11 @@ class TentativeReads:
 
     def resume(self, notes: Mapping[str, Any], layers: Collection[int]) -> None:
         """Adopt the previous process's notes, before any write. It wrote only to `layers`."""
-        for noted in notes.values():
+        for name, noted in notes.items():
+            pool, pg = map(int, name.split("."))
             for key, (digest, own) in noted.get("objects", {}).items():
                 oid = int(key)
-                read = self._groups.setdefault(self._router.map.place(oid), _Read(noted["changed"]))
+                read = self._groups.setdefault((pool, pg), _Read(noted["changed"]))
                 is_own = layer_of(oid) in layers
                 read.objects[oid] = digest, own if is_own else self._holder.last_version + 1
                 read.is_cut_off |= digest == UNKNOWN
@@ -117,26 +120,30 @@ class TentativeReads:
             self._check_soon(group, read)
 
     def _changed(self, group: Group) -> int:
-        return self._router.map.pools[group[0]][group[1]].changed
+        found = self._router.map
+        return max(found.pools[pool][pg].changed for pool, pg in descendants(found, group))
+
+    def _is_resumed(self, group: Group) -> bool:
+        found = self._router.map
+        return any(found.mark(*each).is_resumed for each in descendants(found, group))
 
     def _pause_writes(self) -> None:
         groups = self._groups.items()
         self._holder.sender.is_paused = any(r.changed != self._changed(g) for g, r in groups)
 
     def _check_soon(self, group: Group, read: _Read) -> None:
-        is_due = (
-            read.changed != self._changed(group) or not self._router.map.mark(*group).is_resumed
-        )
+        is_due = read.changed != self._changed(group) or not self._is_resumed(group)
         if is_due and not (read.is_checking or self._holder.is_over):
             read.is_checking = True
             self._nursery.start_soon(self._check, group, read)
 
     async def _check(self, group: Group, read: _Read) -> None:
-        changed, is_final = self._changed(group), not self._router.map.mark(*group).is_resumed
+        changed, is_final = self._changed(group), not self._is_resumed(group)
         oids = list(read.objects)
         try:
             if changed == read.changed:
-                await self._ask(oids[0])
+                for oid in {self._router.map.place(oid): oid for oid in oids[::-1]}.values():
+                    await self._ask(oid)
             else:
                 await for_each(partial(self._compare, read), oids, min(PARALLEL, len(oids)))
         except SheepError as error:

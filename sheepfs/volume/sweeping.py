@@ -53,7 +53,7 @@ async def find_orphans(
     if replicator.router.map.restore:
         return {}  # The record may lack a part of the map.
     found: dict[int, int] = {}
-    pools = replicator.router.map.pools
+    pools, splits = replicator.router.map.pools, replicator.router.map.splits
     groups = [
         (wanted, copies_of(wanted), pg)
         for wanted in {layer, vdi_map.layer}
@@ -64,6 +64,8 @@ async def find_orphans(
         found.update(await _list(replicator, *place))
 
     await for_each(list_group, groups, PARALLEL_LISTS)
+    if replicator.router.map.splits != splits:
+        return await find_orphans(replicator, vdi_map, layer, check_map)
 
     def is_orphan(oid: int, version: int) -> bool:
         return version >> SEQUENCE_BITS < replicator.generation and not _is_named(

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import Status, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.link import Link, next_request
@@ -45,9 +46,11 @@ class BlockReader:
 
     def start(self, rows: Sequence[PackedRow], done: BlocksDone) -> None:
         """See `PackAccess.start_blocks`."""
-        pools, me = self._gate.map.cold, self._gate.node
+        cluster_map, me = self._gate.map, self._gate.node
+        pools = cluster_map.cold
         frames: dict[int | None, _Frame] = {}
-        for number, pg, pack, block, checksum in rows:
+        for number, group, pack, block, checksum in rows:
+            pg = stripe_of(cluster_map, group, pack) if cluster_map.splits else group
             node, slot = None, 0
             if (pool := pools.get(pack >> POOL_SHIFT)) and pg < len(pool.stripes):
                 slots, slot = pool.stripes[pg].slots, block // CHUNK_BLOCKS % pool.code.data

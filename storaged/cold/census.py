@@ -8,6 +8,8 @@ Always holds:
 - Members and those that are expected back must answer, and all other nodes that are up: what they
   have in quarantine keeps its packs. So must nodes that were given up, if the group has gone on
   without all its members, or without comparing with them: they may have what it lacks (I4).
+- A group removes only packs of its own stripe. One from before a split may be named by any child of
+  the group that made it, so all of the above applies to all those children together.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
+from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.restore import HELD
+from sheepfs.core.splitting import ancestors, children, count_of_pack, stripe_of
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
 from sheepfs.turns import Turn
-from storaged.cold.pack_format import copies_of_pack
+from storaged.cold.pack_format import copies_of_pack, pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_count import ShardCount, Shards
 from storaged.cold.shards import ShardName
@@ -71,43 +75,58 @@ class Census:
         """
         cluster_map = self._gate.map
         before = set(self._catalog.packs_of_group(*group))
-        shards, silent = await self._list(cluster_map, group)
+        shards, silent = await self._list(cluster_map, group, before)
         named = set(self._catalog.packs_of_group(*group))
         is_counted = False
         if not silent:
             with suppress(RetryableError):  # Freeing space must not wait for it.
                 await self.count.take(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
                 is_counted = True
-        candidates = sorted(shards.keys() - named)
-        for first in range(0, len(candidates), AT_ONCE):
-            garbage = await self._unnamed(cluster_map, group, candidates[first : first + AT_ONCE])
-            await self._drop([shard for pack in sorted(garbage) for shard in shards[pack]])
-            self.dropped += len(garbage)
+        candidates: dict[int, list[int]] = defaultdict(list)
+        for pack in sorted(shards.keys() - named):
+            count, (_, shard) = count_of_pack(cluster_map, pack), shards[pack][0]
+            if shard.pg == group[1] and count <= len(cluster_map.pools[group[0]]):
+                candidates[count].append(pack)
+        # The youngest first: they need not wait for other groups.
+        for _, packs in sorted(candidates.items(), reverse=True):
+            for first in range(0, len(packs), AT_ONCE):
+                garbage = await self._unnamed(cluster_map, group, packs[first : first + AT_ONCE])
+                await self._drop([shard for pack in sorted(garbage) for shard in shards[pack]])
+                self.dropped += len(garbage)
         return is_counted and not candidates
 
     async def _unnamed(self, cluster_map: ClusterMap, group: Group, packs: list[int]) -> set[int]:
-        members = cluster_map.pools[group[0]][group[1]]
-        expected = members.members + members.away + cluster_map.mark(*group).nodes
-        _check_up(cluster_map, cluster_map.nodes if members.lost else expected)
+        """Return the garbage among packs that were made between the same two splits."""
+        count = count_of_pack(cluster_map, packs[0])
+        for pool, pg in children(cluster_map, group, count):
+            members = cluster_map.pools[pool][pg]
+            expected = members.members + members.away + cluster_map.mark(pool, pg).nodes
+            _check_up(cluster_map, cluster_map.nodes if members.lost else expected)
         nodes, epoch = _up(cluster_map), cluster_map.epoch
-        first = await gather(lambda node: self._ask(node, group, epoch, packs), nodes)
-        second = await gather(lambda node: self._ask(node, group, epoch, ()), nodes)
+        first = await gather(lambda node: self._ask(node, group, epoch, packs, count), nodes)
+        second = await gather(lambda node: self._ask(node, group, epoch, (), count), nodes)
         if [answer.stamp for _, answer in first] != [answer.stamp for _, answer in second]:
             raise RetryableError("packs were being adopted")
         return set(packs).difference(*(answer.named for _, answer in first))
 
-    async def _list(self, cluster_map: ClusterMap, group: Group) -> tuple[Shards, set[int]]:
+    async def _list(
+        self, cluster_map: ClusterMap, group: Group, named: Collection[int]
+    ) -> tuple[Shards, set[int]]:
         """Return the shards of a group's packs, and the nodes that are up and did not answer.
 
         All are asked: one that returns may have shards of a slot that it has lost meanwhile.
         """
-        copies, pg = group
+        copies, own = group
+        stripes = {(pool, own) for pool in cluster_map.cold}
+        for pack in named if cluster_map.splits else ():
+            if pool_of_pack(pack) in cluster_map.cold:
+                stripes.add((pool_of_pack(pack), stripe_of(cluster_map, own, pack)))
         shards: Shards = defaultdict(list)
         silent: set[int] = set()
 
         async def ask(node: int) -> None:
             try:
-                for pool in cluster_map.cold:
+                for pool, pg in sorted(stripes):
                     names, turn = (
                         await self._client.names(node, pool, pg, cluster_map.epoch),
                         Turn(),
@@ -127,12 +146,15 @@ class Census:
             with suppress(RetryableError):  # The next census finds them again.
                 await self._client.drop(node, [name for at, name in shards if at == node])
 
-    async def _ask(self, node: int, group: Group, epoch: int, packs: Collection[int]) -> Answer:
+    async def _ask(
+        self, node: int, group: Group, epoch: int, packs: Collection[int], count: int
+    ) -> Answer:
         if node == self._gate.node:
-            return await self._answer(group, epoch, packs)
+            return await self._answer(group, epoch, packs, count)
         reply = await self._replica.peers.link(node).call_json(
-            Op.CENSUS, list(packs), pool=group[0], pg=group[1], epoch=epoch, timeout_s=TIMEOUT_S
-        )
+            Op.CENSUS, list(packs), pool=group[0], pg=group[1], epoch=epoch, span=count,
+            timeout_s=TIMEOUT_S,
+        )  # fmt: skip
         try:
             stamp, named = reply
             return Answer(tuple(map(int, stamp)), frozenset(map(int, named)))
@@ -148,33 +170,43 @@ class Census:
         self._replica.requests.answer(client, header, self._reply, packs)
 
     async def _reply(self, client: Client, header: Header, packs: list[int]) -> None:
-        answer = await self._answer((header.pool, header.pg), header.epoch, packs)
+        answer = await self._answer((header.pool, header.pg), header.epoch, packs, header.span)
         client.reply_json(header, [answer.stamp, sorted(answer.named)])
 
-    async def _answer(self, group: Group, epoch: int, packs: Collection[int]) -> Answer:
+    async def _answer(
+        self, group: Group, epoch: int, packs: Collection[int], count: int = 0
+    ) -> Answer:
+        """Answer for all children of one of `count` groups; 0: of as many as there are."""
         replica, gate, access = self._replica, self._gate, self._replica.local.packs
-        groups = gate.map.pools.get(group[0], ())[group[1] :]
-        if not (gate.is_known and groups and groups[0].changed <= epoch <= gate.map.epoch):
+        pool = gate.map.pools.get(group[0], ())
+        count = count or len(pool)
+        groups = {(group[0], pg): pool[pg] for pg in range(group[1], len(pool), count or 1)}
+        changed = max((members.changed for members in groups.values()), default=0)
+        if not (gate.is_known and groups and changed <= epoch <= gate.map.epoch):
             raise RetryableError(f"node {gate.node} has another map")
         if gate.map.restore:
             raise RetryableError(HELD)
-        uncompared = self._uncompared(group)
-        if group in gate.peering or (uncompared and epoch != gate.map.epoch):
+        uncompared = {node for child in groups for node in self._uncompared(child)}
+        if groups.keys() & gate.peering.keys() or (uncompared and epoch != gate.map.epoch):
             raise RetryableError(f"node {gate.node} is comparing its copies")
         _check_up(gate.map, uncompared)
-        if access.under_way[group]:
+        # What began before a split is on record under the group of that time.
+        related = {*groups, *ancestors(gate.map, group)}
+        if any(access.under_way[each] for each in related):
             raise RetryableError(f"node {gate.node} is adopting packs")
-        stamp = gate.incarnation, access.begun[group]
+        stamp = gate.incarnation, sum(access.begun[child] for child in groups)
         if not packs:
             return Answer(stamp, frozenset())
-        named = set(self._catalog.packs_of_group(*group))
-        if gate.node in (*groups[0].members, *groups[0].away):
+        named = set[int]().union(*(self._catalog.packs_of_group(*child) for child in groups))
+        if any(gate.node in (*each.members, *each.away) for each in groups.values()):
             if UNKNOWN_PACK in named:
                 raise RetryableError(f"node {gate.node} has an object whose header is damaged")
             if not named.issuperset(packs):
                 await replica.durability.flush()
         # After the catalog: objects move from there to here.
-        named |= await replica.local.engine.kept_packs(lambda oid: gate.place_of(oid) == group)
+        named |= await replica.local.engine.kept_packs(
+            lambda oid: (pool_of(oid), pg_of(oid, count)) == group
+        )
         return Answer(stamp, frozenset(named.intersection(packs)))
 
 

@@ -21,14 +21,23 @@ from sheepfs.core.checksums import block_digests
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import CorruptError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, data_object
-from sheepfs.core.stripes import COLD_POOLS, MAX_DATA, MAX_PARITY, POOL_SHIFT, Code
+from sheepfs.core.stripes import (
+    AFTER_SPLIT,
+    COLD_POOLS,
+    COPIES_SHIFT,
+    MAX_DATA,
+    MAX_PARITY,
+    POOL_SHIFT,
+    Code,
+)
+from sheepfs.core.stripes import copies_of_pack as copies_of_pack
 
 FORMAT = 1
 MAGIC = b"SHEEPSHD"
 CHUNK_BLOCKS = 4
 CHUNK_SIZE = CHUNK_BLOCKS * BLOCK_SIZE
 CHUNKS = OBJECT_SIZE // CHUNK_SIZE
-RANDOM_BITS = 53
+RANDOM_BITS = COPIES_SHIFT
 NO_SUM = 0
 """In place of the checksum of a page that could not be decoded; it reads as damaged."""
 _COPIES_OF_AN_OID = data_object(7, 0)
@@ -57,24 +66,22 @@ def _header_size(shards: int, payload_size: int) -> int:
 MAX_HEADER_SIZE = _header_size(MAX_DATA + MAX_PARITY, OBJECT_SIZE)
 
 
-def pack_id(pool: int, copies: int, random_bits: int) -> int:
+def pack_id(pool: int, copies: int, random_bits: int, doublings: int = 0) -> int:
     """Return the id of a pack in a cold pool, of an object with so many copies.
 
-    With the stripe's number it names the object's placement group (C4).
+    With the stripe's number it names the object's placement group (C4), as of so many `doublings`.
     """
     if not (pool in COLD_POOLS and 1 <= copies <= MAX_COPIES and not random_bits >> RANDOM_BITS):
         raise ValueError(f"no pack has pool {pool}, {copies} copies and number {random_bits:#x}")
+    if doublings:
+        random_bits = (copies << 4 | doublings - 1) << RANDOM_BITS - 7 | random_bits >> 7
+        copies = AFTER_SPLIT
     return pool << POOL_SHIFT | copies << RANDOM_BITS | random_bits & ~_COPIES_OF_AN_OID
 
 
 def pool_of_pack(pack: int) -> int:
     """Return the cold pool in a pack's id."""
     return pack >> POOL_SHIFT
-
-
-def copies_of_pack(pack: int) -> int:
-    """Return the replicated pool of the objects that may name a pack."""
-    return pack >> RANDOM_BITS & 7
 
 
 class Codec(IntEnum):

@@ -23,6 +23,7 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import Code, ColdPool, Stripe
 from sheepfs.tasks import gather
 from storaged.cold.isal import fastest_coder
@@ -107,11 +108,13 @@ class PackReader:
 
     async def size(self, pg: int, pack: int) -> int:
         """Return how many blocks a pack has; 0 if it is lost. Raises RetryableError."""
+        pg = stripe_of(self._gate.map, pg, pack)
         slices = await self._search(_Search(pg, pack, Span(NO_DATA), self._pool(pack).code.data))
         return sum(map(bool, slices[min(slices)].sums)) if slices else 0
 
     async def check_whole(self, pg: int, pack: int) -> None:
         """Raise RetryableError unless all shards of a pack are there now."""
+        pg = stripe_of(self._gate.map, pg, pack)
         stripe = self._pool(pack).stripes[pg]
         search = _Search(pg, pack, Span(NO_DATA, 0, 1), len(stripe.slots))
         await gather(partial(self._ask, search, stripe), list(range(len(stripe.slots))))
@@ -125,6 +128,7 @@ class PackReader:
         return pool
 
     async def _fetch(self, pg: int, pack: int, blocks: Sequence[int]) -> Fetched:
+        pg = stripe_of(self._gate.map, pg, pack)
         pool = self._pool(pack)
         if not blocks:
             slices = await self._search(_Search(pg, pack, Span(NO_DATA), 1))

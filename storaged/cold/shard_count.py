@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import ColdPool
 from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
@@ -37,13 +38,13 @@ class ShardCount:
 
     Attributes:
         lost: how many packs are.
-        waiting: cold pool -> how many packs need a node that is down, though the map says not.
+        waiting: stripe -> how many packs need a node that is down, though the map says not.
         counted: the groups whose counts nothing has called into question.
     """
 
     def __init__(self, local: Local, client: ShardClient) -> None:
         self.lost: dict[Group, int] = {}
-        self.waiting: dict[Group, dict[int, int]] = {}
+        self.waiting: dict[Group, dict[Group, int]] = {}
         self.counted: set[Group] = set()
         self._local = local
         self._client = client
@@ -52,11 +53,12 @@ class ShardCount:
         self, cluster_map: ClusterMap, group: Group, named: Collection[int], listed: Shards
     ) -> None:
         """Count, from a listing that all nodes have answered. Raises SheepError."""
-        pools: dict[int, Shards] = defaultdict(dict)
+        stripes: dict[Group, Shards] = defaultdict(dict)
         for pack in named:
-            pools[pool_of_pack(pack)][pack] = listed.get(pack, [])
-        lost, waiting, pg, up = list[int](), {}, group[1], up_nodes(cluster_map)
-        for number, shards in sorted(pools.items()):
+            stripe = pool_of_pack(pack), stripe_of(cluster_map, group[1], pack)
+            stripes[stripe][pack] = listed.get(pack, [])
+        lost, waiting, up = list[int](), {}, up_nodes(cluster_map)
+        for (number, pg), shards in sorted(stripes.items()):
             if (pool := cluster_map.cold.get(number)) is None:
                 lost += shards
                 continue
@@ -74,7 +76,7 @@ class ShardCount:
             if holders <= up:
                 lost += short
             elif short and len(holders & up) >= pool.code.data:
-                waiting[number] = len(short)
+                waiting[number, pg] = len(short)
         if len(lost) > self.lost.get(group, 0):
             log.error("%d packs have too few shards to be read, such as %016x", len(lost), lost[0])
         for pack in lost:

@@ -33,6 +33,7 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.stripes import Stripe
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
@@ -334,7 +335,8 @@ class ShardRecovery:
     async def _tell_census(self, group: Group, state: _State) -> None:
         if (vanished := state.vanished) is not None:
             state.vanished, cluster_map = None, self._gate.map
-            firsts = {n for groups in cluster_map.pools.values() for n in groups[group[1]].sync[:1]}
+            groups = groups_of_stripe(cluster_map, group[1])
+            firsts = {n for pool, pg in groups for n in cluster_map.pools[pool][pg].sync[:1]}
             try:
                 for node in sorted(firsts & up_nodes(cluster_map)):
                     await self.client.hint(node, *group, vanished=vanished)

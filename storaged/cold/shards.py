@@ -55,7 +55,7 @@ _FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.([0-9]|10)")
 
 
 class ShardName(NamedTuple):
-    """Which shard; `pg` is that of the packed object (C4)."""
+    """Which shard; `pg` is its stripe: the group of the object when that was packed (C4)."""
 
     pg: int
     pack: int

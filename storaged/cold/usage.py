@@ -187,7 +187,10 @@ class PackUsage:
             for pg in range(len(groups))
             for pack in catalog.packs_of_group(copies, pg)
         )
+        splits = gate.map.splits
         named = await trio.to_thread.run_sync(lambda: sum(in_catalog))
+        if gate.map.splits != splits:
+            raise RetryableError("groups were split meanwhile")
         # After the catalog: objects move from there to here. Their shards' nodes may be down.
         quarantined = await self._replica.local.engine.kept_packs(lambda _: True)
         named += sum(pool_of_pack(pack) == pool for pack in quarantined)

@@ -80,7 +80,6 @@ class Divergence:
         self._published: set[int] | None = None
         """The maps that etcd knows to be kept here; None: unknown."""
         self._compared = 0
-        self._served_at_start = dict(notes.served)
 
     async def examine(self, source: Link, groups: Collection[Group]) -> Collection[Group]:
         """Apply the baselines of a `sync` member; return those groups that it is not peering.
@@ -202,7 +201,7 @@ class Divergence:
         """Return `Directory.unflushed`, if that can explain why a group lacks a version."""
         served = self._notes.served.get(group, Served())
         # Once the group has served with them, somebody may rely on them.
-        is_used = served != self._served_at_start.get(group, Served())
+        is_used = served != self._notes.served_at_start.get(group, Served())
         has_lost_peers = all(each.epoch < served.epoch for each in baseline.witnesses)
         if is_used or (has_lost_peers and not baseline.has_all_flushes(self._gate.node)):
             return {}

@@ -8,9 +8,12 @@ directory has an older record, and cannot call newer ones behind.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from sheepfs.core.geometry import pg_of
 
 Group = tuple[int, int]
 """Pool and number."""
@@ -58,6 +61,13 @@ class Baseline:
         """Read its JSON. Raises one of MALFORMED."""
         records = [Served.parse(row) for row in witnesses]
         return cls(int(epoch), records, {int(oid): int(version) for oid, version in versions})
+
+    def split(self, count: int) -> defaultdict[int, Baseline]:
+        """Return its part for each of `count` groups, by number."""
+        parts = defaultdict[int, Baseline](lambda: Baseline(self.epoch, self.witnesses, {}))
+        for oid, version in self.versions.items():
+            parts[pg_of(oid, count)].versions[oid] = version
+        return parts
 
     def has_all_flushes(self, node: int) -> bool:
         """Return whether no flush can have succeeded without a node."""

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
-from sheepfs.core.errors import MALFORMED, ProtocolError, Status, UsageError
+from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, Status, UsageError
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
@@ -78,9 +78,12 @@ class PeerQueries:
     async def baseline(self, link: Link, group: Group, node: int) -> Baseline:
         """Return the baseline that a peer keeps for a node."""
         versions: list[Any] = []
+        splits = self._gate.map.splits
         with _parsing(link):
             while True:
                 epoch, witnesses, rows = await self._ask(link, group, span=node, prev=len(versions))
+                if self._gate.map.splits != splits:
+                    raise RetryableError("groups were split meanwhile")
                 versions += rows
                 if len(rows) < BASELINE_PIECE:
                     return Baseline.parse(epoch, witnesses, versions)
@@ -99,6 +102,9 @@ class PeerQueries:
         gate, notes, group = self._gate, self._notes, (header.pool, header.pg)
         if not gate.is_known or header.epoch > gate.map.epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {gate.map.epoch}")
+        if any(header.epoch < split.epoch for split in gate.map.splits.values()):
+            # The asker would take a child for the whole group.
+            raise Refusal(Status.BUSY, f"groups were split after epoch {header.epoch}")
         answer: Any
         if not header.pool:
             answer = list(gate.peering), [(*g, list(of)) for g, of in notes.baselines.items()]

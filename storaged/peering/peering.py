@@ -20,7 +20,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ from sheepfs.core.errors import (
     ShortageError,
 )
 from sheepfs.core.geometry import describe_oid, is_map_object
+from sheepfs.core.splitting import as_if_split, children
 from sheepfs.core.wire import FLAG_SALVAGE
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
@@ -125,11 +126,15 @@ class Peering:
     def map_changed(self) -> None:
         """Follow the gate's new map, before any request is judged by it."""
         gate, before = self._gate, self._map
+        self._notes.follow_splits(gate.map)
         if not gate.is_known:
             return
         self._map, self._named = gate.map, self._read_named()
         if before is None:
             self._began = trio.current_time()
+        elif before.splits != gate.map.splits:
+            self._split_waits(before)
+            before = as_if_split(before, gate.map)
         for pool, groups in gate.map.pools.items():
             for pg, members in enumerate(groups):
                 group = pool, pg
@@ -147,6 +152,16 @@ class Peering:
             left = {n: b for n, b in baselines.items() if n in gate.map.nodes and n not in sync}
             if len(left) < len(baselines):
                 self._notes.set_baselines(group, left)
+
+    def _split_waits(self, before: ClusterMap) -> None:
+        """Have the children of a group that is peering, or may do so again, do the same."""
+        for group, wait in list(self._waits.items()):
+            for child in children(self._gate.map, group, len(before.pools[group[0]]))[1:]:
+                own = replace(wait, nodes={*wait.nodes}, placed={*wait.placed}, uncompared=None)
+                self._waits[child] = own
+                if group in self._gate.peering:
+                    self._gate.peering[child] = False
+                    self._replica.requests.nursery.start_soon(self._peer, child, own)
 
     def _taken_over(self, group: Group, before: ClusterMap | None) -> int:
         """Return the epoch of a takeover that is news to this run; 0 if there is none."""
@@ -443,7 +458,7 @@ class Peering:
             left |= unsettled
             if (version := self._replica.local.version(oid)) > own.get(oid, 0):
                 own[oid] = version
-                for baseline in self._notes.baselines.get(group, {}).values():
+                for baseline in self._notes.baselines.get(self._gate.place_of(oid), {}).values():
                     baseline.versions[oid] = version
         if wanted:
             await self._replica.durability.flush()
@@ -458,8 +473,8 @@ class Peering:
         tries += [(o, FLAG_SALVAGE) for o in offers if o.is_clean and o.version > same]
         async with self._replica.requests.holding(oid):
             for offer, flags in sorted(tries, key=lambda each: -each[0].version):
-                if group not in self._gate.peering:
-                    raise RetryableError("this node has left the group")
+                if group not in self._gate.peering or self._gate.place_of(oid) != group:
+                    raise RetryableError("this node or the object has left the group")
                 with suppress(CorruptError, ObjectNotFoundError):
                     patch = await resyncer.adopt(oid, offer.node, offer.version, flags, unpack)
                     sources = partial(resyncer.sources_at, offer.node, oid)

@@ -18,7 +18,9 @@ from typing import Any
 
 import trio
 
+from sheepfs.core.clustermap import ClusterMap, Split
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.splitting import descendants
 from sheepfs.core.stripes import is_pack
 
 MAX_PROBLEMS = 1000
@@ -97,6 +99,7 @@ class DamageRecord:
         self.on_pack: Callable[[Group], None] = lambda group: None
         self.changed = trio.Event()
         self._place_of = place_of
+        self._followed: dict[tuple[str, Group], Split | None] = {}
         self._entries: dict[str, dict[int, Problem]] = {kind: {} for kind in KINDS}
 
     def __iter__(self) -> Iterator[Problem]:
@@ -150,6 +153,16 @@ class DamageRecord:
             self._note_change()
             if what == LOST_PACK:
                 self.on_pack(group)
+
+    def follow_splits(self, cluster_map: ClusterMap, has_group: Callable[[int, int], bool]) -> None:
+        """Extend `overflow` to the groups here that may have got the objects which it is about."""
+        splits = cluster_map.splits
+        for what, group in sorted(self.overflow):
+            if self._followed.get((what, group)) != splits.get(group[0]):
+                for child in descendants(cluster_map, group)[1:]:
+                    if has_group(*child):
+                        self.overflowed(what, child)
+        self._followed = {mark: splits.get(mark[1][0]) for mark in self.overflow}
 
     def want_repacked(self, pack: int, group: Group) -> None:
         """Have what is in use of a pack moved to a new one."""

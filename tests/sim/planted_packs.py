@@ -166,7 +166,7 @@ def census_once(put):
 @bug
 def census_across_epochs(put):
     """A census goes on although the group has changed."""
-    edit(put, Census, "_answer", "groups[0].changed <= epoch", "epoch")
+    edit(put, Census, "_answer", "changed <= epoch", "epoch")
 
 
 @bug

@@ -14,7 +14,8 @@ import trio
 from sheepfs.api.analysis.loss_assessment import GroupId, waiting_groups, waiting_stripes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, SheepError, UsageError
-from sheepfs.core.stripes import POOL_SHIFT
+from sheepfs.core.splitting import groups_of_pack, groups_of_stripe, regrouped, stripe_of
+from sheepfs.core.stripes import POOL_SHIFT, is_pack
 from sheepfs.net.damage_queries import ALL_BLOCKS, WHOLE_GROUP, Entry, bad_blocks, entries_of
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import list_group
@@ -63,6 +64,7 @@ async def find_suspects(router: Router, also: Iterable[GroupId] = ()) -> Suspect
 
     Raises SheepError: no member lists a group.
     """
+    began_with, also = router.map, list(also)
     found = Suspects(waiting=set(waiting_groups(router.map)))
     entries = await _entries(router, found.unanswered)
     ids = {entry.id for entry in entries}
@@ -78,15 +80,20 @@ async def find_suspects(router: Router, also: Iterable[GroupId] = ()) -> Suspect
             found.present.add(row.oid)
             if is_outdated:
                 found.outdated.add(row.oid)
-            if any((pack >> POOL_SHIFT, group[1]) in stripes for pack in row.packs):
+            if stripes & {(p >> POOL_SHIFT, stripe_of(router.map, group[1], p)) for p in row.packs}:
                 found.unavailable.add(row.oid)
             elif row.suspect or group in whole or not ids.isdisjoint(row.packs):
                 found.objects.add(row.oid)
 
     pools = router.map.used_pools
-    groups = {*also, *((entry.pool, entry.pg) for entry in entries if entry.pool in pools)}
-    groups |= {(copies, pg) for copies in pools for _, pg in stripes}
+    groups = {group for _, pg in stripes for group in groups_of_stripe(router.map, pg)}
+    for _, subject, pool, pg in entries:
+        groups.update(groups_of_pack(router.map, pg, subject) if is_pack(subject) else [(pool, pg)])
+    # A node may know of a split before this client does.
+    groups = {*also, *((pool, pg) for pool, pg in groups if pg < len(pools.get(pool, ())))}
     await for_each(look, sorted(groups - found.waiting), AT_ONCE)
+    if router.map.splits != began_with.splits:
+        return await find_suspects(router, regrouped(also, began_with, router.map))
     return found
 
 

@@ -16,6 +16,7 @@ from sheepfs.api.cold_survey import ask_running, take_survey
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import VdiRecord
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.net.pack_usage import good_shards
 
@@ -45,7 +46,7 @@ async def _scan(
         if (pool := survey.map.cold.get(pack >> POOL_SHIFT)) is None:
             problems[pack].append("its cold pool is not in the cluster map")
             continue
-        _, pg = survey.map.place(survey.deciders[pack])
+        pg = stripe_of(survey.map, survey.map.place(survey.deciders[pack])[1], pack)
         for index, slot in enumerate(pool.stripes[pg].slots):
             if (node := slot.holder or slot.node) is None:
                 problems[pack].append(f"shard {index} has no node")

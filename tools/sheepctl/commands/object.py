@@ -19,6 +19,7 @@ from sheepfs.core.geometry import (
     pool_of,
 )
 from sheepfs.core.records import SnapshotRecord
+from sheepfs.core.splitting import first_count
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import gather
@@ -67,7 +68,7 @@ def _locate(cluster_map: ClusterMap, offset: int, layer: int) -> dict[str, Any]:
         **place,
         **{"oid": format_oid(oid), "pool": pool, "pg": pg},
         "changed": cluster_map.group(oid).changed,
-        "path": object_path(oid, pool, pg),
+        "path": object_path(oid, pool, pg % first_count(cluster_map, pool)),
     }
 
 
