@@ -34,6 +34,7 @@ SUBCOMMANDS = (
     "cold",
     "stalls",
     "layouts",
+    "scale",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -43,7 +44,8 @@ EPILOG = (
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
-    " models of store layouts: see their --help."
+    " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes: see"
+    " their --help."
 )
 
 
