@@ -17,7 +17,7 @@ from sheepfs.core.clustermap import DEVICE_CLASSES, HOT, SSD, ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.features import CLASSES
-from sheepfs.core.geometry import data_object, pool_of
+from sheepfs.core.geometry import copies_of
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.room import room_of
@@ -137,7 +137,7 @@ async def _pools_in_use(session: Session) -> set[int]:
     """Return the pools that have layers, else the default one: the map keeps unused pools."""
     prefix = session.keys.layers
     pools = await session.catalog.records.read_all(
-        prefix, lambda kv: pool_of(data_object(int(kv.key.removeprefix(prefix)), 0))
+        prefix, lambda kv: copies_of(int(kv.key.removeprefix(prefix)))
     )
     return set(pools) or {await session.catalog.vdis.default_copies()}
 

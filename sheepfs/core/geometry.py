@@ -1,18 +1,34 @@
 """Ids and geometry: how a byte range of a VDI becomes objects, and objects become placement groups.
 
 Always holds:
-- An object id is one unsigned 64-bit number: kind (1 bit), layer (35 bits), index (28 bits).
+- An object id is one unsigned 64-bit number, which encodes kind, layer and index.
   It is compared, hashed and packed as a plain int on the hot path.
-- A layer id is serial (26 bits), family tag (6 bits), copies (3 bits): an object id alone
-  determines its pool and, by tag and index, its placement group.
+- A layer id is serial, family tag (6 bits), copies (3 bits): an object id alone determines its
+  pool and, by tag and index, its placement group.
+- A layer's objects of one kind have consecutive ids. Of the data objects that can share blocks,
+  that of the later layer has the greater id.
 - Layers of one family (a VDI, its snapshots and clones) share their tag, so all objects of one
   index of a family lie on the same nodes: a copy-on-write never crosses the network.
 - Serials are never reused, so an object id names the same slice of the same generation for ever.
+
+Format 1 has the serials up to `MAX_SERIAL`. Later ones are *wide* (format 2): they count in rows of
+1,024, and the position in the row says how much data the layer can hold.
+
+| format, kind    | position | bits from the top                                        |
+| 1               |          | kind, serial 26, tag 6, copies 3, index 28               |
+| 2, map          | p > 0    | 1, row 26, tag 6, copies 3, zeros 6, p 10, index 12      |
+| 2, data 16 TiB  | 16 s > 0 | 1, row 26, tag 6, copies 3, s 6, index 22                |
+| 2, data 1 PiB   | 1,016    | 1, row 26, tag 6, 110, index 28; copies is row % 5 + 1   |
+| 2, data 128 TiB | 1,020    | 1, row 26, tag 6, 111, copies 3, index 25                |
+
+In format 1 these would be maps with an index above 511, or with 6 or 7 copies, which never exist.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
+from typing import NamedTuple
 
 BLOCK_SIZE = 4096
 """Bytes covered by one checksum."""
@@ -49,13 +65,53 @@ MAP_ENTRY_SIZE = 8
 MAP_ENTRIES_PER_BLOCK = BLOCK_SIZE // MAP_ENTRY_SIZE
 MAP_ENTRIES_PER_OBJECT = OBJECT_SIZE // MAP_ENTRY_SIZE
 
+ROW = 1024
+STRIDE = 16
+"""Wide serials from one data layer to the next. Those in between hold only maps."""
+FIRST_WIDE = MAX_SERIAL + 1
+MAX_WIDE_SERIAL = MAX_SERIAL + FIRST_WIDE * ROW
+MAX_WIDE_LAYER = (MAX_WIDE_SERIAL + 1 << _SERIAL_SHIFT) - 1
+_SMALL, _MEDIUM, _MAPS = 1 << 22, 1 << 25, 1 << 12
+"""Indexes in a wide layer."""
+_LARGE_AT, _MEDIUM_AT = 1016, 1020
+_LARGE_MARK, _MEDIUM_MARK = 6, 7
+_POOLS = range(1, 6)
+_TAG_OF_LAYER = _TAG_MASK << _COPIES_BITS
+_ROW_SHIFT = _INDEX_BITS + _SERIAL_SHIFT
+
+
+class _Form(NamedTuple):
+    """How to read an id whose top bit is set. `position` is 0 for a map."""
+
+    place_mask: int
+    copies: int
+    position: int
+
+
+def _form(bits: int) -> _Form:
+    mark, rest = divmod(bits, MAX_OBJECTS)
+    tag = _TAG_OF_LAYER << _INDEX_BITS
+    if mark == _LARGE_MARK:
+        return _Form(tag | _INDEX_MASK, 0, _LARGE_AT)
+    if mark == _MEDIUM_MARK and rest // _MEDIUM in _POOLS:
+        return _Form(tag | _MEDIUM - 1, rest // _MEDIUM, _MEDIUM_AT)
+    if mark not in _POOLS:
+        return _Form(_PLACE_MASK, mark, 0)  # No object, but packs have such ids.
+    if rest >= _SMALL:
+        return _Form(tag | _SMALL - 1, mark, rest // _SMALL * STRIDE)
+    return _Form(_MAP_BIT | tag | _MAPS - 1, mark, 0)
+
+
+_FORMS = [_form(bits << 22) for bits in range(512)]
+"""By `oid >> 22 & 511`."""
+
 
 def make_layer(serial: int, tag: int, copies: int) -> int:
     """Return the id of a layer.
 
     Args:
-        serial: number that no other layer has, 1 to `MAX_SERIAL`.
-        tag: of the layer's family; a new family takes its first serial (modulo 64).
+        serial: number that no other layer has, from `next_serial`.
+        tag: of the layer's family; a new family takes `first_tag`.
         copies: replicas of each of its objects.
     """
     return serial << _SERIAL_SHIFT | (tag & _TAG_MASK) << _COPIES_BITS | copies
@@ -76,44 +132,124 @@ def serial_of(layer: int) -> int:
     return layer >> _SERIAL_SHIFT
 
 
+def capacity_for(size_bytes: int) -> int:
+    """Return the least `capacity_of` a layer that takes the writes of a VDI of this size."""
+    if size_bytes <= _SMALL * OBJECT_SIZE:
+        return _SMALL * OBJECT_SIZE
+    return _MEDIUM * OBJECT_SIZE if size_bytes <= _MEDIUM * OBJECT_SIZE else MAX_VDI_SIZE
+
+
+def capacity_of(layer: int) -> int:
+    """Return up to which byte of a VDI a layer has ids for data objects."""
+    return MAX_VDI_SIZE if layer <= MAX_LAYER else _wide_data(layer)[1] * OBJECT_SIZE
+
+
+def next_serial(last: int, copies: int, size_bytes: int | None) -> int:
+    """Return the first serial after `last` that suits a VDI of this size; None: only its map."""
+    if last < MAX_SERIAL:
+        return last + 1
+    row, position = divmod(last + 1 - FIRST_WIDE, ROW)
+    if size_bytes is None:
+        wanted = position or 1
+    elif (objects := object_count(size_bytes)) <= _SMALL:
+        wanted = (position + -position % STRIDE) % ROW or STRIDE
+    else:
+        wanted = _MEDIUM_AT if objects <= _MEDIUM else _LARGE_AT
+    row += wanted < position
+    if size_bytes is not None and wanted == _LARGE_AT:
+        row += (copies - 1 - row) % len(_POOLS)
+    return FIRST_WIDE + row * ROW + wanted
+
+
+def first_tag(serial: int) -> int:
+    """Return the tag of a family that begins with this serial; successive ones differ."""
+    return (serial if serial <= MAX_SERIAL else serial // STRIDE - serial // ROW) & _TAG_MASK
+
+
+def _wide_id(layer: int, mark: int, rest: int) -> int:
+    row = (serial_of(layer) - FIRST_WIDE) // ROW
+    return _MAP_BIT | row << _ROW_SHIFT | (layer & _TAG_OF_LAYER | mark) << _INDEX_BITS | rest
+
+
+@lru_cache(maxsize=4096)
+def _wide_data(layer: int) -> tuple[int, int]:
+    """Return the first id of a wide layer's data objects, and how many it can have."""
+    (row, position), copies = divmod(serial_of(layer) - FIRST_WIDE, ROW), copies_of(layer)
+    if layer <= MAX_WIDE_LAYER and copies in _POOLS and position:
+        if not position % STRIDE:
+            return _wide_id(layer, copies, position // STRIDE * _SMALL), _SMALL
+        if position == _MEDIUM_AT:
+            return _wide_id(layer, _MEDIUM_MARK, copies * _MEDIUM), _MEDIUM
+        if position == _LARGE_AT and copies == row % len(_POOLS) + 1:
+            return _wide_id(layer, _LARGE_MARK, 0), MAX_OBJECTS
+    return 0, 0
+
+
 def pool_of(oid: int) -> int:
     """Return the pool (number of copies) of an object."""
-    return oid >> _INDEX_BITS & _COPIES_MASK
+    mark = oid >> _INDEX_BITS & _COPIES_MASK
+    return mark if mark < _LARGE_MARK else layer_of(oid) & _COPIES_MASK
 
 
 def data_object(layer: int, index: int) -> int:
-    """Return the id of the data object `index` (in units of 4 MiB) of `layer`."""
-    return layer << _INDEX_BITS | index
+    """Return the id of the data object `index` (in units of 4 MiB) of `layer`.
+
+    If the layer can have no such object, the id is one of layer 0, which is in no pool.
+    """
+    if layer <= MAX_LAYER:
+        return layer << _INDEX_BITS | index
+    first, count = _wide_data(layer)
+    return first + index if index < count else index
 
 
 def map_object(layer: int, index: int) -> int:
     """Return the id of the map object `index` (each holds 524,288 map entries) of `layer`."""
-    return _MAP_BIT | layer << _INDEX_BITS | index
+    if layer <= MAX_LAYER:
+        return _MAP_BIT | layer << _INDEX_BITS | index
+    position, copies = serial_of(layer) % ROW, copies_of(layer)
+    if layer <= MAX_WIDE_LAYER and copies in _POOLS and position:
+        return _wide_id(layer, copies, position * _MAPS | index)
+    return _MAP_BIT | index
+
+
+def ids_of(layer: int) -> list[range]:
+    """Return the ids that a layer's objects can have, in ascending order."""
+    data = data_object(layer, 0), capacity_of(layer) // OBJECT_SIZE
+    spans = sorted([data, (map_object(layer, 0), _MAPS)])
+    return [range(first, first + count) for first, count in spans if layer_of(first) == layer]
 
 
 def is_map_object(oid: int) -> bool:
     """Return whether an object is a map object rather than a data object."""
-    return oid >= _MAP_BIT
+    return oid >= _MAP_BIT and place_of(oid) >= _MAP_BIT
 
 
 def layer_of(oid: int) -> int:
     """Return the layer that an object belongs to."""
-    return oid >> _INDEX_BITS & _LAYER_MASK
+    upper = oid >> _INDEX_BITS & _LAYER_MASK
+    if not oid & _MAP_BIT:
+        return upper
+    mask, copies, position = _FORMS[oid >> 22 & 511]
+    if not (position := position or (oid & ~mask & _INDEX_MASK) // _MAPS):
+        return upper
+    row = upper >> _SERIAL_SHIFT
+    serial = FIRST_WIDE + row * ROW + position
+    return serial << _SERIAL_SHIFT | upper & _TAG_OF_LAYER | (copies or row % len(_POOLS) + 1)
 
 
 def kind_and_layer(oid: int) -> int:
-    """Return what all objects of one kind of one layer share; for data, the layer's id."""
+    """Return what all objects of one kind of one layer share; wide layers of a row may too."""
     return oid >> _INDEX_BITS
 
 
 def index_of(oid: int) -> int:
     """Return an object's index within its layer and kind."""
-    return oid & _INDEX_MASK
+    return (oid if oid < _MAP_BIT else place_of(oid)) & _INDEX_MASK
 
 
 def place_of(oid: int) -> int:
     """Return what an object has in common with all that it can share blocks with."""
-    return oid & _PLACE_MASK
+    return oid & (_FORMS[oid >> 22 & 511][0] if oid & _MAP_BIT else _PLACE_MASK)
 
 
 def format_oid(oid: int) -> str:
@@ -141,7 +277,7 @@ def pg_of(oid: int, pg_count: int) -> int:
     Source: Fibonacci hashing (Knuth, TAOCP 3, 6.4): neighbouring indexes of one layer, which is
     what a sequential stream touches, spread evenly.
     """
-    place = oid & _PLACE_MASK
+    place = oid & _PLACE_MASK if oid < _MAP_BIT else place_of(oid)
     return ((place * 0x9E3779B97F4A7C15 & _U64) >> 32) % pg_count
 
 

@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Iterator
 
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_LAYER
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_WIDE_LAYER
 from sheepfs.core.wire import Buffer
 
 PAGES_PER_OBJECT = BLOCKS_PER_OBJECT
@@ -32,7 +32,7 @@ def parse_pages(data: Buffer) -> array[int]:
     owners.frombytes(data)
     if sys.byteorder == "big":
         owners.byteswap()
-    if owners.tobytes() != EMPTY_PAGE and max(owners) > MAX_LAYER:
+    if owners.tobytes() != EMPTY_PAGE and max(owners) > MAX_WIDE_LAYER:
         raise ProtocolError("a map page holds an invalid layer")
     return owners
 

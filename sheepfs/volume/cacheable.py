@@ -54,7 +54,7 @@ def cacheable(
                 if state is None:
                     break
         else:
-            state = None if owner else first_writes.admit(index, first_oid + index)
+            state = None if owner else first_writes.admit(index, data_object(layer, index))
             if state is None or state in states:
                 break
             firsts.add(len(states))

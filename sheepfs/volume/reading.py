@@ -24,6 +24,7 @@ from sheepfs.core.backend import ReadDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
     MAP_ENTRIES_PER_BLOCK,
+    MAX_LAYER,
     MAX_OBJECTS,
     OBJECT_SIZE,
     data_object,
@@ -143,7 +144,9 @@ class MapReader:
             ):  # fmt: skip
                 left.append(key)
             elif layer := page[index % MAP_ENTRIES_PER_BLOCK]:
-                ranges[key] = layer * MAX_OBJECTS + index, within, length
+                is_wide = layer > MAX_LAYER
+                oid = data_object(layer, index) if is_wide else layer * MAX_OBJECTS + index
+                ranges[key] = oid, within, length
             else:
                 served[key] = _ZEROS[:length]
             ends.append(offset + length)

@@ -284,6 +284,8 @@ class GroupPass:
         layer = layer_of(oid)
         for serial in reversed(range(serial_of(layer))):
             base = sibling(oid, make_layer(serial, tag_of(layer), copies_of(layer)))
+            if not layer_of(base):
+                continue  # That layer has no id for this index.
             is_used = self._store.has(base) or await self._sharing.has_heirs(base)
             if not is_used and await self._policies.is_gone(layer_of(base)):
                 return base

@@ -11,10 +11,10 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
-from sheepfs.core.geometry import data_object, kind_and_layer, layer_of, map_object
+from sheepfs.core.geometry import data_object, ids_of, kind_and_layer, layer_of
 from sheepfs.core.wire import Buffer
 
 RECORD = struct.Struct("<QQIHHBBH")
@@ -107,7 +107,7 @@ class Shelves:
     @property
     def last_layer(self) -> int:
         """The highest layer of any object; 0: there is none."""
-        shelves = (next(iter(layer.values())) for layer in self._layers.values())
+        shelves = (shelf for layer in self._layers.values() for shelf in layer.values())
         return max((layer_of(shelf.oids[0]) for shelf in shelves), default=0)
 
     def in_order(self, after: int = -1, layers: Collection[int] | None = None) -> Iterator[Shelf]:
@@ -115,15 +115,17 @@ class Shelves:
 
         Shelves added or removed meanwhile may or may not appear.
         """
-        keys: Collection[int] = self._layers
-        if layers is not None:
-            firsts = (kind(layer, 0) for layer in layers for kind in (data_object, map_object))
-            keys = {kind_and_layer(oid) for oid in firsts if layer_of(oid) in layers}
-        for key in sorted(keys):
-            if key < kind_and_layer(max(after, 0)):
-                continue
-            layer = self._layers.get(key, {})
-            for number in sorted(layer):
+        spans: Iterable[tuple[int, int]]
+        if layers is None:
+            keys = sorted(self._layers)
+            del keys[: bisect_left(keys, kind_and_layer(after))]
+            spans = ((key * _LAYER_IDS, (key + 1) * _LAYER_IDS) for key in keys)
+        else:
+            spans = sorted({(ids.start, ids.stop) for layer in layers for ids in ids_of(layer)})
+        for start, end in spans:
+            layer = self._layers.get(kind_and_layer(start), {})
+            numbers = range(max(start, after) >> _SHELF_BITS, end >> _SHELF_BITS)
+            for number in sorted(filter(numbers.__contains__, layer)):
                 shelf = layer.get(number)
                 if shelf is not None and shelf.oids and shelf.oids[-1] > after:
                     yield shelf

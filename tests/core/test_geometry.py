@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 from sheepfs.core import geometry
 from sheepfs.core.geometry import (
-    MAX_LAYER,
     MAX_SERIAL,
     MAX_VDI_SIZE,
     OBJECT_SIZE,
@@ -28,19 +27,19 @@ from sheepfs.core.geometry import (
     tag_of,
 )
 
-layers = st.integers(0, MAX_LAYER)
 indexes = st.integers(0, 2**28 - 1)
 serials = st.integers(1, MAX_SERIAL)
 tags = st.integers(0, 63)
 copies = st.integers(1, 5)
+layers = st.builds(make_layer, serials, tags, copies)
 
 
 @given(layers, indexes)
 def test_an_object_id_gives_back_its_parts(layer: int, index: int) -> None:
-    for make, is_map in ((data_object, False), (map_object, True)):
-        oid = make(layer, index)
+    for make, is_map, at in ((data_object, False, index), (map_object, True, index % 512)):
+        oid = make(layer, at)
         assert 0 <= oid < 2**64
-        assert (is_map_object(oid), layer_of(oid), index_of(oid)) == (is_map, layer, index)
+        assert (is_map_object(oid), layer_of(oid), index_of(oid)) == (is_map, layer, at)
 
 
 def test_object_ids_are_pinned() -> None:

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.geometry import BLOCK_SIZE, MAX_LAYER
+from sheepfs.core.geometry import BLOCK_SIZE, MAX_WIDE_LAYER
 from sheepfs.core.map_page import EMPTY_PAGE, format_pages, owned, parse_pages
 
-pages = st.dictionaries(st.integers(0, 2 * 512 - 1), st.integers(1, MAX_LAYER)).map(
+pages = st.dictionaries(st.integers(0, 2 * 512 - 1), st.integers(1, MAX_WIDE_LAYER)).map(
     lambda owners: [owners.get(index, 0) for index in range(2 * 512)]
 )
 
@@ -49,7 +49,7 @@ def test_holes_are_left_out() -> None:
         b"",
         bytes(BLOCK_SIZE - 8),
         bytes(BLOCK_SIZE + 1),
-        struct.pack("<512Q", MAX_LAYER + 1, *[0] * 511),
+        struct.pack("<512Q", MAX_WIDE_LAYER + 1, *[0] * 511),
     ],
 )
 def test_what_cannot_be_a_page_is_refused(data: bytes) -> None:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepfs.core.geometry import data_object, kind_and_layer, map_object
+from sheepfs.core.geometry import FIRST_WIDE, data_object, make_layer, map_object
 from storaged.store import object_catalog
 from storaged.store.disk import DiskHealth
 from storaged.store.entry import StoredObject
@@ -66,16 +66,19 @@ def test_an_object_at_rest_takes_little_memory() -> None:
     assert taken < after_use < 64 * count
 
 
-def test_some_layers_are_listed_in_order_without_the_others():
+@pytest.mark.parametrize("serial", [0, FIRST_WIDE - 32, FIRST_WIDE])
+def test_some_layers_are_listed_in_order_without_the_others(serial):
+    a, b, c, absent = (make_layer(serial + n, 1, 3) for n in (16, 48, 64, 80))
     catalog = ObjectCatalog(DiskHealth(), 4)
-    kinds, indexes = (data_object, map_object), (0, 1, 5000)
-    for oid in [kind(n, i) for kind in kinds for n in (5, 6, 7) for i in indexes][::-1]:
+    places = [(data_object, i) for i in (0, 1, 5000)] + [(map_object, i) for i in (0, 1, 511)]
+    for oid in [kind(n, i) for kind, i in places for n in (a, b, c)][::-1]:
         catalog.add(StoredObject(oid, 3, 0, 1))
 
     def listed(after, layers):
         return [oid for oids in catalog.ids(after, layers) for oid in oids]
 
-    wanted = [kind(n, i) for kind in kinds for n in (5, 7) for i in indexes]
+    wanted = sorted(kind(n, i) for kind, i in places for n in (a, c))
     for done, after in enumerate([-1, *wanted]):
-        assert listed(after, {7, 5, 9}) == wanted[done:]
-    assert listed(-1, set()) == listed(-1, {kind_and_layer(map_object(6, 0))}) == []
+        assert listed(after, {c, a, absent}) == wanted[done:]
+    assert listed(-1, set()) == listed(-1, {b + (1 << 50)}) == []
+    assert list(catalog.members(3, 0, layer=b)) == listed(-1, {b}) != []
