@@ -56,6 +56,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         """Call a function after this round of handlers or tasks. If it raises, the program ends."""
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         """A heap of (when it is due, a number that breaks ties, the function)."""
+        self._cancelled: set[int] = set()
+        """The numbers of timers that will do nothing."""
         self._numbers = count()
         self._from_threads: deque[Callable[[], None]] = deque()
         self._is_trios_turn = False
@@ -108,18 +110,23 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
     async def sleep_until(self, deadline: float) -> None:
         """See the function of this name."""
         sleepers = [trio.lowlevel.current_task()]
+        number = next(self._numbers)
 
         def wake() -> None:
+            self._cancelled.discard(number)
             if sleepers:  # It may be cancelled in the round in which it is due.
                 trio.lowlevel.reschedule(sleepers.pop())
 
         def abort(_: object) -> trio.lowlevel.Abort:
             sleepers.clear()
-            self._later[:] = [each for each in self._later if each[2] is not wake]
-            heapify(self._later)
+            self._cancelled.add(number)
+            if 2 * len(self._cancelled) > len(self._later):
+                self._later[:] = [each for each in self._later if each[1] not in self._cancelled]
+                heapify(self._later)
+                self._cancelled.clear()
             return trio.lowlevel.Abort.SUCCEEDED
 
-        heappush(self._later, (deadline - _START_S, next(self._numbers), wake))
+        heappush(self._later, (deadline - _START_S, number, wake))
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def call_from_thread(self, function: Callable[[], None]) -> None:
@@ -245,10 +252,7 @@ def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Argumen
 
 
 def sleep_until(deadline: float) -> Awaitable[None]:
-    """Like trio's, without its cancel scope and exception; for periodic tasks.
-
-    A cancellation costs a step for each timer.
-    """
+    """Like trio's, without its cancel scope and exception; for periodic tasks."""
     return (_running.poller or trio).sleep_until(deadline)
 
 
