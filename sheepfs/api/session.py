@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap, Node
+from sheepfs.core import heartbeat
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.keys import Keys
@@ -24,12 +25,16 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.restored import refuse_restored
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.link import Link, connect_node
+from sheepfs.net.router import MANY_LINKS
+from sheepfs.service import raise_open_files
 from sheepfs.tasks import gather, plain_errors
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
 
 NODE_TIMEOUT_S = 3.0
+ASK_ALL_AFTER_S = 0.5
+"""Where one answer is enough, a few nodes get this long before all are dialled."""
 Setting = TypeVar("Setting", bound=Record)
 Answer = TypeVar("Answer")
 Connect = Callable[[str, str], AbstractAsyncContextManager[Link]]
@@ -134,8 +139,11 @@ class Session:
 
         nodes = (await self.cluster_map()).nodes.values()
         async with trio.open_nursery() as nursery:
-            for node in nodes:
+            by_state = sorted(nodes, key=lambda node: node.state is NodeState.DOWN)
+            for count, node in enumerate(by_state, 1):
                 nursery.start_soon(ask, node, nursery)
+                if count == heartbeat.PEERS:
+                    await trio.sleep(ASK_ALL_AFTER_S)
         await refuse_restored(self.store, self.keys, witnesses)
 
     async def statuses(self, cluster_map: ClusterMap) -> Answers:
@@ -143,8 +151,9 @@ class Session:
         return await self.ask(cluster_map.nodes.values(), Op.STATUS)
 
     async def ask_of_client(self, question: dict[str, Any]) -> list[Mapping[str, Any]]:
-        """Ask all nodes about a mount (sheepfs.metadata.claims)."""
-        nodes = (await self.cluster_map()).nodes.values()
+        """Ask a mount's witnesses about it (sheepfs.metadata.claims)."""
+        known = await self.cluster_map()
+        nodes = [known.nodes[n] for n in heartbeat.witnesses(known, question.get("client", ""))]
         answers = (await self.ask(nodes, Op.STATUS, question)).values()
         return [answer for answer in answers if not isinstance(answer, str)]
 
@@ -159,7 +168,10 @@ class Session:
                 node.address, cluster, lambda link: link.call_json(op, question), self.connect
             )
 
-        return {node.id: answer for node, answer in await gather(ask, list(nodes))}
+        asked = list(nodes)
+        if len(asked) >= MANY_LINKS:
+            raise_open_files()
+        return {node.id: answer for node, answer in await gather(ask, asked)}
 
 
 @lru_cache(maxsize=1)

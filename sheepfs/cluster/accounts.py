@@ -94,10 +94,8 @@ class Reporter:
 
     def _pick_link(self) -> Link | None:
         links = self._router.links
-        if not links:
-            return None
-        nodes = sorted(links)
-        return links[nodes[int(self._router.client, 16) % len(nodes)]]
+        nodes = sorted(node for node in self._router.watched if node in links)
+        return links[nodes[int(self._router.client, 16) % len(nodes)]] if nodes else None
 
     def _take_changed(self) -> list[Account]:
         """Return the rows that have changed since the last call; forget those that are gone."""

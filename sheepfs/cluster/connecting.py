@@ -29,6 +29,8 @@ from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors
 
 START_TIMEOUT_S = 10.0
+DIAL_ALL_AFTER_S = 2.0
+"""If no heartbeat peer answers: all of them may be dead, and not voted out."""
 
 
 _decode_map = lru_cache(maxsize=1)(ClusterMap.decode)
@@ -122,7 +124,10 @@ async def probe_etcd(etcd: str) -> None:
 async def _wait_for_a_node(router: Router) -> None:
     with trio.move_on_after(START_TIMEOUT_S):
         while not router.links:
-            await router.wait_link()
+            with trio.move_on_after(DIAL_ALL_AFTER_S):
+                await router.wait_link()
+            if not router.links:
+                router.all_links()
         return
     known = ", ".join(f"{n.id} at {n.address}" for n in router.map.nodes.values())
     raise UnreachableError(

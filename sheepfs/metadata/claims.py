@@ -25,6 +25,7 @@ from typing import Any
 import trio
 
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
+from sheepfs.core.heartbeat import witnesses
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.quoting import command
@@ -41,7 +42,7 @@ RETURNS_WITHIN_S = CONNECT_TIMEOUT_S + RECONNECT_MAX_S
 """A holder that gave up a connection while cut off could not say that it goes on. It seems to have
 ended as the network returns, until it reconnects. A dead holder's lock lasts longer anyway."""
 ASKED = 5
-"""How many nodes to ask about a mount: each mount is connected to all of them."""
+"""How many of its witnesses to ask about a mount: it is connected to all of them."""
 ASK_TIMEOUT_S = 1.0
 
 Answer = Mapping[str, Any]
@@ -206,11 +207,12 @@ def _place(owner: str) -> list[str]:
 
 
 def asking(router: Router) -> Ask:
-    """Return a function that queries the nodes a router is linked to."""
+    """Return a function that queries a mount's witnesses through a router."""
 
     async def ask(question: dict[str, Any]) -> list[Answer]:
         answers: list[Answer] = []
-        for link in list(router.links.values()):
+        nodes = witnesses(router.map, question.get("client", ""))
+        for link in list(filter(None, map(router.link, nodes))):
             try:
                 answer = await link.call_json(Op.STATUS, question, timeout_s=ASK_TIMEOUT_S)
             except SheepError as error:

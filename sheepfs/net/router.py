@@ -1,9 +1,12 @@
-"""The cluster as a client sees it: the newest map, and a live link to every node in it.
+"""The cluster as a client sees it: the newest map, and links to its nodes.
 
 Always holds:
 - `map` only moves to higher epochs of the same cluster.
 - A link in `links` goes to the incarnation that the map names; to another one, nothing is sent.
-- A node that cannot be reached is reported to the leader, by way of every node that can be.
+- Only watched nodes are always linked and pinged (sheepfs.core.heartbeat). Other links open on
+  demand, are pinged while a request waits, and close when idle.
+- A node that is up never looks unreachable just because it has not been dialled.
+- A watched node that cannot be reached is reported to a few others. The leader pings all itself.
 - A silent connection is replaced: after a long network outage, TCP's backoff would delay the
   retransmission by as long again.
 """
@@ -12,19 +15,23 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from itertools import islice
 from uuid import uuid4
 
 import trio
 
+from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.wire import Buffer, Op
+from sheepfs.net.early_link import EarlyLink
 from sheepfs.net.epoch_checks import EpochChecks, take_mark
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
 from sheepfs.net.transport import TCP, Network
+from sheepfs.service import raise_open_files
 from sheepfs.tasks import plain_errors, sleep_about
 
 log = logging.getLogger(__name__)
@@ -37,10 +44,29 @@ POOL_POLL_S = 0.5
 POOL_TIMEOUT_S = 10.0
 PING_EVERY_S = 1.0
 PING_TIMEOUT_S = 4.0
+IDLE_S = 90.0
+"""An unused link is closed after this. What recurs each minute keeps its links."""
+REDIAL_FOR_S = 5.0
+"""For how long after its last use a node that is not watched is dialled again."""
+DIALS_PER_TURN = 32
+"""Of the event loop: a thousand handshakes at once would all time out together."""
+MANY_LINKS = 256
+"""From here on, the usual soft limit of 1,024 descriptors is too close."""
+
+
+class _Contact:
+    """A node that is linked, or being dialled. `link`: the current or last attempt."""
+
+    def __init__(self, node: Node, *, is_presumed_up: bool) -> None:
+        self.scope = trio.CancelScope()
+        self.link = EarlyLink(node)
+        self.is_presumed_up = is_presumed_up
+        """No attempt has failed, so requests may wait for the connection."""
+        self.used = trio.current_time()
 
 
 class Router:
-    """Keeps links to all nodes of the map; tells listeners what changes.
+    """Keeps links to the nodes of the map; tells listeners what changes.
 
     Args:
         cluster: the cluster's unique id.
@@ -57,8 +83,11 @@ class Router:
     ) -> None:
         self.map = ClusterMap(0, cluster)
         self.links: dict[int, Link] = {}
+        """Those that are established. To reach a node, use `link`."""
+        self.watched: dict[int, None] = {}
+        """The nodes that are always linked and pinged: the heartbeat peers first."""
         self.heard: dict[tuple[int, int], float] = {}
-        """(node, incarnation) -> when it last answered a ping; of nodes that are up."""
+        """(node, incarnation) -> when it last answered a ping; of watched nodes that are up."""
         self.client = uuid4().hex
         self.epochs = EpochChecks(self)
         self.on_map: list[Callable[[ClusterMap, ClusterMap], object]] = []
@@ -73,24 +102,69 @@ class Router:
         self._skip_node = skip_node
         self._network = network
         self._nursery: trio.Nursery | None = None
-        self._keepers: dict[int, trio.CancelScope] = {}
+        self._contacts: dict[int, _Contact] = {}
+        self._also_watched: Collection[int] = ()
+        self._dials = trio.Semaphore(DIALS_PER_TURN)
+        self._indexed: Mapping[int, Node] = {}
+        self._by_endpoint: dict[str, list[Node]] = {}
         self._map_event = trio.Event()
         self._link_event = trio.Event()
         self._retry = trio.Event()
 
     def link(self, node: int) -> Link | None:
-        """Return the live link to a node, if there is one."""
-        link = self.links.get(node)
+        """Return the link to a node, and dial if need be; requests then wait for the connection.
+
+        None while it is not connected, if an attempt has failed or the node is down.
+        """
+        contact = self._contacts.get(node) or self._dial(node)
+        if contact is None:
+            return None
+        if node not in self.watched:
+            contact.used = trio.current_time()
+        link = contact.link if contact.is_presumed_up else self.links.get(node)
         return None if link is None or link.lost else link
+
+    def established(self, node: int) -> Link | None:
+        """Like `link`, but None until the node has greeted; `on_link` tells when."""
+        return self.link(node) and self.links.get(node)
+
+    def all_links(self) -> list[Link]:
+        """Return `link` of every node that has one. This dials the whole cluster."""
+        return list(filter(None, map(self.link, self.map.nodes)))
+
+    def watched_links(self) -> list[Link]:
+        """Return the established links to watched nodes."""
+        return list(filter(None, map(self.links.get, self.watched)))
+
+    @property
+    def contacts(self) -> Collection[int]:
+        """The nodes that are watched or in use, whether or not they can be reached."""
+        return self._contacts.keys()
+
+    def awaits(self, node: int) -> bool:
+        """Return whether an answer of a node is due. Otherwise its silence means nothing."""
+        link = self.links.get(node)
+        if link is None:
+            return node in self._contacts
+        return node in self.watched or bool(link.pending or link.changes)
+
+    def watch_also(self, nodes: Collection[int]) -> None:
+        """Watch these nodes besides the heartbeat peers, instead of those of the last call."""
+        if nodes != self._also_watched:
+            self._also_watched = nodes
+            self._keep_links()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the links until cancelled."""
         try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
-                self._keep_links()
-                nursery.start_soon(self._poll_map)
-                task_status.started()
+            async with trio.open_nursery() as self._nursery:
+                try:
+                    self._keep_links()
+                    self._nursery.start_soon(self._poll_map)
+                    task_status.started()
+                    await trio.sleep_forever()
+                finally:
+                    self._nursery = None
         finally:
             for listener in list(self.on_end):
                 listener()
@@ -104,8 +178,6 @@ class Router:
         self._map_event.set()
         self._map_event = trio.Event()
         self._keep_links()
-        up = {(n.id, n.incarnation) for n in new.nodes.values() if n.state is not NodeState.DOWN}
-        self.heard = {run: when for run, when in self.heard.items() if run in up}
         for listener in self.on_map:
             listener(old, new)
         self._give_up_on_lost(old)
@@ -115,13 +187,14 @@ class Router:
 
         Pending requests go to the remaining members. A node that is alive is reconnected.
         """
-        for node in self.map.nodes.values():
-            former = old.nodes.get(node.id)
-            was_up = former is not None and former.state is not NodeState.DOWN
-            has_sickened = self.map.sickness(node.id) and not old.sickness(node.id)
+        for number, contact in list(self._contacts.items()):
+            former, node = old.nodes.get(number), self.map.nodes.get(number)
+            if node is None or former is None or former.state is NodeState.DOWN:
+                continue
+            has_sickened = self.map.sickness(number) and not old.sickness(number)
             is_out = node.state is NodeState.DOWN or has_sickened
-            if was_up and is_out and (link := self.link(node.id)):
-                link.give_up()
+            if is_out and (contact.is_presumed_up or number in self.links):
+                contact.link.give_up()
 
     def take_encoded(self, data: Buffer) -> None:
         """Take a map as it came in a frame."""
@@ -147,11 +220,13 @@ class Router:
         await self._link_event.wait()
 
     async def wait_links(self, timeout_s: float) -> None:
-        """Wait for links to all nodes that are up; return anyway after `timeout_s`."""
+        """Dial all nodes, and wait for those that are up; return anyway after `timeout_s`."""
+        self.all_links()
         up = [n.id for n in self.map.nodes.values() if n.state is not NodeState.DOWN]
         with trio.move_on_after(timeout_s):
-            while not all(map(self.link, up)):
-                await self.wait_link()
+            for node in up:
+                while not self.established(node):
+                    await self.wait_link()
 
     async def wait_pool(self, copies: int) -> None:
         """Wait until the map has the pool with this many copies; required before using it.
@@ -176,46 +251,75 @@ class Router:
         )
 
     def _keep_links(self) -> None:
-        """One task for each incarnation that may be up; all others end."""
+        """Dial the nodes to watch, and end the links to former incarnations."""
         if self._nursery is None:
             return
-        for removed in self._keepers.keys() - self.map.nodes.keys():
-            self._keepers.pop(removed).cancel()
-            link = self.links.pop(removed, None)
-            if link is not None:
-                link.give_up()
-        for node in self.map.nodes.values():
-            link = self.links.get(node.id)
-            if link is not None and link.incarnation != node.incarnation:
-                self._keepers.pop(node.id).cancel()
-                del self.links[node.id]
-                link.give_up()
-            if node.id not in self._keepers and node.id != self._skip_node:
-                scope = self._keepers[node.id] = trio.CancelScope()
-                self._nursery.start_soon(self._keep, node.id, scope)
+        nodes, me = self.map.nodes, self._skip_node
+        if me:
+            peers = heartbeat.of_node(self.map, me)
+        else:
+            peers = heartbeat.of_client(self.map, self.client)
+        peers += [node for node in self._also_watched if node in nodes and node != me]
+        self.watched = dict.fromkeys(peers)
+        up = {(n, nodes[n].incarnation) for n in peers if nodes[n].state is not NodeState.DOWN}
+        self.heard = {run: when for run, when in self.heard.items() if run in up}
+        for number, contact in list(self._contacts.items()):
+            if number not in nodes or nodes[number].incarnation != contact.link.incarnation:
+                self._hang_up(contact)
+        for number in peers:
+            if number not in self._contacts:
+                self._dial(number)
         self._retry.set()
         self._retry = trio.Event()
 
-    async def _keep(self, node_id: int, scope: trio.CancelScope) -> None:
+    def _dial(self, number: int) -> _Contact | None:
+        node = self.map.nodes.get(number)
+        if node is None or number == self._skip_node or self._nursery is None:
+            return None
+        is_on_demand = not heartbeat.is_full_mesh(self.map, self._skip_node)
+        contact = _Contact(node, is_presumed_up=is_on_demand and node.state is not NodeState.DOWN)
+        self._contacts[number] = contact
+        if len(self._contacts) == MANY_LINKS:
+            raise_open_files()
+        self._nursery.start_soon(self._keep, number, contact)
+        return contact
+
+    def _hang_up(self, contact: _Contact) -> None:
+        if self._contacts.get(contact.link.node) is contact:
+            del self._contacts[contact.link.node]
+            self.links.pop(contact.link.node, None)
+        contact.scope.cancel()
+        contact.link.give_up()
+
+    def _is_unused(self, contact: _Contact, for_s: float) -> bool:
+        return contact.link.node not in self.watched and trio.current_time() > contact.used + for_s
+
+    async def _keep(self, number: int, contact: _Contact) -> None:
+        """Keep a link to one incarnation, for as long as it is watched or used."""
         delay_s = RECONNECT_MIN_S
-        with scope:
-            while True:
-                node = self.map.nodes.get(node_id)
-                if node is None:
-                    return
-                link = None if self._is_replaced(node) else await self._connect(node)
-                if link is not None:
-                    delay_s = RECONNECT_MIN_S
-                    log.info("connected to node %d at %s", node.id, node.address)
-                    with plain_errors():
-                        await self._serve(link)
-                    log.info("lost node %d at %s", node.id, node.address)
+        with contact.scope:
+            while self._contacts.get(number) is contact and (node := self.map.nodes.get(number)):
+                try:
+                    if await self._connect(node, contact.link):
+                        delay_s = RECONNECT_MIN_S
+                        level = logging.INFO if number in self.watched else logging.DEBUG
+                        log.log(level, "connected to node %d at %s", node.id, node.address)
+                        with plain_errors():
+                            await self._serve(contact)
+                        await trio.lowlevel.checkpoint_if_cancelled()
+                        log.info("lost node %d at %s", node.id, node.address)
+                finally:
+                    contact.is_presumed_up = False
+                    contact.link.close()
                 if node.state is not NodeState.DOWN:
                     self.report(node)
                 retry = self._retry
                 with trio.move_on_after(delay_s):
                     await retry.wait()
                 delay_s = min(2 * delay_s, RECONNECT_MAX_S)
+                contact.link = EarlyLink(node)
+                if self._is_unused(contact, REDIAL_FOR_S):
+                    self._hang_up(contact)
 
     def _is_replaced(self, node: Node) -> bool:
         """Return whether another node, with a new disk, runs at this one's address.
@@ -223,13 +327,26 @@ class Router:
         To connect there again would break the link to that one.
         """
         return any(
-            endpoint(other.address) == endpoint(node.address)
-            and other.state is not NodeState.DOWN
+            other.state is not NodeState.DOWN
             and (node.state is NodeState.DOWN or other.id > node.id)
-            for other in self.map.nodes.values()
+            for other in self.nodes_at(node.address)
         )
 
-    async def _connect(self, node: Node) -> Link | None:
+    def nodes_at(self, address: str) -> Collection[Node]:
+        """Return the nodes of the map that have this host and port."""
+        if self._indexed is not self.map.nodes:
+            self._indexed, self._by_endpoint = self.map.nodes, {}
+            for node in self._indexed.values():
+                self._by_endpoint.setdefault(endpoint(node.address), []).append(node)
+        return self._by_endpoint.get(endpoint(address), ())
+
+    async def _connect(self, node: Node, link: EarlyLink) -> bool:
+        """Return whether the link was established."""
+        if self._is_replaced(node):
+            return False
+        if len(self._contacts) > DIALS_PER_TURN:
+            async with self._dials:
+                await trio.lowlevel.checkpoint()
         try:
             connection, greeting = await connect(
                 node.address,
@@ -241,22 +358,19 @@ class Router:
             )
         except SheepError as error:
             log.debug("node %d: %s", node.id, error)
-            return None
-        link = Link(connection, greeting)
-        if (link.node, link.incarnation) != (node.id, node.incarnation):
-            link.give_up()
-            return None
+            return False
+        if link.lost or (greeting["node"], greeting["incarnation"]) != (node.id, link.incarnation):
+            Link(connection, greeting).give_up()
+            return False
+        link.establish(connection, greeting)
         link.on_map = self.take_encoded
-        return link
+        return True
 
-    async def _serve(self, link: Link) -> None:
-        current = self.map.nodes.get(link.node)
-        if current is None or current.incarnation != link.incarnation:
-            link.give_up()
-            return
+    async def _serve(self, contact: _Contact) -> None:
+        link = contact.link
         async with trio.open_nursery() as nursery:
             self.links[link.node] = link
-            nursery.start_soon(self._ping, link)
+            nursery.start_soon(self._tend, contact)
             self._link_event.set()
             self._link_event = trio.Event()
             for listener in self.on_link:
@@ -273,22 +387,38 @@ class Router:
                     lost(link)
             nursery.cancel_scope.cancel()
 
+    async def _tend(self, contact: _Contact) -> None:
+        """Ping a link if it is watched, or a request waits in silence; close it when it is idle."""
+        link = contact.link
+        # A client reads the files of a node on its host for as long as it has the link.
+        stays = bool(link.directory) and not self._skip_node
+        while True:
+            answered_bytes = link.answered_bytes
+            await sleep_about(PING_EVERY_S)
+            has_answered = link.answered_bytes > answered_bytes
+            is_waiting = bool(link.pending or link.changes)
+            if has_answered or is_waiting or stays:
+                contact.used = trio.current_time()
+            if link.node in self.watched or (is_waiting and not has_answered):
+                await self._ping(link)
+            elif self._is_unused(contact, IDLE_S):
+                self._hang_up(contact)
+
     async def _ping(self, link: Link) -> None:
         """Notice a node that went silent while its connection still looks alive."""
-        while True:
-            await sleep_about(PING_EVERY_S)
-            answered_bytes = link.answered_bytes
-            try:
-                await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
+        answered_bytes = link.answered_bytes
+        try:
+            await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
+            if link.node in self.watched:
                 self.heard[link.node, link.incarnation] = trio.current_time()
-            except SheepError:
-                node = self.map.nodes.get(link.node)
-                if node is not None and not link.lost:
-                    log.warning("node %d does not answer", link.node)
-                    self.report(node)
-                    if link.answered_bytes <= answered_bytes:
-                        # Only if silent, not merely slow: this resends everything in flight.
-                        link.give_up()
+        except SheepError:
+            node = self.map.nodes.get(link.node)
+            if node is not None and not link.lost:
+                log.warning("node %d does not answer", link.node)
+                self.report(node)
+                if link.answered_bytes <= answered_bytes:
+                    # Only if silent, not merely slow: this resends everything in flight.
+                    link.give_up()
 
     async def replace_if_stalled(self, link: Link, probe_bytes: int) -> bool:
         """Replace a link that stays silent while a new connection carries a probe.
@@ -314,10 +444,12 @@ class Router:
         return True
 
     def report(self, node: Node) -> None:
-        """Tell the leader, by way of everyone, that a node's incarnation cannot be reached."""
+        """Tell a few nodes that a watched one cannot be reached; in a small cluster, all."""
+        if node.id not in self.watched:
+            return
         body = json.dumps({"node": node.id, "incarnation": node.incarnation}).encode()
-        for link in list(self.links.values()):
-            if link.node != node.id:
+        for link in map(self.links.get, islice(self.watched, heartbeat.PEERS + 1)):
+            if link is not None and link.node != node.id:
                 link.request(Op.REPORT, next_request(), ignore_answer, body)
 
     async def _poll_map(self) -> None:

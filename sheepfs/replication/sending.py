@@ -87,6 +87,7 @@ class Sender:
         """What is gathered will be sent within `GATHER_S`."""
         self._timer_wanted = trio.Event()
         self._poller = poller.current()
+        self._takes_commits = False
         self.forget_routes()
 
     def send(self, *writes: ObjectWrite) -> None:
@@ -243,8 +244,7 @@ class Sender:
         for link in links:
             if link.lost:
                 del self._routes[group]
-                self.park(write)
-                return ()
+                return self._links_for(write)  # It may only have been idle: dial at once.
         return links
 
     def _route(self, group: Group) -> list[Link] | None:
@@ -253,12 +253,10 @@ class Sender:
         pool, pg = group
         if self.is_paused or not cluster_map.writable(pool, pg):
             return None
-        links = []
-        for node in cluster_map.pools[pool][pg].members:
-            link = self._router.link(node)
-            if link is None:
-                return None
-            links.append(link)
+        members = cluster_map.pools[pool][pg].members
+        links = list(filter(None, map(self._router.established, members)))
+        if len(links) < len(members):
+            return None
         links = self._routes[group] = self._shared_routes.setdefault(frozenset(links), links)
         return links
 
@@ -290,10 +288,12 @@ class Sender:
                 checked = routes[state.group]
         return len(states)
 
-    def forget_routes(self) -> None:
-        """Invalidate the cached links of all groups."""
+    def forget_routes(self, new: Link | None = None) -> None:
+        """Invalidate the cached links of all groups. `new`: only this link was added."""
         self._routes.clear()
         self._shared_routes.clear()
+        if new and new.takes_batches and new.takes_commits and self._takes_commits:
+            return
         links = self._router.links.values()
         self.takes_batches = all(link.takes_batches for link in links)
         self._takes_commits = all(link.takes_commits for link in links)
@@ -314,9 +314,9 @@ class Sender:
             self._parked[write] = None
             self._retry.set()
 
-    def send_parked(self) -> None:
-        """Resend the parked writes."""
-        self.forget_routes()
+    def send_parked(self, new: Link | None = None) -> None:
+        """Resend the parked writes. `new`: see `forget_routes`."""
+        self.forget_routes(new)
         self._send_again(list(self._parked))
 
     def send_stale(self, new: ClusterMap) -> None:

@@ -365,9 +365,11 @@ class Unflushed:
         is_behind: bool = False,
     ) -> bool:
         """Flush on all members, if all are linked; `done` is told whether all did it."""
-        links = []
-        for link in map(self.replicator.router.links.get, self._members(groups)):
+        links, router = [], self.replicator.router
+        for link in map(router.links.get, self._members(groups)):
             if link is None or link.lost:
+                for node in self._members(groups):
+                    router.link(node)  # Dials those that were idle.
                 return False
             links.append(link)
         if not links:

@@ -9,12 +9,14 @@ Always holds:
 - A leader whose link lags is replaced by one of its probers: their reports would reach it late, and
   it would take sound nodes for silent.
 - A sick node is no candidate while it hears one that is not.
+- In a large cluster, only those that watch the leader ping it (deputy.py). The others follow its
+  key, stand for it later, and ask about their heartbeat peers alone.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 
 import trio
@@ -38,13 +40,16 @@ log = logging.getLogger(__name__)
 
 FOLLOW_PING_S = 1.0
 """How often followers ping the leader. The links notice its exit at once, but not its silence."""
-FOLLOW_PINGS_PER_S = 200
-"""Limit for all followers together, so that a large cluster does not flood its leader."""
 FOLLOW_POLL_S = 3.0
 """While the leader answers. If it is silent, its key is read before every ping."""
 NEW_LEADER_S = 3.0
 """A new leader gets this long to vote out the nodes that do not reach it."""
 CLAIM_AGAIN_S = 0.01
+WATCHER_WAITS_S = 0.2
+OTHER_WAITS_S = 1.0
+UNHEARD_WAITS_S = 2.0
+"""How long a free key is left to those who know more: by a watcher of the last leader, by any other
+daemon, and in addition by one that hears none of its peers."""
 
 
 class Election:
@@ -54,6 +59,7 @@ class Election:
         served: returns the map that this daemon uses.
         note_answer: called whenever etcd has answered.
         wait_for_others: returns once this daemon reaches enough nodes to lead.
+        sample: as `Deputy.sample`.
 
     Attributes:
         known_leader: who leads, as last read.
@@ -72,6 +78,7 @@ class Election:
         note_answer: Callable[[], None],
         wait_for_others: Callable[[], Awaitable[None]],
         complain: Complain,
+        sample: Callable[[], Collection[int] | None] = lambda: None,
     ) -> None:
         self.known_leader: LeaderRecord | None = None
         self.revision = 0
@@ -84,6 +91,9 @@ class Election:
         self._note_answer = note_answer
         self._wait_for_others = wait_for_others
         self._complain = complain
+        self._sample = sample
+        self._has_watched = False
+        """This daemon watched the previous leader."""
         self._leader_since = 0.0
         self._is_reported = False
         self._reading_key = trio.CancelScope()
@@ -95,7 +105,7 @@ class Election:
 
     def report(self, run: Run) -> None:
         """Take a report that a run is unreachable; if it leads, it is pinged at once."""
-        if run == self._leaders_run:
+        if run == self._leaders_run and self._watches(run[0]):
             self._is_reported = True
             self._urgent.set()
 
@@ -117,6 +127,10 @@ class Election:
         leader = self.known_leader
         return None if leader is None else (leader.node, leader.incarnation)
 
+    def _watches(self, node: int) -> bool:
+        sample = self._sample()
+        return sample is None or node in sample
+
     async def follow(self, each_round: Callable[[], None]) -> None:
         """Return once this daemon holds the leader key, at `revision`."""
         async with trio.open_nursery() as nursery:
@@ -124,10 +138,11 @@ class Election:
             nursery.start_soon(self._watch_key)
             must_read = True
             while True:
-                pause_s = max(FOLLOW_PING_S, len(self._served().nodes) / FOLLOW_PINGS_PER_S)
+                pause_s = FOLLOW_PING_S
                 each_round()
                 run = self._leaders_run
-                is_well = not self._is_reported and self._liveness.was_heard(run)
+                is_far = run is not None and not self._watches(run[0])
+                is_well = is_far or (not self._is_reported and self._liveness.was_heard(run))
                 self._is_reported, self._urgent = False, trio.Event()
                 must_read |= self._wake.is_set() or not is_well
                 try:
@@ -169,6 +184,7 @@ class Election:
         self.known_leader = None if found is None else LeaderRecord.decode(found.value)
         if self.known_leader != before:
             self._leader_since = trio.current_time()
+            self._has_watched = before is not None and self._watches(before.node)
         leader = self.known_leader
         if not me.lease:
             return False
@@ -179,10 +195,7 @@ class Election:
         if self.should_yield(self._served()):
             return False
         if found is None or leader is None:
-            if not self._liveness.may_stand():
-                # The leader may have resigned because the host or rack we share is cut off.
-                await self._wait_for_others()
-            return await self._claim(0)
+            return await self._may_take_free_key() and await self._claim(0)
         if leader.node == me.node:
             return await self._claim(found.mod_revision)
         run = (leader.node, leader.incarnation)
@@ -201,6 +214,32 @@ class Election:
         log.warning("leader %d at %s is gone", leader.node, leader.address)
         return await self._claim(found.mod_revision)
 
+    async def _may_take_free_key(self) -> bool:
+        # The leader may have resigned because the host or rack we share is cut off.
+        sample, liveness = self._sample(), self._liveness
+        if sample is None:
+            if not liveness.may_stand():
+                await self._wait_for_others()
+            return True
+        wait_s = WATCHER_WAITS_S if self._has_watched else OTHER_WAITS_S
+        due = self._leader_since + wait_s + UNHEARD_WAITS_S * liveness.share_unheard()
+        if trio.current_time() < due:
+            with trio.move_on_at(due):
+                await self._wake.wait()
+                return False
+        return liveness.may_stand() or await self._is_in_touch_with(sample)
+
+    async def _is_in_touch_with(self, nodes: Collection[int]) -> bool:
+        """Return whether enough of these nodes answer, not counting those that have ended."""
+        reading = await self._store.read([self._keys.alive_node(node) for node in nodes], (), 0)
+        records = [AliveRecord.decode(kv.value) for kv in reading.found]
+        self._liveness.watch(records)
+        await self._liveness.ask_all()
+        if not self._liveness.is_in_touch(self._served(), {each.id: each for each in records}):
+            return False
+        self._liveness.forget()
+        return True
+
     async def _replace_refusing(self, leader: LeaderRecord, key: KeyValue) -> bool:
         """Take the key of a leader that refuses connections, unless a firewall may be why."""
         run, has_led = (leader.node, leader.incarnation), self.revision != 0
@@ -216,8 +255,9 @@ class Election:
         return await self._claim(key.mod_revision, same_map)
 
     async def _ping_leader(self, run: Run) -> None:
-        with trio.CancelScope() as self._pinging_leader:
-            await self._liveness.ask([run])
+        if self._watches(run[0]):
+            with trio.CancelScope() as self._pinging_leader:
+                await self._liveness.ask([run])
 
     def _may_replace_leader(self) -> bool:
         me = self._served().nodes.get(self._announcer.node)
@@ -228,6 +268,7 @@ class Election:
         """Return whether the leader is silent to this daemon, which is up, and to another."""
         return (
             run is not None
+            and self._sample() is None
             and self._may_replace_leader()
             and self._liveness.is_lost(run)
             and self._complaints.is_silent_to_others(run, self._announcer.node)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import trio
 
@@ -82,6 +82,7 @@ class Leader:
         wall: seconds since 1970, read once; stamps `down_since`.
         rooms: how full nodes are, as far as known.
         older_hosts: as `Server.older_hosts`.
+        sample: as `Deputy.sample`.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Leader:
         wall: Callable[[], float] = wall_clock,
         rooms: Callable[[], Mapping[int, Room]] = dict,
         older_hosts: Callable[[], list[str] | None] = list,
+        sample: Callable[[], Collection[int] | None] = lambda: None,
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
@@ -109,8 +111,7 @@ class Leader:
         announcer.on_renewal = self._note_answer
         self._liveness = Liveness(announcer.node, ping, heard, has_company, self._hear_news)
         self._on_map = on_map
-        self._out_after_s = out_after_s
-        self._peer_wait_s = peer_wait_s
+        self._out_after_s, self._peer_wait_s = out_after_s, peer_wait_s
         self._leads_since = 0.0
         self._served = served
         self._wall = wall
@@ -126,6 +127,7 @@ class Leader:
             note_answer=self._note_answer,
             wait_for_others=self._wait_for_others,
             complain=self._complain,
+            sample=sample,
         )
         self._epoch = 0
         self._grace_until = -1.0

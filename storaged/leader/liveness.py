@@ -36,7 +36,9 @@ ASK_ALL_S = 0.5
 """How long all other runs get to answer before one is voted out."""
 LATELY_S = 2.0
 """Shorter than the silence timeout, so that nodes just cut off do not count as heard lately."""
-PARALLEL_PINGS = 64
+PINGS_AT_ONCE = 32
+BURST_PAUSE_S = 0.005
+"""Pings are paced, not limited: those of a silent rack must not hold up the others."""
 
 
 class Liveness:
@@ -66,7 +68,6 @@ class Liveness:
         self._addresses: dict[Run, str] = {}
         self._asking: set[Run] = set()
         self._nursery: trio.Nursery
-        self._limit = trio.CapacityLimiter(PARALLEL_PINGS)
         self._asked_about: frozenset[Run] = frozenset()
         """Runs that are gone, and since whose failure all others have been pinged."""
         self._leads_since = 0.0
@@ -118,7 +119,9 @@ class Liveness:
     async def ask(self, runs: Collection[Run]) -> None:
         """Ping those of these runs that are watched, and wait for the results."""
         async with trio.open_nursery() as nursery:
-            for run in runs:
+            for count, run in enumerate(list(runs)):
+                if count and not count % PINGS_AT_ONCE:
+                    await trio.sleep(BURST_PAUSE_S)
                 if run in self._addresses and run not in self._asking:
                     nursery.start_soon(self._ask_one, run, self._addresses[run])
 
@@ -137,12 +140,11 @@ class Liveness:
     async def _ask_one(self, run: Run, address: str) -> None:
         self._asking.add(run)
         try:
-            async with self._limit:
-                sent = trio.current_time()
-                outcome = Outcome.SILENT
-                with trio.move_on_after(PING_DEADLINE_S), suppress(UnreachableError):
-                    is_there = await self._ping(address, run[1])
-                    outcome = Outcome.ALIVE if is_there else Outcome.DEAD
+            sent = trio.current_time()
+            outcome = Outcome.SILENT
+            with trio.move_on_after(PING_DEADLINE_S), suppress(UnreachableError):
+                is_there = await self._ping(address, run[1])
+                outcome = Outcome.ALIVE if is_there else Outcome.DEAD
             if self._addresses.get(run, address) != address:
                 return
             if self._reach.note(run, outcome, sent, trio.current_time()):
@@ -224,6 +226,11 @@ class Liveness:
         since = trio.current_time() - LATELY_S
         heard = self._heard().values()
         return may_lead(len(heard), sum(when > since for when in heard), has_company=True)
+
+    def share_unheard(self) -> float:
+        """Return the fraction of this daemon's own links on which nothing was heard lately."""
+        heard = self._heard()
+        return sum(not self.was_heard(run) for run in heard) / max(len(heard), 1)
 
     def is_in_touch(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
         """Return whether enough running nodes have answered lately for this one to lead."""

@@ -73,9 +73,9 @@ async def ping_by_link(
     address: str, incarnation: int, router: Router, network: Network = TCP
 ) -> bool:
     """Like `ping`, but full packets must get through both ways. Uses a link if there is one."""
-    for node, link in router.links.items():
-        known = router.map.nodes.get(node)
-        if known and (known.address, link.incarnation) == (address, incarnation):
+    for node in router.nodes_at(address):
+        is_it = (node.address, node.incarnation) == (address, incarnation)
+        if is_it and (link := router.link(node.id)):
             with suppress(SheepError):
                 await _echo(link)
                 return True

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 import trio
 
+from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.features import SCALE
@@ -26,7 +27,13 @@ from storaged.leader.observation import EtcdState
 
 log = logging.getLogger(__name__)
 
-NEEDS: list[Callable[[EtcdState], str]] = []
+
+def _fewer_pings(seen: EtcdState) -> str:
+    is_large = len(seen.map.nodes) > heartbeat.MOST_FOR_OLDER
+    return "limiting the connections of mounts" if is_large else ""
+
+
+NEEDS: list[Callable[[EtcdState], str]] = [_fewer_pings]
 """Each says what waits for the feature, as in "splitting placement groups", or returns nothing.
 They are asked before every decision."""
 ASK_AGAIN_S = 4.0

@@ -52,6 +52,7 @@ class _Router:
     def __init__(self) -> None:
         self.client = "00000000000000000000000000000005"
         self.links: dict[int, _Node] = {}
+        self.watched = self.links
 
 
 async def test_each_second_one_daemon_hears_of_what_has_changed(

@@ -191,7 +191,7 @@ class ClusterCheck:
             except RetryableError as error:
                 unanswered[link.node] = str(error)
 
-        await gather(ask, [link for link in router.links.values() if link.node not in unanswered])
+        await gather(ask, [link for link in router.all_links() if link.node not in unanswered])
         gaps = ShardGaps.of(statuses)
         stripes = (
             each for pool in router.map.cold.values() for each in pool.stripes if each.changed
@@ -204,7 +204,7 @@ class ClusterCheck:
     async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
         """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""
         found = defaultdict(list)
-        for link in list(self._cluster.router.links.values()):
+        for link in self._cluster.router.all_links():
             try:
                 for copy in [] if link.node in unanswered else await list_quarantine(link):
                     found[copy.oid].append(copy)

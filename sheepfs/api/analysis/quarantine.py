@@ -64,7 +64,7 @@ async def restore(
 
 async def release(router: Router, given_up: Collection[QuarantinedCopy]) -> None:
     """Have nodes stop reporting the copies that are restored or given up. Raises SheepError."""
-    for link in list(router.links.values()):
+    for link in router.all_links():
         items = [(copy.oid, copy.version) for copy in given_up if copy.node == link.node]
         for start in range(0, len(items) + 1, RELEASED_AT_ONCE):
             request = {"release": items[start : start + RELEASED_AT_ONCE]}

@@ -73,5 +73,5 @@ async def _stalled(cluster: Cluster) -> set[str]:
         except (SheepError, trio.TooSlowError):
             return []
 
-    answers = await gather(ask, list(cluster.router.links.values()))
+    answers = await gather(ask, cluster.router.all_links())
     return {str(text).partition(": ")[0] for _, texts in answers for text in texts}
