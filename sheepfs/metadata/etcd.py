@@ -36,6 +36,7 @@ from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
+from sheepfs.metadata.etcd_ranges import Pages, end_of, key_value, read_history
 from sheepfs.metadata.etcd_space import make_room
 from sheepfs.metadata.etcd_survey import MOMENT_S, are_one, identify, survey
 from sheepfs.metadata.etcd_transaction import PART_FAILED, encode_key, encode_transaction
@@ -48,6 +49,7 @@ from sheepfs.metadata.store import (
     LeaseGoneError,
     LeaseKeeper,
     Reading,
+    Revision,
     Store,
     hint_channel,
     parse_endpoints,
@@ -154,7 +156,7 @@ class Etcd:
             reply = member.linear(
                 client.kvstub.Range, etcdrpc.RangeRequest(key=encode_key(key)), timeout_s
             )
-            return _key_value(reply.kvs[0]) if reply.kvs else None
+            return key_value(reply.kvs[0]) if reply.kvs else None
 
         return await self._run(call)
 
@@ -163,25 +165,24 @@ class Etcd:
 
         Each page gets the full deadline: many keys take long even if etcd is healthy.
         """
-        start, end = _range(prefix)
+        pages = Pages(encode_key(prefix))
         found: list[KeyValue] = []
         revision = 0
-        is_all = False
 
         def call(member: Member, client: Any, timeout_s: float) -> tuple[list[KeyValue], int, bool]:
             request = etcdrpc.RangeRequest(
-                key=start, range_end=end, limit=PAGE_KEYS, revision=revision
+                key=pages.start, range_end=pages.end, limit=PAGE_KEYS, revision=revision
             )
             reply = member.linear(client.kvstub.Range, request, timeout_s)
-            return list(map(_key_value, reply.kvs)), reply.header.revision, not reply.more
+            return list(map(key_value, reply.kvs)), reply.header.revision, reply.more
 
-        while not is_all:
-            page, latest, is_all = await self._run(call)
+        while True:
+            page, latest, has_more = await self._run(call)
             revision = revision or latest
             found += page
-            if page:
-                start = encode_key(page[-1].key) + b"\0"
-        return found, revision
+            first, last = (page[0].key, page[-1].key) if page else ("", "")
+            if not pages.advance(encode_key(first), encode_key(last), has_more):
+                return found, revision
 
     async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
         """Read some keys, and what has changed, in one snapshot (see Store)."""
@@ -203,7 +204,7 @@ class Etcd:
                 left_s = max(until - time.monotonic(), 0)
                 reply = member.linear(client.kvstub.Txn, request, left_s)
                 revision = revision or reply.header.revision
-                answers = [map(_key_value, r.response_range.kvs) for r in reply.responses]
+                answers = [map(key_value, r.response_range.kvs) for r in reply.responses]
                 ranges = 0 if first else len(prefixes)
                 changed += chain.from_iterable(answers[:ranges])
                 found += chain.from_iterable(answers[ranges:])
@@ -212,6 +213,12 @@ class Etcd:
             return Reading(found, changed, revision, total)
 
         return await self._run(call)
+
+    async def replay(self, first: int, last: int) -> Sequence[Revision]:
+        """Read past revisions (see Store)."""
+        return await self._run(
+            lambda _, client, timeout_s: read_history(client.channel, first, last, timeout_s * 0.8)
+        )
 
     async def commit(self, txn: Transaction, patience_s: float = PATIENCE_S) -> int | None:
         """Do a transaction, once or not at all (see Store)."""
@@ -549,15 +556,4 @@ def _despite_new_users(send: Callable[[], _T]) -> _T:
 def _range(prefix: str) -> tuple[bytes, bytes]:
     """First key of a prefix, and the first key after all of it (`b"\\0"` means no end)."""
     start = encode_key(prefix)
-    stem = start.rstrip(b"\xff")
-    return start or b"\0", stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
-
-
-def _key_value(kv: Any) -> KeyValue:
-    return KeyValue(
-        kv.key.decode(errors="surrogateescape"),
-        kv.value,
-        kv.create_revision,
-        kv.mod_revision,
-        kv.lease,
-    )
+    return start or b"\0", end_of(start)

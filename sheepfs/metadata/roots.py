@@ -3,34 +3,33 @@
 Always holds:
 - Roots are read all at one revision of etcd, and all of them or none: an unreadable record blocks
   all removal (I4).
-- Reading one family fetches only its own records. The set of their keys is cached; all changes
-  since the last read, by anybody, are fetched with them in one snapshot.
+- All records are listed once. From then on only etcd's changes are read (change_feed.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import trio
-import trio.lowlevel
 
-from sheepfs.core.errors import ProtocolError, RetryableError
+from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import KeyValue, Put, Unchanged
-from sheepfs.core.names import snapshot_file
-from sheepfs.core.records import LayerRecord, SnapshotRecord, TrashRecord, VdiRecord
+from sheepfs.core.kv import Put, Unchanged
+from sheepfs.metadata.change_feed import ChangeFeed
+from sheepfs.metadata.root_index import Entry, Kind, RootIndex
 from sheepfs.metadata.store import Store
+from sheepfs.turns import Turn, in_turns
 
 RECORDS_AT_ONCE = 100
 """Records decoded before other tasks get their turn: some milliseconds."""
-SPARE_RECORDS = 16
+IDLE_S = 600.0
 BUILDING_PATIENCE_S = 5.0
 BUILDING_POLL_S = 0.2
 """Timeout and poll interval for waiting on a map of the family that is being built."""
-_Record: TypeAlias = VdiRecord | SnapshotRecord | LayerRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,45 +100,58 @@ class RootReader:
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
-        self._revision = 0
-        """Revision of the cached families, not counting deletions; 0: nothing is cached."""
-        self._voucher = b""
-        """The `fencing` record at that revision (see `Store.trust`)."""
-        self._families: dict[int, dict[str, list[str]]] = {}
-        """Family -> the key of each of its records -> those of that one's lock and map layer."""
-        self._family: dict[str, int] = {}
-        self._most_cached = 0
-        """Deletions show only when their family is read, so a doubled cache starts over."""
-        self._unreadable: set[str] = set()
+        self._feed = ChangeFeed(store, keys)
+        self._index: RootIndex | None = None
+        self._used_at = 0.0
         self._turn = trio.Lock()
+
+    @asynccontextmanager
+    async def current(self) -> AsyncIterator[RootIndex]:
+        """Bring the index up to date, and keep it as it is during the block.
+
+        After a gap in etcd's history it is a new object.
+
+        Raises:
+            ProtocolError: a record cannot be read.
+        """
+        async with self._turn:
+            if self._index is None or not await self._feed.advance(self._index.apply):
+                self._index = None
+                found = await self._feed.begin(self._keys.root)
+                index = RootIndex(self._keys, self._feed.revision)
+                await in_turns(index.add, found)
+                self._index = index
+            self._used_at = trio.current_time()
+            self._index.check()
+            yield self._index
+
+    def release_if_idle(self) -> None:
+        """Free the memory of an index that nobody has used for a while."""
+        if not self._turn.locked() and trio.current_time() > self._used_at + IDLE_S:
+            self._index = None
 
     async def all(self) -> dict[int, Roots]:
         """Read the roots of all families. Raises ProtocolError: a record cannot be read."""
-        found, revision = await self._store.list(self._keys.root)
-        return await self._gathered(found, revision)
+        async with self.current() as index:
+            turn = Turn()
+            return {family: await gather(index, family, turn) for family in index.families}
 
     async def of(self, family: int) -> Roots:
         """Read the roots of a family. Raises ProtocolError: any family's record cannot be read."""
-        async with self._turn:
-            while True:
-                if not self._revision or len(self._family) > self._most_cached:
-                    await self._begin()
-                wanted = self._wanted(family)
-                found, changed, revision, _ = await self._store.read(
-                    sorted(wanted), [self._keys.root], self._revision
-                )
-                if self._voucher != _voucher(self._keys, found) or revision < self._revision:
-                    # It was restored from older data: what had gone may be back.
-                    self._revision = 0
-                    continue
-                await self._sort(changed)
-                # Only now, so that after a cancellation the same changes are fetched again.
-                self._revision = revision
-                if wanted == self._wanted(family):
-                    break
-            for key in wanted.difference(kv.key for kv in found):
-                self._forget(key)
-        return (await self._gathered(found, revision)).get(family) or Roots(family, revision)
+        async with self.current() as index:
+            return await gather(index, family, Turn())
+
+    async def of_layers(self, layers: Collection[int]) -> dict[int, Roots]:
+        """Like `all`, for the families of some layers."""
+        async with self.current() as index:
+            families = {entry.family for entry in map(index.layer, layers) if entry}
+            turn = Turn()
+            return {family: await gather(index, family, turn) for family in families}
+
+    async def pools_of(self, family: int) -> set[int]:
+        """Return `Roots.pools`, at the same cost for a family of any size."""
+        async with self.current() as index:
+            return index.families[family].pools if family in index.families else set()
 
     async def read_maps(self, family: int, read: Callable[[RootMap], Awaitable[None]]) -> Roots:
         """Call `read` on every map of a family; return the roots from before the first call.
@@ -181,10 +193,12 @@ class RootReader:
         counter = self._keys.counter("layer")
         last = await self._store.get(counter)
         users: dict[int, list[int]] = {}
-        for roots in (await self.all()).values():
-            for pool in roots.pools.intersection(among):
-                users.setdefault(pool, []).append(roots.family)
-            await trio.lowlevel.checkpoint()
+        async with self.current() as index:
+            turn = Turn()
+            for family, entries in index.families.items():
+                for pool in entries.pools.intersection(among):
+                    users.setdefault(pool, []).append(family)
+                await turn.give_way()
         return EmptyPools(
             frozenset(among).difference(users),
             Unchanged(counter, last.mod_revision if last else 0),
@@ -193,119 +207,30 @@ class RootReader:
             {pool: sorted(families)[len(families) // 2] for pool, families in users.items()},
         )
 
-    async def _begin(self) -> None:
-        """Find out which records there are."""
-        found, revision = await self._store.list(self._keys.root)
-        self._revision = 0
-        self._families.clear()
-        self._family.clear()
-        self._unreadable.clear()
-        self._voucher = _voucher(self._keys, found)
-        await self._sort(found)
-        self._most_cached = 2 * len(self._family) + SPARE_RECORDS
-        self._revision = revision
 
-    def _wanted(self, family: int) -> set[str]:
-        own = self._families.get(family, {})
-        return {self._keys.fencing}.union(self._unreadable, own, *own.values())
-
-    async def _sort(self, changed: list[KeyValue]) -> None:
-        """Note which family each record belongs to now."""
-        for count, kv in enumerate(changed, 1):
-            if kv.key.startswith(self._keys.locks):
-                continue
-            self._forget(kv.key)
-            try:
-                record = self._decoded(kv)
-            except ProtocolError:
-                self._unreadable.add(kv.key)
-                continue
-            if record is not None:
-                related = self._families.setdefault(record.family, {}).setdefault(kv.key, [])
-                self._family[kv.key] = record.family
-                if not isinstance(record, LayerRecord):
-                    related.append(self._keys.layer(record.map))
-                if isinstance(record, VdiRecord):
-                    related.append(self._keys.lock(record.id))
-            if count % RECORDS_AT_ONCE == 0:
-                await trio.lowlevel.checkpoint()
-
-    def _forget(self, key: str) -> None:
-        """A record is gone, or may belong to another family now; locks come and go."""
-        self._unreadable.discard(key)
-        family = self._family.pop(key, None)
-        if family is not None:
-            del self._families[family][key]
-            if not self._families[family]:
-                del self._families[family]
-
-    def _decoded(self, kv: KeyValue) -> _Record | None:
-        """Return the record of a key that may keep objects alive; None for all other keys.
-
-        Raises:
-            ProtocolError: it cannot be read.
-        """
-        keys, key = self._keys, kv.key
-        try:
-            if key.startswith(keys.vdis):
-                return VdiRecord.decode(kv.value)
-            if key.startswith(keys.snapshots):
-                return SnapshotRecord.decode(kv.value)
-            if key.startswith(keys.trash):
-                trashed = TrashRecord.decode(kv.value)
-                kind = SnapshotRecord if trashed.tag else VdiRecord
-                return kind.decode(trashed.record.encode())
-            for prefix in (keys.building, keys.layers):
-                if key.startswith(prefix):
-                    int(key.removeprefix(prefix))
-                    return LayerRecord.decode(kv.value)
-        except (ProtocolError, ValueError) as error:
-            raise ProtocolError(
-                f"etcd key {key!r} cannot be read, so nobody can tell what it uses: {error}"
-            ) from error
-        return None
-
-    async def _gathered(self, found: list[KeyValue], revision: int) -> dict[int, Roots]:
-        keys = self._keys
-        families: dict[int, Roots] = {}
-        revisions = {kv.key: kv.mod_revision for kv in found if kv.key.startswith(keys.layers)}
-        locks = {kv.key for kv in found if kv.key.startswith(keys.locks)}
-        for count, kv in enumerate(found, 1):
-            record = self._decoded(kv)
-            if record is not None:
-                roots = families.setdefault(record.family, Roots(record.family, revision))
-                if isinstance(record, LayerRecord):
-                    is_building = kv.key.startswith(keys.building)
-                    layers = roots.building if is_building else roots.layers
-                    layers.add(int(kv.key.rpartition("/")[2]))
-                else:
-                    touched = revisions.get(keys.layer(record.map), 0)
-                    settled = not isinstance(record, VdiRecord) or record.clean
-                    what = self._what(kv)
-                    roots.maps.append(RootMap(record.map, record.maps, what, settled, touched))
-                if isinstance(record, VdiRecord):
-                    roots.open |= {record.layer, record.next} - {0}
-                    if not record.clean:
-                        roots.unsettled |= {record.layer, record.next} - {0}
-                    if keys.lock(record.id) in locks:
-                        roots.held |= {record.layer, record.next, record.map} - {0}
-                    elif record.clean and not record.next:
-                        roots.detached[record.layer] = record.generation, roots.maps[-1]
-            if count % RECORDS_AT_ONCE == 0:
-                await trio.lowlevel.checkpoint()
-        return families
-
-    def _what(self, kv: KeyValue) -> str:
-        """Describe the owner of a record's map, for messages."""
-        keys = self._keys
-        if kv.key.startswith(keys.trash):
-            item = TrashRecord.decode(kv.value)
-            file = snapshot_file(item.name, item.tag) if item.tag else item.name
-            return f"{file} in the trash"
-        if kv.key.startswith(keys.snapshots):
-            return f"snapshot {kv.key.removeprefix(keys.snapshots)}"
-        return f"VDI {kv.key.removeprefix(keys.vdis)}"
+def root_map(index: RootIndex, entry: Entry) -> RootMap:
+    """Describe the map of a VDI or snapshot."""
+    born = index.layer(entry.layer)
+    settled = entry.vdi is None or entry.vdi.clean
+    return RootMap(entry.layer, entry.maps, entry.what, settled, born.revision if born else 0)
 
 
-def _voucher(keys: Keys, found: list[KeyValue]) -> bytes:
-    return next((kv.value for kv in found if kv.key == keys.fencing), b"")
+async def gather(index: RootIndex, family: int, turn: Turn) -> Roots:
+    """Return a family's roots. The index must not change meanwhile."""
+    roots, maps = Roots(family, index.revision), {}
+    for key, entry in index.families[family].items() if family in index.families else ():
+        if entry.kind is Kind.MAP:
+            maps[key] = root_map(index, entry)
+        else:
+            (roots.layers if entry.kind is Kind.LAYER else roots.building).add(entry.layer)
+        if vdi := entry.vdi:
+            roots.open |= entry.open
+            if not vdi.clean:
+                roots.unsettled |= entry.open
+            if index.is_locked(vdi.id):
+                roots.held |= {vdi.layer, vdi.next, vdi.map} - {0}
+            elif vdi.clean and not vdi.next:
+                roots.detached[vdi.layer] = vdi.generation, maps[key]
+        await turn.give_way()
+    roots.maps = [maps[key] for key in sorted(maps)]
+    return roots

@@ -73,6 +73,14 @@ class Reading(NamedTuple):
     total: int
 
 
+class Revision(NamedTuple):
+    """All that one transaction, or the end of one lease, has changed."""
+
+    number: int
+    put: list[KeyValue]
+    deleted: list[str]
+
+
 class Store(Protocol):
     """Keys with revisions, transactions, leases and watches; all errors are SheepError.
 
@@ -98,6 +106,13 @@ class Store(Protocol):
 
     async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
         """Read some keys, and all below prefixes that changed after a revision, in one snapshot."""
+        ...
+
+    async def replay(self, first: int, last: int) -> Sequence[Revision]:
+        """Read the past revisions `first` to `last` of the whole store, in order.
+
+        Any may be missing: they are compacted, too large, or this client may not read all keys.
+        """
         ...
 
     async def commit(self, txn: Transaction, patience_s: float = PATIENCE_S) -> int | None:

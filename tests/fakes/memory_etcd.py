@@ -22,10 +22,18 @@ from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.history import RevisionGuard, base_of
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
-from sheepfs.metadata.store import PATIENCE_S, Hints, LeaseGoneError, Reading, hint_channel
+from sheepfs.metadata.store import (
+    PATIENCE_S,
+    Hints,
+    LeaseGoneError,
+    Reading,
+    Revision,
+    hint_channel,
+)
 
 MAX_OPERATIONS = 62 * 64 + 2  # Nested: see sheepfs.metadata.etcd_transaction.
 FIRST_LEASE = 0x7000
+KEPT_REVISIONS = 500
 
 
 class Saved(NamedTuple):
@@ -42,6 +50,7 @@ class FakeServer:
     def __init__(self) -> None:
         self.revision = 1
         self.keys: dict[str, KeyValue] = {}
+        self.history: dict[int, Revision] = {}
         self.members = [EtcdMember("host1", ("10.0.0.1",), True)]
         self._leases: dict[int, tuple[int, float]] = {}
         self._ids = count(FIRST_LEASE)
@@ -75,7 +84,7 @@ class FakeServer:
                     change.key, bytes(change.value), created, self.revision, change.lease
                 )
         if changes:
-            self._notify([change.key for change in changes])
+            self._record([change.key for change in changes])
         return self.revision
 
     def grant(self, ttl_s: int) -> int:
@@ -101,7 +110,7 @@ class FakeServer:
             del self.keys[key]
         if gone:
             self.revision += 1
-            self._notify(gone)
+            self._record(gone)
 
     def expire(self) -> None:
         """End the leases whose time is over."""
@@ -124,6 +133,7 @@ class FakeServer:
         """Go back to a snapshot, `bump` revisions later than it (`--bump-revision`)."""
         now = trio.current_time()
         self.revision = saved.revision + bump
+        self.history.clear()
         former, self.keys = self.keys, dict(saved.keys)
         self._leases = {lease: (ttl_s, now + ttl_s) for lease, ttl_s in saved.leases.items()}
         self._notify([*former, *saved.keys])
@@ -132,6 +142,13 @@ class FakeServer:
         """Call `listener` with the keys of each change; returns what ends that."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
+
+    def _record(self, keys: Sequence[str]) -> None:
+        put = [self.keys[key] for key in keys if key in self.keys]
+        deleted = [key for key in keys if key not in self.keys]
+        self.history[self.revision] = Revision(self.revision, put, deleted)
+        self.history.pop(self.revision - KEPT_REVISIONS, None)
+        self._notify(keys)
 
     def _notify(self, keys: Iterable[str] = ()) -> None:
         for listener in list(self._listeners):
@@ -205,6 +222,11 @@ class FakeEtcd:
         changed = [kv for kv in every if kv.mod_revision > after]
         found = [there[key] for key in keys if key in there]
         return Reading(found, changed, self.server.revision, len(every))
+
+    async def replay(self, first: int, last: int) -> Sequence[Revision]:
+        await self._call()
+        history = self.server.history
+        return [history[number] for number in range(first, last + 1) if number in history]
 
     async def commit(self, txn: Transaction, patience_s: float = PATIENCE_S) -> int | None:
         return await self._outcomes.commit(txn, patience_s)

@@ -70,6 +70,30 @@ async def test_put_gives_the_revision_that_the_key_then_has(store: Store, root: 
     assert await store.get(root + "a") == KeyValue(root + "a", b"two", first, second, 0)
 
 
+async def test_history_has_every_revision_whole(store: Store, root: str) -> None:
+    lease = await store.grant(60)
+    first = await put(store, root + "a")
+    await store.commit(Transaction([], [Delete(root + "a"), Put(root + "b", b"b", lease)]))
+    leased = await found(store, root + "b")
+    await store.revoke(lease)
+    _, last = await store.list(root)
+    await put(store, root + "later")
+    history = await store.replay(first, last)
+    assert [each.number for each in history] == list(range(first, last + 1))
+    both = history[leased.mod_revision - first]
+    assert leased in both.put
+    assert root + "a" in both.deleted
+    assert [root + "b"] in [each.deleted for each in history]
+    assert await store.replay(first, first) == history[:1]
+
+
+async def test_pages_miss_no_key_of_any_shape(store: Store, root: str, monkeypatch) -> None:
+    monkeypatch.setattr(etcd, "PAGE_KEYS", 2)
+    names = [root + "".join(c) for n in range(4) for c in itertools.product("ab\udcff", repeat=n)]
+    await store.commit(Transaction([], [Put(key, b"") for key in (*names, root[:-1] + "0")]))
+    assert [kv.key for kv in (await store.list(root))[0]] == sorted(names)
+
+
 async def test_key_made_again_has_a_new_create_revision(store: Store, root: str) -> None:
     first = await put(store, root + "a")
     await store.commit(Transaction([], [Delete(root + "a")]))
@@ -273,14 +297,14 @@ async def test_list_of_more_keys_than_a_page_is_complete(store: Store, root: str
 async def test_a_long_list_may_take_longer_than_the_deadline_of_a_call(
     etcd_process: EtcdProcess, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    decode = etcd._key_value
+    decode = etcd.key_value
 
     def slowly(kv: Any) -> KeyValue:
         time.sleep(0.05)
         return decode(kv)
 
     monkeypatch.setattr(etcd, "PAGE_KEYS", 10)
-    monkeypatch.setattr(etcd, "_key_value", slowly)
+    monkeypatch.setattr(etcd, "key_value", slowly)
     async with Etcd(etcd_process.endpoint, deadline_s=2.0) as store:
         await store.commit(Transaction([], [Put(f"{root}{i:02}", b"x") for i in range(50)]))
         keys, _ = await store.list(root)

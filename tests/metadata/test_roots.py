@@ -4,40 +4,28 @@ from __future__ import annotations
 
 import dataclasses
 import random
-from collections.abc import Sequence
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from fakes.counting_etcd import CountingEtcd
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, NOW, put, remove, take_snapshot
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.store import Reading
-
-
-class _CountingEtcd(FakeEtcd):
-    """Counts the records that it sends."""
-
-    sent = 0
-
-    async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
-        reading = await super().read(keys, prefixes, after)
-        self.sent += len(reading.found) + len(reading.changed)
-        return reading
 
 
 async def test_a_deleted_snapshot_costs_a_look_at_its_family_alone() -> None:
-    etcd = _CountingEtcd()
+    etcd = CountingEtcd()
     catalog = Catalog(etcd, KEYS, clock=lambda: NOW)
     for number in range(40):
         vdi = await catalog.vdis.create(f"vm{number}.raw", 0)
         for day in range(3):
             await take_snapshot(catalog, etcd, f"vm{number}.raw", f"day{day}")
     assert len((await catalog.roots.of(vdi.family)).maps) == 4
-    etcd.sent = 0
+    etcd.visited = 0
     record, _ = await catalog.vdis.get("vm7.raw")
     await catalog.snapshots.delete("vm7.raw", "day1")
     await catalog.trash.purge_all()
@@ -47,8 +35,8 @@ async def test_a_deleted_snapshot_costs_a_look_at_its_family_alone() -> None:
         f"snapshot {record.id}/day2",
         "VDI vm7.raw",
     ]
-    # Its own records, and what the deletion has changed.
-    assert etcd.sent < 20
+    # What the deletion has read and changed.
+    assert etcd.visited < 30
 
 
 async def _change(catalog: Catalog, etcd: FakeEtcd, rng: random.Random) -> None:
@@ -137,4 +125,33 @@ async def test_families_that_are_gone_do_not_stay_in_memory() -> None:
         await catalog.vdis.delete(f"vm{number}.raw")
         await catalog.trash.purge_all()
         await catalog.layers.forget(vdi.layer)
-    assert len(catalog.roots._families) < 20
+    async with catalog.roots.current() as index:
+        assert (len(index.families), len(index.layer_counts)) == (1, 1)
+
+
+@pytest.mark.parametrize("missing", range(4))
+async def test_a_gap_in_the_history_hides_no_root(missing: int) -> None:
+    etcd = FakeEtcd()
+    catalog = Catalog(etcd, KEYS)
+    await catalog.roots.all()
+    await catalog.vdis.create("first", 0)
+    await catalog.roots.all()
+    for name in "abc":
+        await catalog.vdis.create(name, 0)
+    del etcd.server.history[etcd.server.revision - missing]
+    assert len(await catalog.roots.all()) == 4
+
+
+async def test_a_restore_that_nobody_saw_hides_no_root() -> None:
+    etcd = FakeEtcd()
+    catalog = Catalog(etcd, KEYS)
+    await catalog.vdis.create("back", 0)
+    await catalog.roots.all()
+    saved = etcd.server.save()
+    await catalog.vdis.delete("back", 0)
+    await catalog.roots.all()
+    etcd.server.restore(saved)
+    other = Catalog(etcd.server.client(), KEYS)
+    for name in "ab":
+        await other.vdis.create(name, 0)
+    assert await catalog.roots.all() == await other.roots.all()

@@ -1,0 +1,184 @@
+"""The records that keep objects alive, in memory, by family and disk. Pure.
+
+etcd has no such index: older programs would not maintain it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from enum import Enum, auto
+from typing import NamedTuple
+
+from sheepfs.core.errors import ProtocolError
+from sheepfs.core.geometry import copies_of
+from sheepfs.core.keys import Keys
+from sheepfs.core.kv import KeyValue
+from sheepfs.core.names import snapshot_file
+from sheepfs.core.records import LayerRecord, SnapshotRecord, TrashRecord, VdiRecord
+from sheepfs.metadata.store import Revision
+
+
+class Kind(Enum):
+    """What a record is about; a MAP is that of a VDI or snapshot, also in the trash."""
+
+    LAYER = auto()
+    BUILDING = auto()
+    MAP = auto()
+
+
+class Entry(NamedTuple):
+    """The part of a record that bears on reclaim."""
+
+    kind: Kind
+    family: int
+    disk: int
+    """The id of the VDI that it belongs to, which may be gone."""
+    layer: int
+    revision: int
+    maps: int = 0
+    what: str = ""
+    vdi: VdiRecord | None = None
+
+    @property
+    def open(self) -> set[int]:
+        """Its layers that take writes."""
+        return {self.vdi.layer, self.vdi.next} - {0} if self.vdi else set()
+
+
+class FamilyIndex:
+    """The entries of one family."""
+
+    def __init__(self) -> None:
+        self.disks: dict[int, dict[str, Entry]] = {}
+        """Disk -> its entries, by key."""
+        self._pools: Counter[int] = Counter()
+        self._roots = 0
+
+    @property
+    def pools(self) -> set[int]:
+        """See `Roots.pools`."""
+        return set(+self._pools) if self._roots else set()
+
+    def items(self) -> Iterator[tuple[str, Entry]]:
+        """Yield all entries with their keys."""
+        for entries in self.disks.values():
+            yield from entries.items()
+
+    def add(self, key: str, entry: Entry) -> None:
+        """Add an entry whose key is new."""
+        self.disks.setdefault(entry.disk, {})[key] = entry
+        self._count(entry, 1)
+
+    def remove(self, key: str, entry: Entry) -> None:
+        """Undo `add`."""
+        del self.disks[entry.disk][key]
+        if not self.disks[entry.disk]:
+            del self.disks[entry.disk]
+        self._count(entry, -1)
+
+    def _count(self, entry: Entry, step: int) -> None:
+        self._roots += step * (entry.kind is not Kind.LAYER)
+        for layer in (entry.layer, *entry.open):
+            self._pools[copies_of(layer)] += step
+
+
+class RootIndex:
+    """All entries at one revision.
+
+    Attributes:
+        layer_counts: disk -> how many layers were created for it, in any family.
+        on_change: told of each revision once it is applied, with the entries added and removed.
+    """
+
+    def __init__(self, keys: Keys, revision: int) -> None:
+        self.keys = keys
+        self.revision = revision
+        self.families: dict[int, FamilyIndex] = {}
+        self.layer_counts: Counter[int] = Counter()
+        self.on_change: Callable[[Revision, list[Entry], list[Entry]], None] | None = None
+        self._entries: dict[str, Entry] = {}
+        self._locks: set[str] = set()
+        self._unreadable: dict[str, str] = {}
+
+    def check(self) -> None:
+        """Raise ProtocolError if any record cannot be read."""
+        for key, why in self._unreadable.items():
+            raise ProtocolError(
+                f"etcd key {key!r} cannot be read, so nobody can tell what it uses: {why}"
+            )
+
+    def layer(self, layer: int) -> Entry | None:
+        """Return the entry of a layer's record."""
+        return self._entries.get(self.keys.layer(layer))
+
+    def of_disk(self, family: int, disk: int, kind: Kind) -> list[Entry]:
+        """Return a disk's entries of one kind."""
+        entries = self.families[family].disks.get(disk, {}) if family in self.families else {}
+        return [entry for entry in entries.values() if entry.kind is kind]
+
+    def is_locked(self, vdi: int) -> bool:
+        """Return whether a VDI has a holder."""
+        return self.keys.lock(vdi) in self._locks
+
+    def apply(self, revision: Revision) -> None:
+        """Take the next revision."""
+        keys = (*revision.deleted, *(kv.key for kv in revision.put))
+        removed = list(filter(None, map(self._remove, keys)))
+        added = list(filter(None, map(self.add, revision.put)))
+        self.revision = revision.number
+        if self.on_change:
+            self.on_change(revision, added, removed)
+
+    def add(self, kv: KeyValue) -> Entry | None:
+        """Take a new key of any kind."""
+        if kv.key.startswith(self.keys.locks):
+            self._locks.add(kv.key)
+        try:
+            entry = entry_of(self.keys, kv)
+        except (ProtocolError, ValueError) as error:
+            self._unreadable[kv.key] = str(error)
+            return None
+        if entry:
+            self._entries[kv.key] = entry
+            if entry.family not in self.families:
+                self.families[entry.family] = FamilyIndex()
+            self.families[entry.family].add(kv.key, entry)
+            if entry.kind is Kind.LAYER:
+                self.layer_counts[entry.disk] += 1
+        return entry
+
+    def _remove(self, key: str) -> Entry | None:
+        self._locks.discard(key)
+        self._unreadable.pop(key, None)
+        if entry := self._entries.pop(key, None):
+            self.families[entry.family].remove(key, entry)
+            if not self.families[entry.family].disks:
+                del self.families[entry.family]
+            self.layer_counts[entry.disk] -= entry.kind is Kind.LAYER
+            if not self.layer_counts[entry.disk]:
+                del self.layer_counts[entry.disk]
+        return entry
+
+
+def entry_of(keys: Keys, kv: KeyValue) -> Entry | None:
+    """Return None for a key that keeps nothing alive. Raises ProtocolError, ValueError."""
+    key = kv.key
+    for prefix, kind in ((keys.layers, Kind.LAYER), (keys.building, Kind.BUILDING)):
+        if key.startswith(prefix):
+            layer, born = int(key.removeprefix(prefix)), LayerRecord.decode(kv.value)
+            return Entry(kind, born.family, born.vdi, layer, kv.mod_revision)
+    record: VdiRecord | SnapshotRecord
+    if key.startswith(keys.vdis):
+        record, what = VdiRecord.decode(kv.value), f"VDI {key.removeprefix(keys.vdis)}"
+    elif key.startswith(keys.snapshots):
+        record = SnapshotRecord.decode(kv.value)
+        what = f"snapshot {key.removeprefix(keys.snapshots)}"
+    elif key.startswith(keys.trash):
+        item = TrashRecord.decode(kv.value)
+        record = (SnapshotRecord if item.tag else VdiRecord).decode(item.record.encode())
+        what = f"{snapshot_file(item.name, item.tag) if item.tag else item.name} in the trash"
+    else:
+        return None
+    disk, vdi = (record.id, record) if isinstance(record, VdiRecord) else (record.vdi, None)
+    return Entry(Kind.MAP, record.family, disk, record.map, kv.mod_revision, record.maps, what, vdi)
