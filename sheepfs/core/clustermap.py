@@ -12,7 +12,7 @@ Always holds:
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
 from sheepfs.core.features import FEATURES, UPGRADE
 from sheepfs.core.geometry import pg_of, pool_of
+from sheepfs.core.map_memo import GroupIndex, MapMemo, build_index
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
 from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten, encode_marks, parse_marks
@@ -190,9 +191,38 @@ class ClusterMap:
         return {n: groups for n, groups in self.pools.items() if n not in self.retired}
 
     @cached_property
+    def memo(self) -> MapMemo:
+        """What this process remembers about it."""
+        return MapMemo()
+
+    @property
     def last_outage(self) -> int:
         """The last epoch in which a group had lost all members; 0: never."""
-        return max((group.lost for groups in self.pools.values() for group in groups), default=0)
+        if self.memo.last_outage is None:
+            outages = (group.lost for groups in self.pools.values() for group in groups)
+            self.memo.last_outage = max(outages, default=0)
+        return self.memo.last_outage
+
+    def groups_of(self, node: int) -> list[tuple[int, int]]:
+        """Return (pool, pg) of the groups that a node is a member of, in order."""
+        return [(n, pg) for n in sorted(self.pools) for pg in self._index(n).get(node, ())]
+
+    def stripes_of(self, node: int) -> list[tuple[int, int]]:
+        """Return (pool, pg) of the stripes that name a node, in order."""
+        return [(n, pg) for n in sorted(self.cold) for pg in self._index(n).get(node, ())]
+
+    def nodes_in(self, pool: int, pg: int) -> Collection[int]:
+        """Return the members of a group, or the nodes of a stripe."""
+        if pool in self.pools:
+            return self.pools[pool][pg].members
+        return self.cold[pool].stripes[pg].nodes
+
+    def _index(self, pool: int) -> GroupIndex:
+        indexes = self.memo.indexes
+        if pool not in indexes:
+            count = len(self.pools[pool] if pool in self.pools else self.cold[pool].stripes)
+            indexes[pool] = build_index(self.nodes_in(pool, pg) for pg in range(count))
+        return indexes[pool]
 
     @property
     def hot_class(self) -> str:

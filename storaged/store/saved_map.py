@@ -1,7 +1,8 @@
 """A node's last cluster map, kept in its data directory for a restore of older metadata.
 
-The file is the encoded map, which has its format number, and a line with its checksum. One that is
-damaged or of another format counts as none.
+A file has the encoded map, which has its format number, and a line with its checksum. One that is
+damaged or of another format counts as none. A large map is rewritten only now and then, and a
+second file has the deltas since. They name their base, so those of an earlier one are ignored.
 """
 
 from __future__ import annotations
@@ -13,26 +14,64 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
+from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
+from sheepfs.core.map_log import is_logged
 from storaged.store.base_directory import Directory
 
 log = logging.getLogger(__name__)
 
 NOTE = "cluster-map"
+DELTAS_NOTE = "cluster-map-deltas"
+
+
+class MapSaver:
+    """Saves one map after another."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._base = 0
+        """The digest of the map in `NOTE`, if deltas may follow it."""
+        self._credit_bytes = 0
+        """Once the deltas have cost as much as the map, it is written again."""
+
+    def save(self, cluster_map: ClusterMap) -> None:
+        """Replace the saved map, if there is room. Blocks. Raises DiskError."""
+        deltas = deltas_since(cluster_map, self._base)
+        with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.
+            if deltas and len(deltas) <= self._credit_bytes:
+                self._write(DELTAS_NOTE, deltas)
+                self._credit_bytes -= len(deltas)
+                return
+            self._base = 0
+            if is_logged(cluster_map):
+                self._write(NOTE, whole := snapshot(cluster_map))
+                self._base, self._credit_bytes = digest_of(cluster_map), len(whole)
+            else:
+                self._write(NOTE, cluster_map.encoded)
+
+    def _write(self, name: str, body: bytes) -> None:
+        self._directory.write_note(name, b"%b\n%b\n" % (body, xxh3_64_hexdigest(body).encode()))
 
 
 def save_map(directory: Directory, cluster_map: ClusterMap) -> None:
-    """Replace the saved map, if there is room. Blocks. Raises DiskError."""
-    body = cluster_map.encoded
-    with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.
-        directory.write_note(NOTE, b"%b\n%b\n" % (body, xxh3_64_hexdigest(body).encode()))
+    """Save a map whole, as `MapSaver.save` does at first."""
+    MapSaver(directory).save(cluster_map)
 
 
 def saved_map(directory: Directory) -> ClusterMap | None:
     """Return the saved map, if there is one. Blocks. Raises DiskError."""
-    body, _, check = directory.note(NOTE).partition(b"\n")
-    if check.strip() == xxh3_64_hexdigest(body).encode():
+    found = _read(directory, NOTE, ClusterMap(0, ""))
+    if is_logged(found):
+        found = _read(directory, DELTAS_NOTE, found)
+    return found if found.epoch else None
+
+
+def _read(directory: Directory, name: str, base: ClusterMap) -> ClusterMap:
+    content = directory.note(name)
+    body, _, check = content.rstrip().rpartition(b"\n")
+    if check == xxh3_64_hexdigest(body).encode():
         with suppress(ProtocolError):
-            return ClusterMap.decode(body)
-    if body:
-        log.warning("the file %s is damaged or of a newer format, and ignored", NOTE)
-    return None
+            return advance(base, body)
+    if content:
+        log.warning("the file %s is damaged or of a newer format, and ignored", name)
+    return base

@@ -11,13 +11,15 @@ from cold.test_shards import FILE, NAME, listed, start
 from conversion.serving import started
 from xxhash import xxh3_64_hexdigest
 
+from fakes.changing_maps import large_map, one_word_changed
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.map_delta import record_delta
 from sheepfs.core.restore import Restore
 from sheepfs.core.seen import HighestSeen
 from storaged.space import quarantine
 from storaged.store.disk import FileDisk
-from storaged.store.saved_map import NOTE, save_map, saved_map
+from storaged.store.saved_map import NOTE, MapSaver, save_map, saved_map
 from store.helpers import CLUSTER
 
 MAP = ClusterMap(
@@ -43,6 +45,17 @@ def test_a_saved_map_is_read_unless_it_is_damaged_or_newer(stored):
     for content, expected in (data, MAP), (data.replace(b'"z"', b'"y"'), None), (newer, None):
         directory.write_note(NOTE, content)
         assert saved_map(directory) == expected
+
+
+def test_a_large_map_is_saved_as_deltas_and_seldom_whole():
+    directory = started(FaultyDisk()).store.directory
+    saver, current, bases = MapSaver(directory), large_map(3, 2048), set()
+    for _ in range(16):
+        record_delta(current, current := one_word_changed(current), chained=True)
+        saver.save(current)
+        assert saved_map(directory) == current
+        bases.add(directory.note(NOTE))
+    assert len(bases) == 2
 
 
 def test_a_full_drive_keeps_the_former_map():
