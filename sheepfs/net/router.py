@@ -26,6 +26,7 @@ from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.wire import Buffer, Op
+from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
 from sheepfs.net.epoch_checks import EpochChecks, take_mark
 from sheepfs.net.greeting import connect
@@ -104,6 +105,7 @@ class Router:
         self._nursery: trio.Nursery | None = None
         self._contacts: dict[int, _Contact] = {}
         self._also_watched: Collection[int] = ()
+        self._buffers = BufferBudget()
         self._dials = trio.Semaphore(DIALS_PER_TURN)
         self._indexed: Mapping[int, Node] = {}
         self._by_endpoint: dict[str, list[Node]] = {}
@@ -362,6 +364,7 @@ class Router:
         if link.lost or (greeting["node"], greeting["incarnation"]) != (node.id, link.incarnation):
             Link(connection, greeting).give_up()
             return False
+        connection.on_resize = self._buffers.resized
         link.establish(connection, greeting)
         link.on_map = self.take_encoded
         return True
