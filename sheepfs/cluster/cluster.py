@@ -38,8 +38,9 @@ from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.cluster.space_used import capacity_of
 from sheepfs.core.backend import Attributes, Capacity, OpenVolume
 from sheepfs.core.errors import ReadOnlyError, SheepError, UsageError, VdiNotFoundError
+from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.names import DEFAULT_COPIES, DELETED, snapshot_file, split_name, user_attributes
-from sheepfs.core.records import EntryRecord, RequestRecord, SnapshotRecord
+from sheepfs.core.records import EntryRecord, LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking
@@ -479,10 +480,13 @@ class Cluster:
 
     async def capacity(self) -> Capacity:
         """How full the cluster is, counted in VDIs with the default copies; for `df`."""
+        leader = None
         # It must answer without etcd, too (I10).
         with trio.move_on_after(SETTING_TIMEOUT_S), suppress(SheepError):
             self._default_copies = await self.catalog.vdis.default_copies()
-        return await capacity_of(self.router, self._default_copies)
+            if not is_full_mesh(self.router.map):
+                leader = await self.catalog.records.get(self.catalog.keys.leader, LeaderRecord)
+        return await capacity_of(self.router, self._default_copies, leader.node if leader else 0)
 
     def metrics(self) -> Iterator[str]:
         """Return the mount's metrics in pieces."""

@@ -48,12 +48,13 @@ _SEVERAL = 0
 """In place of the one map that names an object."""
 
 
-async def capacity_of(router: Router, copies: int) -> Capacity:
+async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
     """Return how full the cluster is, counted in VDIs of `copies` replicas.
 
-    `copies` is capped at the number of nodes.
+    `copies` is capped at the number of nodes. Only the nodes are asked that the `leader` has no
+    figures of.
     """
-    rooms: dict[int, Room] = {}
+    rooms = await _rooms_known_to(router, leader)
 
     async def ask(node: int) -> None:
         link = router.link(node)
@@ -66,7 +67,8 @@ async def capacity_of(router: Router, copies: int) -> Capacity:
 
     async with trio.open_nursery() as nursery:
         for node in router.map.nodes:
-            nursery.start_soon(ask, node)
+            if node not in rooms:
+                nursery.start_soon(ask, node)
     kept = max(1, min(copies, len(router.map.nodes)))
     hot = hot_rooms(router.map, rooms).values()
     return Capacity(
@@ -74,6 +76,17 @@ async def capacity_of(router: Router, copies: int) -> Capacity:
         sum(room.free for room in hot) // kept,
         writable(router.map, copies, rooms),
     )
+
+
+async def _rooms_known_to(router: Router, leader: int) -> dict[int, Room]:
+    if link := router.link(leader):
+        try:
+            told = await link.call_json(Op.STATUS, {"rooms": True}, timeout_s=CAPACITY_TIMEOUT_S)
+            rows = (map(int, row) for row in told["rooms"])
+            return {n: Room(total, free) for n, total, free in rows if n in router.map.nodes}
+        except (SheepError, *MALFORMED) as error:
+            log.info("the leader did not report the capacity: %s", error)
+    return {}
 
 
 async def stored_entries(
