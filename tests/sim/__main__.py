@@ -74,6 +74,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=Size.runs, help="of an ageing seed's schedule")
     parser.add_argument("--faults", type=int, default=Size.faults)
     parser.add_argument("--nodes", type=int, default=Size.nodes)
+    parser.add_argument("--peers", type=int, default=Size.peers, help="that a program watches")
     parser.add_argument("--clients", type=int, default=Size.clients)
     parser.add_argument("--bug", default="", choices=["", *ALL], help="plant a bug")
     parser.add_argument("--without", default="", metavar="FAULT,…", help="leave faults out")
@@ -107,6 +108,7 @@ def main() -> int:
     arguments = _arguments()
     size = Size(
         nodes=arguments.nodes,
+        peers=arguments.peers,
         faults=arguments.faults,
         clients=arguments.clients,
         operations=arguments.operations,

@@ -17,6 +17,8 @@ import trio
 
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
+from sheepfs.core import heartbeat
+from sheepfs.net import router
 from sheepfs.volume import vdimap
 from sim import converting, hangs, segment_stores
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
@@ -100,6 +102,8 @@ class Size:
     """Whether it fails if scrubbing finds what it should not."""
     runs: int = 100
     """Of an ageing seed's hourly schedule."""
+    peers: int = 0
+    """How many nodes a program watches. If given, idle links close within seconds."""
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
@@ -119,6 +123,9 @@ def _world_of(seed: int, size: Size) -> World:
     if not size.harsh:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
+    if size.peers:
+        world.knobs[heartbeat, "PEERS"] = world.knobs[heartbeat, "MOST_FOR_OLDER"] = size.peers
+        world.knobs[router, "IDLE_S"] = 2.0
     if size.draws_sizes:
         world.sizes, world.cold_share = segment_stores.drawn(seed)
     return world
