@@ -20,9 +20,13 @@ class Downtimes:
     def __init__(self) -> None:
         self._since: dict[tuple[int, int, float], float] = {}
         """(node, its run, `down_since`, which only identifies the outage) -> first seen."""
+        self._looked_at: tuple[object, object] = None, None
 
     def look(self, nodes: Mapping[int, Node], now: float, sick: Collection[int] = ()) -> None:
         """Update from the newest map; `now` is from a monotonic clock. Sick nodes count as down."""
+        if self._looked_at[0] is nodes and self._looked_at[1] is sick:
+            return
+        self._looked_at = nodes, sick
         down = [
             (node.id, node.incarnation, node.down_since)
             for node in nodes.values()

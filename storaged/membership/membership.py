@@ -93,14 +93,14 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
                 f"node {node} is another data directory; this one may be a copy of it"
             )
         return node
-    counter = keys.counter("node")
+    counter, revision = keys.counter("node"), 0
     while True:
         # Idempotent: finds an earlier registration whose reply or local record was lost.
-        known, _ = await store.list(keys.nodes)
+        found_counter, known, revision, _ = await store.read([counter], [keys.nodes], revision)
         for record in (NodeRecord.decode(kv.value) for kv in known):
             if record.uuid == store_uuid:
                 return record.id
-        last = await store.get(counter)
+        last = found_counter[0] if found_counter else None
         new = (int(last.value) if last else 0) + 1
         record = NodeRecord(new, store_uuid, time.time())
         conditions = [

@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 import trio
 
@@ -117,7 +118,7 @@ class Peering:
         self._map: ClusterMap | None = None
         """The last map that named this run."""
         self._dropped = DroppedPacks(replica, pack_size)
-        self._fences_from: set[Link] = set()
+        self._fences_from: WeakSet[Link] = WeakSet()
         self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
         self._gate.on_first_use = self._record
         replica.resyncer.on_rollback = self._note_rollback
