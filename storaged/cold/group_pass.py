@@ -42,6 +42,7 @@ from sheepfs.core.geometry import (
     serial_of,
     tag_of,
 )
+from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Op
 from sheepfs.net.object_lists import list_objects
@@ -238,10 +239,13 @@ class GroupPass:
                 await self._adoption.adopt(oid, wanted, check)
 
     async def _tend_pack(self, *infos: ObjectInfo, pack: int) -> None:
-        """Replace a pack that is in the wrong pool, little used, or has lost shards for good."""
+        """Replace a pack that is in the wrong pool or stripe, little used, or short of shards."""
         policy = await self._policies.of_layer(layer_of(infos[0].oid))
         policy = policy or ColdPolicy(pool_of_pack(pack))
-        is_placed = policy.pool == pool_of_pack(pack)
+        cluster_map, pg = self._replica.gate.map, self._group[1]
+        # This is how cold data spreads after a split. In a hold, the old pack would stay too.
+        is_at_home = stripe_of(cluster_map, pg, pack) == pg
+        is_placed = policy.pool == pool_of_pack(pack) and (is_at_home or bool(cluster_map.restore))
         state = hash((pack, *(info[:3] for info in infos)))
         at = bisect_left(self._sound, state)
         if is_placed and state in self._sound[at : at + 1]:

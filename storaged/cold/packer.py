@@ -19,6 +19,7 @@ import trio
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
+from sheepfs.core.splitting import doublings
 from sheepfs.core.stripes import Code, is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WithheldError
@@ -94,6 +95,7 @@ class Packer:
     async def _pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
         first = next(iter(users))
         copies, pg = self._gate.place_of(first)
+        doubled = doublings(self._gate.map, copies)
         code = open_pool(self._gate.map, pool.id).code
         codec = Codec.ZSTD if pool.compress else Codec.NONE
         with self._adoption.learning(first) as check:
@@ -107,7 +109,7 @@ class Packer:
                         await self._check_still_packed(oid, more)
             if any(part.damaged for _, part in parts):
                 raise WithheldError("outdated blocks are not packed: see sheepctl cluster damage")
-            pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
+            pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS), doubled)
             origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
             sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)
             if frees is Frees.COPIES and sum(map(len, files)) >= copies * BLOCK_SIZE * len(have):

@@ -23,6 +23,7 @@ import trio
 
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import DiskError, SheepError, ShortageError
+from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
@@ -151,12 +152,12 @@ class Tiering:
             "degraded_reads": self.reader.degraded,
             "lost_packs": sum(lost[group] for group in groups),
             "waiting_packs": [
-                (pool, group[1], packs)
+                (*stripe, packs)
                 for group in groups
-                for pool, packs in count.waiting.get(group, {}).items()
+                for stripe, packs in count.waiting.get(group, {}).items()
             ],
             "uncounted_groups": sum(
-                bool(catalog.packs_of_group(*group)) for group in groups.keys() - count.counted
+                catalog.may_have_packs(*group) for group in groups.keys() - count.counted
             ),
             "groups_due": sum(chore.due <= now for chore in passes),
             "packing_waits": sorted({chore.waits for chore in passes} - {""})[:3],
@@ -165,8 +166,8 @@ class Tiering:
 
     def recount(self, pg: int, vanished: bool) -> None:
         """Take a census soon, since shards of a stripe have gone or come."""
-        for group, tended in self._groups.items():
-            if group[1] == pg:
+        for group in groups_of_stripe(self._gate.map, pg):
+            if tended := self._groups.get(group):
                 tended.census.wake()
                 if vanished:
                     self.census.count.counted.discard(group)

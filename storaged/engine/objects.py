@@ -52,7 +52,7 @@ discards and resyncs can use up this share, and the flush after them needs the m
 class SegmentObjects:
     """The catalog answers at once. Tables and changes may raise NotReadyError.
 
-    `pg_count`: the groups of each pool.
+    `pg_count`: the groups of each pool until `set_counts`; later ones are its multiples.
     """
 
     unready: Container[int] = ()
@@ -69,6 +69,7 @@ class SegmentObjects:
         self.packs_of = self._catalog.packs_of
         self.has = self._catalog.__contains__
         self.has_group = self._catalog.has_group
+        self.set_counts = partial(self._catalog.set_counts, pg_count)
         self.of_layer = self._catalog.of_layer
         self.activity = directory.disk.activity
         self.segments = directory.segments
@@ -208,7 +209,7 @@ class SegmentObjects:
     def take_written(self) -> set[tuple[int, int]]:
         """Return the groups that were written to since the last call."""
         written, self.mirror.written = self.mirror.written, set()
-        return written
+        return self._catalog.groups_in(written)
 
     def status(self) -> dict[str, object]:
         """Return further fields for STATUS."""

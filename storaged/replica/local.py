@@ -143,7 +143,9 @@ class Local:
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Take a newer map."""
+        self.store.set_counts({pool: len(groups) for pool, groups in cluster_map.pools.items()})
         self.gate.set_map(cluster_map)
+        self.damage.follow_splits(cluster_map, self.store.directory.catalog.may_have_group)
         self.joins.current()  # It forgets all others.
         self.map_changed.set()
         self.map_changed = trio.Event()

@@ -13,13 +13,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 
 import trio
 
 from sheepfs.core.errors import MALFORMED, DiskError, SheepError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.splitting import groups_of_pack, groups_of_stripe, stripe_of
 from sheepfs.core.stripes import COLD_POOLS, is_pack
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
@@ -129,7 +130,9 @@ class DamageKeeper:
 
     async def _round(self) -> None:
         shared, turn = _Round(), Turn()
-        for problem in self._record:
+        # Marks that were saved, or handed over, may be older than the map.
+        self._record.follow_splits(self._gate.map, self._replica.store.has_group)
+        for problem in map(self._regrouped, self._record):
             await turn.give_way()
             watch = self._watch(problem.oid, problem.what)
             if self._record.get(problem.oid, problem.what) and self._is_due(problem, watch):
@@ -140,6 +143,15 @@ class DamageKeeper:
         self._missing_rest_s = MISSING_REST * shared.missing_s or self._missing_rest_s
         for what, group in sorted(self._record.overflow):
             await self._attempt(self._refill(what, group))
+
+    def _regrouped(self, problem: Problem) -> Problem:
+        """Move the entry of a pack from before a split to the child that names it."""
+        pack, named_by = problem.oid, self._replica.store.directory.catalog.names_pack
+        if self._gate.map.splits and problem.group and self._record.get(pack, LOST_PACK) is problem:
+            for group in groups_of_pack(self._gate.map, problem.group[1], pack):
+                if group != problem.group and named_by(*group, pack):
+                    self._record.add(problem := replace(problem, group=group))
+        return problem
 
     async def _attempt(self, work: Awaitable[None]) -> None:
         try:
@@ -161,10 +173,11 @@ class DamageKeeper:
     def _stamp(self, problem: Problem, watch: _Watch) -> Hashable:
         """Return what changes whenever an examination may have another result."""
         pool, pg = self._entry(problem)[2:]
+        at = stripe_of(self._gate.map, pg, problem.oid) if is_pack(problem.oid) else pg
         objects = map(self._replica.store.get, watch.users or [problem.oid])
         return (
             self._gate.sync_members(pool, pg),
-            tuple(cold.stripes[pg : pg + 1] for cold in self._gate.map.cold.values()),
+            tuple(cold.stripes[at : at + 1] for cold in self._gate.map.cold.values()),
             tuple(
                 each and (each.version, each.state, each.damaged, each.bases) for each in objects
             ),
@@ -186,6 +199,8 @@ class DamageKeeper:
             self._record.solved(oid, what)
         elif what == SHARD and self._shards:
             await self._pace(await self._shards.check(pg, oid))
+            groups = groups_of_pack(self._gate.map, pg, oid)
+            sync = tuple({n: None for group in groups for n in self._gate.sync_members(*group)})
             watch.told = ()  # Members keep no entry of a pack whose used blocks are all good.
         elif self._gate.node not in sync:
             return
@@ -236,6 +251,8 @@ class DamageKeeper:
         pack, group = problem.oid, self._record.group_of(problem)
         if group not in shared.users:
             shared.users[group] = await examining.pack_users(self._replica, group)
+        if self._regrouped(problem) is not problem:
+            return  # The group was split meanwhile.
         watch.users = shared.users[group].get(pack, [])
         watch.stamp = self._stamp(problem, watch)
         if lost := await examining.lost_blocks(self._replica, group, pack, watch.users):
@@ -343,8 +360,8 @@ class DamageKeeper:
         unchecked = UNEQUAL, OUTDATED  # The asker can confirm all else by reading.
         entries = [self._entry(p) for p in self._record if p.is_final or p.what not in unchecked]
         for what, (pool, pg) in sorted(self._record.overflow):
-            pools = self._gate.map.pools if pool in COLD_POOLS else [pool]
-            entries += [Entry(what, WHOLE_GROUP, copies, pg) for copies in pools]
+            groups = groups_of_stripe(self._gate.map, pg) if pool in COLD_POOLS else [(pool, pg)]
+            entries += [Entry(what, WHOLE_GROUP, *group) for group in groups]
         return entries
 
     async def _accept(self, client: Client, header: Header) -> None:

@@ -62,8 +62,11 @@ class Leftovers:
         cluster_map = self._gate.map
         if cluster_map.restore:
             return True  # The end of the hold is a new map.
-        done = True
+        done, turn = True, Turn()
         for copies, pg in list(self._left(cluster_map)):
+            await turn.give_way()
+            if not self._replica.store.has_group(copies, pg):
+                continue
             group = cluster_map.pools[copies][pg]
             if not is_whole(cluster_map, copies, group):
                 done = False
@@ -78,9 +81,10 @@ class Leftovers:
     def _left(self, cluster_map: ClusterMap) -> Iterator[tuple[int, int]]:
         if not self._gate.is_known:
             return  # The map describes an earlier run.
+        catalog = self._replica.store.directory.catalog
         for copies, groups in cluster_map.pools.items():
             for pg in range(len(groups)):
-                if self._has_left(copies, pg) and self._replica.store.has_group(copies, pg):
+                if catalog.may_have_group(copies, pg) and self._has_left(copies, pg):
                     yield copies, pg
 
     def _has_left(self, copies: int, pg: int) -> bool:
