@@ -29,3 +29,27 @@ def test_an_import_that_is_ended_leaves_no_vdi(mounted: Mounted, number: int) ->
     assert json.loads(cluster.sheepctl("vdi", "list", "--json").stdout) == json.loads(before)
     if number == signal.SIGTERM:
         assert "half" not in cluster.sheepctl("trash", "list").stdout
+
+
+INTERRUPTED_WHILE_SENDING = """
+import signal, traceback
+from sheepctl.__main__ import run
+from sheepfs.replication.sending import Sender
+send = Sender.send
+def interrupted(*arguments):
+    if any(f.f_code.co_qualname == "VolumeWriter.write" for f, _ in traceback.walk_stack(None)):
+        Sender.send = send
+        signal.raise_signal(signal.SIGINT)
+    send(*arguments)
+Sender.send = interrupted
+run()
+"""
+
+
+def test_ctrl_c_between_counting_a_write_and_sending_it_ends_a_command(mounted):
+    program = [sys.executable, "-c", INTERRUPTED_WHILE_SENDING, *mounted.cluster.options]
+    command = [*program, "vdi", "import", "-", "torn"]
+    done = subprocess.run(command, input=b"\1" * (20 << 20), capture_output=True, timeout=120)
+    assert done.returncode == 130, done.stderr
+    assert b"Traceback" not in done.stderr
+    assert "torn" not in mounted.cluster.sheepctl("vdi", "list").stdout

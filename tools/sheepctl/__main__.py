@@ -67,6 +67,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
     import trio
 
+    from sheepctl.interrupts import interruptible
     from sheepctl.json_errors import WatchedOutput, print_error, streams_data
     from sheepctl.output import complain, say
     from sheepctl.progress_bar import HIDDEN, progress
@@ -89,8 +90,9 @@ def _run(arguments: argparse.Namespace) -> int:
                 TCP.use_identity(identity)
         with redirect_stdout(output) if arguments.json else nullcontext():
             command = getattr(module, arguments.function)
-            is_async = inspect.iscoroutinefunction(command)
-            return int(trio.run(command, arguments) if is_async else command(arguments))
+            if inspect.iscoroutinefunction(command):
+                return int(trio.run(interruptible, lambda: command(arguments)))
+            return int(command(arguments))
     except BaseException as raised:
         error = first_error(raised)
         if isinstance(error, SheepError):
