@@ -38,7 +38,7 @@ _PACK_BLOCKS = 1 << 15
 """Or this many blocks, however well they compress: that bounds its receipt."""
 _RECEIPT_BLOCKS = 256
 """A pack with fewer is not worth a receipt."""
-_PIECES_IN_FLIGHT = 2
+_PIECES_IN_FLIGHT = 4
 _READS_IN_FLIGHT = 16
 _UPLOADS_IN_FLIGHT = 2
 _CLEAN_UP_S = 10.0

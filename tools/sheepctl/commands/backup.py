@@ -79,6 +79,12 @@ async def _each(
     return 1 if failed or any(facts.get("damaged") for facts in done) else 0
 
 
+def _tune_malloc() -> None:
+    """Before etcd is opened: its threads would get heaps of their own, which later ones inherit."""
+    share_one_heap()
+    keep_freed_memory()
+
+
 def _facts(point: Point) -> dict[str, Any]:
     wanted = ("id", "name", "tag", "created", "size", "copies", "stored", "schedule", "cluster")
     facts = {name: getattr(point, name) for name in wanted} | {"digest": point.digest or None}
@@ -98,6 +104,7 @@ async def _disks(repository: Repository, texts: Sequence[str]) -> list[str]:
 
 async def backup_run(arguments: Namespace) -> int:
     _check_names_or_all(arguments)
+    _tune_malloc()
     async with open_client(arguments) as client, client.connected() as client:
         found = [
             await (snapshots.resolve if "@" in text else vdis.resolve)(client, text)
@@ -138,7 +145,7 @@ async def backup_list(arguments: Namespace) -> int:
 
 async def backup_restore(arguments: Namespace) -> int:
     _check_restore(arguments)
-    keep_freed_memory()
+    _tune_malloc()
     async with AsyncExitStack() as stack:
         client = None
         if not arguments.file:
