@@ -84,6 +84,10 @@ def node_metrics(
         "sheepfs_node_stalled_vdis", "gauge", "VDIs that connected mounts report as stalled.",
         [("", stalled)],
     )  # fmt: skip
+    yield from family(
+        "sheepfs_cluster_counter_used_ratio", "gauge", "Used share of a counter; on the leader.",
+        [(labels(counter=name), used) for name, used in status.get("counters_used", {}).items()],
+    )  # fmt: skip
     yield from packing_metrics(status.get("packing", {}))
     yield from cluster_metrics(cluster_map)
 

@@ -13,11 +13,12 @@ import dataclasses
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
 
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import copies_of
+from sheepfs.core.geometry import MAX_VDI_SIZE, copies_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, DraftMore
 from sheepfs.metadata.catalog import Catalog
@@ -25,6 +26,7 @@ from sheepfs.metadata.store import NO_ANSWER, leased
 from sheepfs.metadata.transactions import patiently
 from sheepfs.metadata.vdi_records import VdiChange
 from sheepfs.net.router import Router
+from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Commit, capture
 from sheepfs.volume.together import ALONE, Together
 from sheepfs.volume.volume import Volume
@@ -48,9 +50,11 @@ class NewLayers:
         self._lease = lease
         self._made: list[int] = []
 
-    async def make(self, vdi: int, family: int, copies: int, count: int = 1) -> list[int]:
-        """Return the ids of new layers of a VDI."""
-        layers = await self._catalog.layers.begin(vdi, family, copies, count, self._lease)
+    async def make(
+        self, vdi: int, family: int, copies: int, count: int = 1, size: int | None = MAX_VDI_SIZE
+    ) -> list[int]:
+        """Return the ids of new layers of a VDI of `size` bytes; None: they hold only maps."""
+        layers = await self._catalog.layers.begin(vdi, family, copies, count, self._lease, size)
         self._made += layers
         # Another mount may have asked for this pool, and know a newer map.
         await self._router.wait_pool(copies)
@@ -102,13 +106,17 @@ class LayerTransactions:
         """
         async with self.new_layers() as layers:
 
-            async def begin(open_layer: int) -> tuple[int, int]:
+            async def begin(held: Attached, open_layer: int) -> tuple[int, int]:
                 """Return the next open layer, already in the VDI's record, and the map copy's."""
                 old, target = volume.record, 0
                 async with together.turn:
-                    (upcoming,) = await layers.make(old.id, old.family, copies or old.copies)
+                    (upcoming,) = await layers.make(
+                        old.id, old.family, copies or old.copies, size=held.capacity
+                    )
                     if copy_map:
-                        (target,) = await layers.make(old.id, old.family, copies_of(old.map))
+                        (target,) = await layers.make(
+                            old.id, old.family, copies_of(old.map), size=None
+                        )
                 await self.commit(
                     volume,
                     lambda r: dataclasses.replace(r, layer=open_layer, next=upcoming),
@@ -116,7 +124,9 @@ class LayerTransactions:
                 )
                 return upcoming, target
 
-            await volume.as_holder(lambda held: capture(held, begin, publish, together))
+            await volume.as_holder(
+                lambda held: capture(held, partial(begin, held), publish, together)
+            )
 
     async def commit(
         self, volume: Volume, change: VdiChange, more: DraftMore | None = None

@@ -25,12 +25,13 @@ from sheepfs.cluster.layer_transactions import ABANDON_S, LayerTransactions
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     ReadOnlyError,
+    RetryableError,
     SheepError,
     UnreachableError,
     UsageError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
+from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE, capacity_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import leased
@@ -164,7 +165,8 @@ class RangeCopies:
         if not target.is_empty:
             return False
         async with self._transactions.new_layers() as layers:
-            (layer,) = await layers.make(old.id, other.family, other.copies)
+            size = max(old.size, target.size, source.size)
+            (layer,) = await layers.make(old.id, other.family, other.copies, size=size)
 
             async def make(replicator: Replicator) -> None:
                 """A map without any entry is not stored."""
@@ -174,6 +176,8 @@ class RangeCopies:
                 draft.put(self._catalog.keys.reclaim_family(old.family))
 
             def joined(found: VdiRecord) -> VdiRecord:
+                if found.size > capacity_of(layer):
+                    raise RetryableError(f"{target.name} has grown meanwhile: copy again")
                 return dataclasses.replace(
                     found, layer=layer, next=0, map=layer, maps=0, family=other.family,
                     copies=other.copies, allocated=0, parent=other.id,

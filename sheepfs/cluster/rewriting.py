@@ -67,7 +67,7 @@ class Rewriting:
         """Write the map to map objects of another pool."""
         record = volume.record
         async with self._transactions.new_layers() as layers:
-            (target,) = await layers.make(record.id, record.family, copies)
+            (target,) = await layers.make(record.id, record.family, copies, size=None)
 
             async def more(draft: Draft) -> None:
                 await self._catalog.layers.finish(target, draft)

@@ -112,7 +112,7 @@ class Snapshots:
 
         async def publish(captured: Captured) -> None:
             # The map was written under this attach, so the clone's versions must be higher.
-            generation = attachment_of(volume).generation
+            generation = attachment_of(volume).record.last_generation
             source = _frozen(volume.record, captured, 0, volume.record.mode)
             async with self._transactions.new_layers() as layers:
                 record = await self._new_vdi(source, source.parent, generation, layers, birth)
@@ -137,7 +137,7 @@ class Snapshots:
         kept: SnapshotRecord | None = None
         async with self._transactions.new_layers() as layers:
             copies = copies_of(snapshot.map)
-            target, layer = await layers.make(record.id, record.family, copies, 2)
+            target, layer = await layers.make(record.id, record.family, copies, 2, snapshot.size)
 
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
@@ -183,7 +183,9 @@ class Snapshots:
         check_vdi_name(name)
         await self._catalog.names.check_free(name)
         async with self._transactions.new_layers() as layers:
-            (target,) = await layers.make(source.vdi, source.family, copies_of(source.map))
+            (target,) = await layers.make(
+                source.vdi, source.family, copies_of(source.map), size=None
+            )
             copy = dataclasses.replace(source, map=target)
             record = await self._new_vdi(copy, source.id, 0, layers, birth)
             # It was never attached: any token passes.
@@ -210,7 +212,9 @@ class Snapshots:
         attributes = birth.attributes_after(source.attributes)
         ident = birth.reserved or await self._catalog.vdis.new_id()
         async with self._transactions.new_layers() as layers:
-            (target,) = await layers.make(source.vdi, source.family, copies_of(source.map))
+            (target,) = await layers.make(
+                source.vdi, source.family, copies_of(source.map), size=None
+            )
             # No VDI has this id: any token passes.
             token = (await self._catalog.layers.building(target)).mod_revision
             await self._copy_map(source, target, ident, token)
@@ -252,7 +256,7 @@ class Snapshots:
         check_vdi_name(name)
         await self._catalog.names.check_free(name)
         async with self._transactions.new_layers() as layers:
-            (target,) = await layers.make(vdi.id, vdi.family, vdi.copies)
+            (target,) = await layers.make(vdi.id, vdi.family, vdi.copies, size=None)
             empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
             record = await self._new_vdi(empty, vdi.parent, 0, layers, AS_USUAL)
             decide = partial(self._add_vdi, name, record, AS_USUAL)
@@ -269,8 +273,8 @@ class Snapshots:
         """Return the record of a VDI that starts as a copy of `source` and takes over its map."""
         attributes = birth.attributes_after(source.attributes)
         ident = birth.reserved or await self._catalog.vdis.new_id()
-        (layer,) = await layers.make(ident, source.family, source.copies)
         now, size = time.time(), max(source.size, birth.size)
+        (layer,) = await layers.make(ident, source.family, source.copies, size=size)
         return VdiRecord(
             ident, size, source.copies, layer, source.map, source.family, parent=parent,
             mode=birth.mode_after(source.mode), uid=source.uid, gid=source.gid, created=now,

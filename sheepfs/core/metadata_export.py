@@ -21,8 +21,9 @@ from typing import Any, TypeVar
 from xxhash import xxh3_128_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UsageError
-from sheepfs.core.geometry import MAX_SERIAL
+from sheepfs.core.geometry import MAX_SERIAL, STRIDE
 from sheepfs.core.keys import Keys
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.quoting import cause, excerpt
@@ -47,11 +48,15 @@ TOKEN_GAP = 1 << 40
 """More revisions than an etcd does between an export and its loss."""
 GENERATION_GAP = 1 << 16
 """Likewise for the attaches of one VDI; there are 2^24 generations."""
-MAX_GENERATION = (1 << 24) - 1
+MAX_GENERATION = COUNTERS["generation"].last
 EPOCH_GAP = 1 << 20
 """Lineages in the data directories are epochs."""
 ID_GAPS = {"node": 1 << 10, "vdi": 1 << 16, "layer": 1 << 16}
-_MAX_ID = {"node": (1 << 31) - 1, "vdi": (1 << 32) - 1, "layer": MAX_SERIAL}
+"""The least. A cluster that has used more ids skips as many again, up to `_BUSY_GAPS`."""
+_SNAPSHOTS = 1 << 21
+"""17 days of hourly snapshots of 5,000 disks."""
+_BUSY_GAPS = {"node": 1 << 16, "vdi": _SNAPSHOTS, "layer": 2 * _SNAPSHOTS}
+_WIDE_GAP = STRIDE * _SNAPSHOTS
 _KEYS = Keys("x")
 _LEASED = tuple(
     key.removeprefix(_KEYS.root)
@@ -202,6 +207,16 @@ class Export:
         return FencingRecord() if value is None else FencingRecord.decode(value)
 
 
+def least_layer_gap(serial: int) -> int:
+    """Return how many serials any version's import has skipped, if this one was issued before."""
+    return ID_GAPS["layer"] if serial <= MAX_SERIAL else _WIDE_GAP
+
+
+def _skipped(what: str, last: int) -> int:
+    gap = max(ID_GAPS[what], min(last, _BUSY_GAPS[what]))
+    return last + (_WIDE_GAP if what == "layer" and last + gap > MAX_SERIAL else gap)
+
+
 def imported(export: Export) -> dict[str, bytes]:
     """Return the keys to put into another etcd, without the prefix; the same for the same file.
 
@@ -209,9 +224,9 @@ def imported(export: Export) -> dict[str, bytes]:
         UsageError: numbers would run out.
     """
     keys = dict(export.keys)
-    for what, gap in ID_GAPS.items():
-        last = export.counter(what) + gap
-        if last > _MAX_ID[what]:
+    for what in ID_GAPS:
+        last = _skipped(what, export.counter(what))
+        if last > COUNTERS[what].last:
             raise UsageError(f"the ids of {what}s are used up: they cannot be imported once more")
         keys[f"counters/{what}"] = b"%d" % last
     before = export.fencing()
@@ -233,6 +248,7 @@ def _restored_map(export: Export) -> ClusterMap:
     encoded = export.keys.get(_MAP)
     found = ClusterMap.decode(encoded) if encoded else ClusterMap(0, export.cluster)
     epoch, token = found.epoch + EPOCH_GAP, export.fencing().token(export.revision)
+    COUNTERS["epoch"].checked(epoch)
     known = HighestSeen(found.epoch, token, export.counter("layer"))
     was_in_use = not all(record.clean for _, record in _records(export, "vdis/", VdiRecord))
     was_in_use |= any(key.startswith("trash/") for key in export.keys)
@@ -308,14 +324,14 @@ def _records(export: Export, prefix: str, kind: type[_R]) -> list[tuple[str, _R]
 
 def _generations(export: Export) -> list[int]:
     """Return the generations of all VDIs, also of those in the trash."""
-    found = [record.generation for _, record in _records(export, "vdis/", VdiRecord)]
+    found = [record.last_generation for _, record in _records(export, "vdis/", VdiRecord)]
     for _, item in _records(export, "trash/", TrashRecord):
         if not item.tag:
             try:
                 record = VdiRecord.decode(item.record.encode(errors="surrogateescape"))
             except ProtocolError:
                 continue
-            found.append(record.generation)
+            found.append(record.last_generation)
     return found
 
 

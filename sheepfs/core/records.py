@@ -218,6 +218,13 @@ class VdiRecord(Record):
     """Maximum reads and writes per second; 0: unlimited."""
     bandwidth: int = field(default=0, metadata=LATER)
     """Maximum bytes per second; 0: unlimited."""
+    reserved_generation: int = field(default=0, metadata=LATER)
+    """A holder's versions may have carried into generations up to this one."""
+
+    @property
+    def last_generation(self) -> int:
+        """The highest that any version of the VDI's objects may have."""
+        return max(self.generation, self.reserved_generation)
 
 
 @dataclass(frozen=True, slots=True)

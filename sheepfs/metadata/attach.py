@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
@@ -35,7 +36,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import copies_of, serial_of
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.metadata_export import ID_GAPS
+from sheepfs.core.metadata_export import least_layer_gap
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
@@ -118,6 +119,20 @@ class Attachment:
         """Like `save`, but wait for an expired lock to be restored."""
         await commit_together([RecordChange(self, change, more)], patience_s)
         return self.record
+
+    async def add_next(self, open_layer: int, size: int) -> int:
+        """Record a second open layer, for `size` bytes, and return it. Raises like `save`."""
+
+        async def decide(draft: Draft) -> VdiRecord:
+            old = self.record
+            (new,) = await self.catalog.layers.add(old.id, old.family, old.copies, 1, draft, size)
+            return await self._draft(
+                draft, lambda record: dataclasses.replace(record, layer=open_layer, next=new), None
+            )
+
+        async with self._changing:
+            self.record = await self.catalog.records.commit(decide)
+            return self.record.next
 
     async def detach(
         self,
@@ -396,12 +411,13 @@ async def _take(
     if purpose is Purpose.USE and not goes_on:
         await catalog.claims.check_writable(name, record.id)
     fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
-    generation = fencing.generation_after(record.generation)
+    generation = COUNTERS["generation"].checked(fencing.generation_after(record.last_generation))
     mine = dataclasses.replace(record, generation=generation, clean=False)
     if record.generation < fencing.generation:
         mine = await _with_new_layer(draft, catalog, mine)
     # The open layers lie on both sides of the restore until a holder has saved the real size.
-    spans_gap = bool(mine.next) and serial_of(mine.next) - serial_of(mine.layer) > ID_GAPS["layer"]
+    former = serial_of(mine.layer)
+    spans_gap = bool(mine.next) and serial_of(mine.next) - former > least_layer_gap(former)
     is_restored = bool(fencing.generation) and spans_gap
     # Restored metadata does not know how the last holder ended.
     was_clean = record.clean and not is_restored
@@ -418,8 +434,9 @@ async def _with_new_layer(draft: Draft, catalog: Catalog, record: VdiRecord) -> 
     snapshot, and meet objects that the VDI's later ones inherit from.
     """
     layer, last = record.next or record.layer, await draft.read(catalog.keys.counter("layer"))
-    if last is None or serial_of(layer) + ID_GAPS["layer"] > int(last.value):
+    if last is None or serial_of(layer) + least_layer_gap(serial_of(layer)) > int(last.value):
         return record
+    # Of full capacity: the VDI may have grown since.
     (new,) = await catalog.layers.add(record.id, record.family, copies_of(layer), 1, draft)
     return dataclasses.replace(record, layer=layer, next=new)
 

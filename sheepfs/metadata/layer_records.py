@@ -16,11 +16,12 @@ from dataclasses import replace
 import trio.lowlevel
 
 from sheepfs.core.errors import ProtocolError, UsageError
-from sheepfs.core.geometry import MAX_SERIAL, copies_of, make_layer, tag_of
+from sheepfs.core.geometry import MAX_VDI_SIZE, copies_of, first_tag, make_layer, tag_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_copies
 from sheepfs.core.records import LayerRecord
 from sheepfs.metadata.roots import RECORDS_AT_ONCE
+from sheepfs.metadata.serials import Serials
 from sheepfs.metadata.store import LeaseGoneError
 from sheepfs.metadata.transactions import Draft, Records
 
@@ -31,26 +32,33 @@ class LayerRecords:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._keys = records.keys
+        self._serials = Serials(records)
 
     # -- birth ------------------------------------------------------------------------------
 
-    async def add(self, vdi: int, family: int, copies: int, count: int, draft: Draft) -> list[int]:
+    async def add(
+        self,
+        vdi: int,
+        family: int,
+        copies: int,
+        count: int,
+        draft: Draft,
+        size: int | None = MAX_VDI_SIZE,
+    ) -> list[int]:
         """Create layers in a transaction, and request their pool if it is new.
 
         Args:
             vdi: Their VDI; informational.
             family: 0: each starts a new family.
             copies: Their pool.
+            size: Bytes of a VDI that they must have object ids for; None: they hold only maps.
 
         Raises:
             UsageError: all ids are used up.
         """
-        first = await draft.next_number(self._keys.counter("layer"), count)
-        if first + count - 1 > MAX_SERIAL:
-            raise UsageError(f"all {MAX_SERIAL} layer ids of this cluster are used up")
         layers = [
-            make_layer(serial, tag_of(family) if family else serial, copies)
-            for serial in range(first, first + count)
+            make_layer(serial, tag_of(family) if family else first_tag(serial), copies)
+            for serial in await self._serials.take(copies, size, count, draft)
         ]
         for layer in layers:
             born = LayerRecord(vdi, family or layer, self._records.clock())
@@ -78,7 +86,15 @@ class LayerRecords:
 
     # -- the making of maps -------------------------------------------------------------------
 
-    async def begin(self, vdi: int, family: int, copies: int, count: int, lease: int) -> list[int]:
+    async def begin(
+        self,
+        vdi: int,
+        family: int,
+        copies: int,
+        count: int,
+        lease: int,
+        size: int | None = MAX_VDI_SIZE,
+    ) -> list[int]:
         """Create layers that are in `building/` until finished or the lease ends (see `add`).
 
         Args:
@@ -91,7 +107,7 @@ class LayerRecords:
         check_copies(copies)
 
         async def decide(draft: Draft) -> list[int]:
-            layers = await self.add(vdi, family, copies, count, draft)
+            layers = await self.add(vdi, family, copies, count, draft, size)
             for layer in layers:
                 born = LayerRecord(vdi, family, self._records.clock())
                 draft.put(self._keys.building_layer(layer), born, lease)

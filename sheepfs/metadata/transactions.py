@@ -14,6 +14,7 @@ from typing import TypeVar
 
 import trio
 
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
@@ -79,14 +80,20 @@ class Draft:
         """Remove a key."""
         self._changes.append(Delete(key))
 
-    async def next_number(self, counter: str, count: int = 1) -> int:
-        """Allocate `count` fresh numbers and return the first. Raises ProtocolError."""
+    async def last_number(self, counter: str) -> int:
+        """Read a counter, as `read` does. Raises ProtocolError."""
         found = await self.read(counter)
         try:
             last = 0 if found is None else int(found.value)
         except ValueError as error:
             raise ProtocolError(f"etcd key {counter} holds no number") from error
-        first = max(last + 1, FIRST_NUMBER)
+        return max(last, FIRST_NUMBER - 1)
+
+    async def next_number(self, counter: str, count: int = 1) -> int:
+        """Allocate `count` fresh numbers and return the first. Raises ProtocolError, UsageError."""
+        first = await self.last_number(counter) + 1
+        if limit := COUNTERS.get(counter.rpartition("/")[2]):
+            limit.checked(first + count - 1)
         self.put(counter, b"%d" % (first + count - 1))
         return first
 

@@ -215,7 +215,7 @@ class VdiRecords:
             if reserved:
                 await self.use_reserved(reserved, draft)
             vdi = reserved or await draft.next_number(self._keys.counter("vdi"))
-            (layer,) = await self._layers.add(vdi, 0, copies, 1, draft)
+            (layer,) = await self._layers.add(vdi, 0, copies, 1, draft, size)
             record = VdiRecord(
                 vdi, size, copies, layer, map=layer, family=layer, mode=mode, uid=uid, gid=gid,
                 created=now, modified=now, changed=now, attributes=dict(attributes or {}),

@@ -65,6 +65,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
         # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
         # snapshot had frozen, so the stored map must name that first.
         await completion(held.flush)
+        held.has_unused_next = True
         upcoming, target = await begin(held.open_layer)
         # Wait for the slowest VDI here, where that blocks no writes.
         await together.meet()
@@ -72,7 +73,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
             async with held.gate.held():
                 # No VDI of the group has a change in flight, and none resumes before it is frozen.
                 await together.meet()
-                held.open_layer = upcoming
+                held.open_layer, held.has_unused_next = upcoming, False
                 size, allocated = held.live.size, max(held.live.allocated, 0)
                 pages = held.flusher.begin()
             await held.flusher.store(pages)

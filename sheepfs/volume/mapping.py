@@ -16,7 +16,12 @@ from functools import partial
 import trio
 
 from sheepfs.callbacks import Completed, completion
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, OutcomeUnknownError
+from sheepfs.core.errors import (
+    CorruptError,
+    ObjectNotFoundError,
+    OutcomeUnknownError,
+    RetryableError,
+)
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.map_page import format_pages
 from sheepfs.core.records import VdiRecord
@@ -52,7 +57,7 @@ async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
         await make(held.replicator)
         record = await _surely(held, commit)
         held.live.take(record)
-        held.open_layer = record.layer
+        held.open_layer, held.granted = record.layer, 0
         held.map.restart(record.map, record.maps)
         held.unstored.begin(record.map)
         held.flusher.discarded = {}
@@ -172,7 +177,10 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
     Durability: with the next flush.
     """
     vdi_map, live = held.map, held.live
+    await held.make_room(size)
     async with held.whole_map(after=held.crash_resync.end_is_clear):
+        if size > held.capacity:
+            raise RetryableError(f"{held.name} was rolled back or cut meanwhile: copy again")
         for index in entries:
             if vdi_map.get(index) is None:
                 await vdi_map.load(index)

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.keys import Keys
@@ -59,6 +60,8 @@ class EtcdState:
     cold_closed: Mapping[int, int] = field(default_factory=dict)
     racks: Mapping[int, RackRecord] = field(default_factory=dict)
     groups: GroupsRecord = field(default_factory=GroupsRecord)
+    counters: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """Each snapshot changes them, which is no reason to decide again."""
 
 
 async def look(
@@ -74,7 +77,15 @@ async def look(
             not in etcd.
     """
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
-    groups = (keys.alive, keys.ended, keys.wishes, keys.pools, keys.cold_pools, keys.racks)
+    groups = (
+        keys.alive,
+        keys.ended,
+        keys.wishes,
+        keys.pools,
+        keys.cold_pools,
+        keys.racks,
+        keys.counters,
+    )
     # One call for everything: an idle cluster is polled as often as a busy one.
     reading = await store.read((*single, keys.setting("classes"), keys.setting(SETTING)), groups, 0)
     there = {kv.key: kv for kv in reading.found}
@@ -113,6 +124,7 @@ async def look(
         cold_closed=_closed(keys.cold_pools, below(keys.cold_pools)),
         racks=_records(RackRecord, below(keys.racks), complain),
         groups=_groups(there.get(keys.setting(SETTING)), complain),
+        counters=_counters(keys.counters, below(keys.counters)),
     )
 
 
@@ -126,6 +138,11 @@ def _map(there: Mapping[str, KeyValue], keys: Keys, known: EtcdState) -> tuple[C
         return ClusterMap(0, known.map.cluster), 0
     is_known = found.mod_revision == known.map_revision
     return known.map if is_known else ClusterMap.decode(found.value), found.mod_revision
+
+
+def _counters(prefix: str, found: list[KeyValue]) -> dict[str, int]:
+    values = {kv.key.removeprefix(prefix): kv.value for kv in found}
+    return {name: int(values[name]) for name in COUNTERS if values.get(name, b"").isdigit()}
 
 
 def _groups(setting: KeyValue | None, complain: Complain) -> GroupsRecord:

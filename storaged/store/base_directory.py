@@ -209,6 +209,11 @@ class Directory(ABC):
         if not self.superblock.has_withheld:
             self._raise_format(has_withheld=True)
 
+    def allow_wide_ids(self) -> None:
+        """Like `allow_packs`, for object ids of format 2."""
+        if not self.superblock.has_wide_ids:
+            self._raise_format(has_wide_ids=True)
+
     def _raise_format(self, **changes: bool) -> None:
         self.health.check()
         try:

@@ -43,7 +43,9 @@ WITH_PACKS = 4
 """The format of a directory whose objects may name packs, with or without an intent log."""
 WITH_SEGMENTS = 8
 """The format of a directory with a segment store; fields say the rest."""
-_NEWEST = WITH_SEGMENTS
+WITH_WIDE_IDS = 9
+"""The same, and its objects may have ids of format 2 (sheepfs.core.geometry)."""
+_NEWEST = WITH_WIDE_IDS
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -64,6 +66,7 @@ class Superblock:
         has_segments: the objects are in a segment store, or being converted to it.
         is_converting: beside the segment store there may be object files, which overrule it.
         lost: the parts of the segment store whose loss is not dealt with yet.
+        has_wide_ids: its cluster may issue wide layer ids.
     """
 
     cluster: str
@@ -77,12 +80,13 @@ class Superblock:
     has_segments: bool = False
     is_converting: bool = False
     lost: tuple[str, ...] = ()
+    has_wide_ids: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
         if self.has_segments:
-            return WITH_SEGMENTS
+            return WITH_WIDE_IDS if self.has_wide_ids else WITH_SEGMENTS
         return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
 
 
@@ -92,6 +96,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
+    del fields["has_wide_ids"]
     if not fields.pop("has_segments"):
         del fields["has_withheld"], fields["has_packs"]
     if not superblock.log:
@@ -176,7 +181,7 @@ def _decode(data: bytes) -> Superblock:
             raise WrongClusterError(
                 f"the data directory has format {found}; this version knows up to {_NEWEST}"
             )
-        if found not in (FORMAT, WITH_LOG, WITH_PACKS, WITH_SEGMENTS):
+        if found not in (FORMAT, WITH_LOG, WITH_PACKS, WITH_SEGMENTS, WITH_WIDE_IDS):
             raise WrongClusterError(
                 f"the data directory has format {found}, which was never released: let a daemon of"
                 " commit 483db170 convert it first"
@@ -191,11 +196,12 @@ def _decode(data: bytes) -> Superblock:
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
             int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
-            bool(fields["has_packs"]) if found == WITH_SEGMENTS else found == WITH_PACKS,
+            bool(fields["has_packs"]) if found >= WITH_SEGMENTS else found == WITH_PACKS,
             bool(fields.get("has_withheld")),
-            found == WITH_SEGMENTS,
+            found >= WITH_SEGMENTS,
             bool(fields.get("is_converting")),
             tuple(map(str, fields.get("lost", ()))),
+            found == WITH_WIDE_IDS,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, UsageError
+from sheepfs.core.geometry import MAX_SERIAL, MAX_WIDE_SERIAL
 from sheepfs.core.metadata_export import Export, imported, named_maps
 from sheepfs.core.records import (
     ClusterConfig,
@@ -125,11 +126,21 @@ def test_a_second_import_goes_beyond_the_first() -> None:
 
 def test_numbers_that_run_out_are_an_error_and_do_not_wrap() -> None:
     for keys in (
-        {"counters/layer": b"%d" % ((1 << 26) - 2)},
+        {"counters/layer": b"%d" % (MAX_WIDE_SERIAL - 2)},
+        {"counters/vdi": b"%d" % ((1 << 32) - 2)},
         {"fencing": FencingRecord(1, (1 << 24) - 2).encode()},
     ):
         with pytest.raises(UsageError, match="used up"):
             imported(replace(EXPORT, keys=KEYS | keys))
+
+
+@pytest.mark.parametrize(
+    ("what", "last", "each"), [("vdi", 10**7, 1), ("layer", 10**7, 2), ("layer", MAX_SERIAL, 17)]
+)
+def test_an_import_skips_two_weeks_of_a_busy_cluster(what, last, each):
+    key = f"counters/{what}"
+    after = imported(replace(EXPORT, keys=KEYS | {key: b"%d" % last}))
+    assert int(after[key]) > last + each * 5000 * 24 * 14
 
 
 def test_names_of_vdis_snapshots_and_the_trash_are_found() -> None:

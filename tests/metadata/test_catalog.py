@@ -18,7 +18,14 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import MAX_SERIAL, copies_of, make_layer, serial_of, tag_of
+from sheepfs.core.geometry import (
+    MAX_SERIAL,
+    MAX_WIDE_SERIAL,
+    copies_of,
+    make_layer,
+    serial_of,
+    tag_of,
+)
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import (
@@ -110,6 +117,7 @@ async def test_create_stops_when_the_layer_ids_are_used_up(
 ) -> None:
     await put(fake_etcd, KEYS.counter("layer"), b"%d" % (MAX_SERIAL - 1))
     assert serial_of((await catalog.vdis.create("a", 0)).layer) == MAX_SERIAL
+    await put(fake_etcd, KEYS.counter("layer"), b"%d" % MAX_WIDE_SERIAL)
     with pytest.raises(UsageError, match="used up"):
         await catalog.vdis.create("b", 0)
 

@@ -158,8 +158,8 @@ def test_what_is_no_data_directory_is_refused_with_a_reason(place: Path, tmp_pat
     assert "not a sheepfs data directory" in refusal(tmp_path / "home", WrongClusterError)
     superblock = place / "sheepfs.json"
     good = superblock.read_text()
-    superblock.write_text(json.dumps(json.loads(good) | {"format": 9, "check": "other"}))
-    assert "format 9" in refusal(place, WrongClusterError)
+    superblock.write_text(json.dumps(json.loads(good) | {"format": 99, "check": "other"}))
+    assert "format 99" in refusal(place, WrongClusterError)
     (place / "tmp/superblock.second").unlink()
     superblock.write_text(good.replace(CLUSTER, "d00f"))
     assert "checksum" in refusal(place, CorruptError)

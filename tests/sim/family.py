@@ -271,6 +271,7 @@ async def scenario(world: World, size: Size, outcome: Outcome) -> None:
     """Do a twentieth as many operations as the clients of `scenario.py` do."""
     async with world.running():
         await world.wait_nodes()
+        await world.age()
         family = Family(world, size.operations // 20)
         await family.run()
         outcome.operations = family.done

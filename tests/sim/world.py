@@ -30,7 +30,7 @@ from sheepfs import turns
 from sheepfs.cluster import attachments
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_SERIAL
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, Patience, RecoveryRecord, ScrubRecord
@@ -321,6 +321,8 @@ class World:
         """False: mounts run as with `--cache writethrough`."""
         self.sizes, self.cold_share = SMALL_STORE, 0.0
         self._cache_rng = random.Random(f"cache {seed}")
+        self.narrow_serials: int | None = None
+        """How many layers `age` leaves before the first wide one; None: all."""
         self.harsh = harsh
         if not harsh:
             self.knobs = {knob: n for knob, n in self.knobs.items() if not knob[1].endswith("_S")}
@@ -446,6 +448,19 @@ class World:
         with trio.fail_after(DEADLINE_S):
             while (found := self.map()) is None or len(found.nodes) < self._node_count:
                 await trio.sleep(POLL_S)
+
+    def set_counter(self, name: str, last: int) -> None:
+        """Let a counter be as after years of use."""
+        self.etcd.commit(Transaction([], [Put(self.keys.counter(name), b"%d" % last)]))
+
+    async def age(self) -> None:
+        """Go to just below the wide layer ids, if the seed says so."""
+        if self.narrow_serials is not None:
+            self.set_counter("layer", MAX_SERIAL - self.narrow_serials)
+            self.set_counter("vdi", (1 << 31) - 3)
+            with trio.fail_after(DEADLINE_S):
+                while not self.map().requires:
+                    await trio.sleep(POLL_S)
 
     async def check_replicas(self, named: Collection[int]) -> None:
         """End all nodes; all members have the same of what maps name. Raises AssertionError.

@@ -1,0 +1,59 @@
+"""Issuing the serials of layers.
+
+Always holds: a wide serial is issued only once the cluster refuses programs that would misread it.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.counters import COUNTERS
+from sheepfs.core.errors import UsageError
+from sheepfs.core.features import SCALE
+from sheepfs.core.geometry import MAX_SERIAL, next_serial
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.metadata.transactions import Draft, Records
+
+SWITCH_PATIENCE_S = 15.0
+"""A leader that has just started first waits for older mounts to connect."""
+SWITCH_POLL_S = 0.1
+
+
+class Serials:
+    """The counter `counters/layer`."""
+
+    def __init__(self, records: Records) -> None:
+        self._store, self._keys = records.store, records.keys
+        self._may_be_wide = False
+
+    async def take(self, copies: int, size: int | None, count: int, draft: Draft) -> list[int]:
+        """Allocate serials in a transaction (see `next_serial`).
+
+        Raises:
+            UsageError: all are used up, or all that this cluster's programs can read.
+        """
+        key = self._keys.counter("layer")
+        last = await draft.last_number(key)
+        serials = [last := next_serial(last, copies, size) for _ in range(count)]
+        draft.put(key, b"%d" % COUNTERS["layer"].checked(last))
+        if last > MAX_SERIAL and not await self._is_switched():
+            await self._ask_leader(copies)
+        return serials
+
+    async def _is_switched(self) -> bool:
+        if not self._may_be_wide and (stored := await self._store.get(self._keys.map)):
+            self._may_be_wide = SCALE in ClusterMap.decode(stored.value).requires
+        return self._may_be_wide
+
+    async def _ask_leader(self, copies: int) -> None:
+        # The leader only polls the counters, but a request for a pool wakes it.
+        await self._store.commit(Transaction([], [Put(self._keys.pool(copies), b"")]))
+        give_up = trio.current_time() + SWITCH_PATIENCE_S
+        while not await self._is_switched():
+            if trio.current_time() > give_up:
+                raise UsageError(
+                    "the layer ids that older versions can read are used up. More need a leader,"
+                    " and all daemons and mounts upgraded: sheepctl cluster status names the others"
+                )
+            await trio.sleep(SWITCH_POLL_S)
