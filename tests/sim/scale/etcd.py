@@ -82,7 +82,10 @@ def _metered(kind, method):
             return result
         finally:
             meter.charge("")
-            meter.count(ETCD, host, f"etcd {kind}", _size((arguments, result)), messages=2)
+            size = _size((arguments, result))
+            if result and (known := options.get("known")) and known in result.found:
+                size -= len(known.value)  # An unchanged value is not sent.
+            meter.count(ETCD, host, f"etcd {kind}", size, messages=2)
             meter.charge(host)
 
     return call

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import trio
 
+from sheepfs.core import map_delta
 from sheepfs.core.clustermap import ClusterMap
 from sim.machine import HOST
 from storaged import daemon
@@ -42,7 +43,7 @@ def orderly_start(world, nodes):
 @contextmanager
 def shared_maps(timed):
     """Have all hosts but the `timed` ones share each decoded map, which is immutable."""
-    decode = ClusterMap.decode
+    decode, apply, applied = ClusterMap.decode, map_delta.apply, {}
     cached = lru_cache(8)(decode)
 
     def shares():
@@ -52,5 +53,15 @@ def shared_maps(timed):
     def decode_once(data):
         return cached(bytes(data)) if shares() else decode(data)
 
-    with patch.object(ClusterMap, "decode", staticmethod(decode_once)):
+    def apply_once(base, delta):
+        if not shares():
+            return apply(base, delta)
+        if delta not in applied:
+            applied[delta] = apply(base, delta)
+        return applied[delta]
+
+    with (
+        patch.object(ClusterMap, "decode", staticmethod(decode_once)),
+        patch.object(map_delta, "apply", apply_once),
+    ):
         yield
