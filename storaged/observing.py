@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from sheepfs.core.outliers import Observation
+from collections import Counter
+
+import trio
+
+from sheepfs.core.outliers import Observation, probers
 from sheepfs.core.wire import Op
 from sheepfs.net.link import ignore_answer, next_request
 from sheepfs.net.observer import Observer
+from sheepfs.net.probes import LOOK_EVERY_S
 from sheepfs.net.router import Router
 from storaged.leader.leader import Leader
+
+RELAYED_ALIKE = 4
 
 
 class Observing:
@@ -18,6 +25,8 @@ class Observing:
         self._router = router
         self._leader = leader
         self._observer = Observer(router, f"node {node}", node=node, on_observation=self._own)
+        self._turn = 0.0
+        self._relayed: Counter[tuple[int, ...]] = Counter()
         self.run = self._observer.run
 
     def take(self, observation: Observation, relayed: bool) -> None:
@@ -25,14 +34,29 @@ class Observing:
         if observation.node not in self._router.map.nodes:
             return
         if not relayed and observation.is_suspicious:
-            self._observer.suspect(observation.node)
+            self._observer.suspect(
+                observation.node, observation.wait_s if observation.writes else None
+            )
         self._leader.observed(observation)
-        if not relayed:
+        if not relayed and self._is_news(observation):
             self._relay(observation)
 
     def _own(self, observation: Observation) -> None:
         self._leader.observed(observation)
-        self._relay(observation)
+        if observation.is_suspicious or observation.probes.samples:
+            self._relay(observation)
+
+    def _is_news(self, observation: Observation) -> bool:
+        """Return whether few like it were relayed in this round: a thousand mounts may agree."""
+        turn = trio.current_time() // LOOK_EVERY_S
+        if turn != self._turn:
+            self._turn = turn
+            self._relayed.clear()
+        is_prober = observation.observer_node in probers(self._router.map, observation.node)
+        verdict = observation.writes, observation.is_unreachable, observation.is_cut
+        kind = observation.node, is_prober, *verdict
+        self._relayed[kind] += 1
+        return self._relayed[kind] <= RELAYED_ALIKE
 
     def _relay(self, observation: Observation) -> None:
         """Pass a report on to the leader: its observer may not know or reach that node."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+from bisect import bisect
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import NamedTuple
@@ -119,6 +120,12 @@ class Observation:
         return self.silent_s > SILENT_S or is_slow or self.lag_s > 0
 
     @property
+    def wait_s(self) -> float:
+        """How long the node holds the observer up, to rank suspects."""
+        silent_s = self.silent_s if self.silent_s > SILENT_S else 0.0
+        return max(self.requests.upper_s, self.probes.upper_s, self.lag_s, silent_s)
+
+    @property
     def is_lagging(self) -> bool:
         """Whether the node keeps answering late; one pause of its process is no lag."""
         return self.lag_s > max(LAG_S, self.silent_s + LATE_S)
@@ -178,18 +185,22 @@ def probers(cluster_map: ClusterMap, suspect: int, device_class: str = "") -> li
     Each is of another zone where possible: a bad link affects all nodes of a host.
     """
     zone = cluster_map.nodes[suspect].zone
-    fit = [
-        node
-        for node in cluster_map.nodes.values()
-        if node.id != suspect and node.state is not NodeState.DOWN
-        if not cluster_map.sickness(node.id) and node.is_of(device_class)
-    ]
-    fit.sort(key=lambda node: (node.zone == zone, node.id < suspect, node.id))
+    ids = sorted(cluster_map.nodes)
+    at = bisect(ids, suspect)
     first_of_zone: dict[str, int] = {}
-    for node in fit:
-        if node.zone != zone:
-            first_of_zone.setdefault(node.zone, node.id)
-    return list(dict.fromkeys((*first_of_zone.values(), *(node.id for node in fit))))[:PROBERS]
+    far: list[int] = []
+    near: list[int] = []
+    for node in map(cluster_map.nodes.__getitem__, ids[at:] + ids[: at - 1]):
+        is_out = node.state is NodeState.DOWN or cluster_map.sickness(node.id)
+        if is_out or not node.is_of(device_class):
+            continue
+        if node.zone == zone:
+            near.append(node.id)
+        elif first_of_zone.setdefault(node.zone, node.id) != node.id:
+            far.append(node.id)
+        elif len(first_of_zone) == PROBERS:
+            break
+    return [*first_of_zone.values(), *far, *near][:PROBERS]
 
 
 def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
@@ -201,13 +212,16 @@ def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
     return probers(cluster_map, suspect, own)
 
 
-def hears_others(cluster_map: ClusterMap, silent: Collection[int]) -> bool:
+def hears_others(
+    cluster_map: ClusterMap, silent: Collection[int], among: Collection[int] | None = None
+) -> bool:
     """Return whether the nodes that an observer has lost are one zone, and a minority.
 
-    Otherwise the observer is the more likely cause.
+    Otherwise the observer is the more likely cause. `among`: those it talks to, if not all.
     """
     heard = sum(
         node.state is not NodeState.DOWN and node.id not in silent
-        for node in cluster_map.nodes.values()
+        for node in map(cluster_map.nodes.get, cluster_map.nodes if among is None else among)
+        if node is not None
     )
     return len({cluster_map.nodes[node].zone for node in silent}) <= 1 and len(silent) < heard

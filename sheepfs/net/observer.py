@@ -4,7 +4,8 @@ Real requests only raise a suspicion. Then the suspect and its peers get the sam
 results go to the leader, which decides (storaged.leader.ejection).
 
 Always holds:
-- While no node is suspected or sick, nothing is sent.
+- While no node is suspected or sick, nothing is sent. Otherwise probe_budget.py sets the limits.
+- Of the daemons, only a suspect's probers probe it.
 - A mount tries a new connection before it blames a silent node: TCP's backoff keeps the old one
   silent long after a fault of the mount's own link has ended.
 - Probing that has ended leaves no samples.
@@ -15,33 +16,24 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
-from math import inf
+from functools import partial
+from itertools import islice
+from math import ceil, inf
 
 import trio
 
 from sheepfs.core import outliers
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import SheepError
 from sheepfs.core.outliers import Observation, compare
-from sheepfs.core.wire import FLAG_DISK, Op
+from sheepfs.core.wire import Op
 from sheepfs.net.link import Link, ignore_answer, next_request
+from sheepfs.net.probe_budget import SICK_PER_S, SUSPECTED_S, Budget, Effort, Harm
+from sheepfs.net.probes import ECHO_BYTES, ECHOES, LOOK_EVERY_S, PROBE_TIMEOUT_S, SAMPLES, Probes
 from sheepfs.net.router import Router
 from sheepfs.net.sampling import Sample
 from sheepfs.tasks import sleep_about
 
-LOOK_EVERY_S = 0.5
-SAMPLES = 8
-SUSPECTED_S = 10.0
-"""How long a node is probed after the last sign of trouble."""
 MAX_SUSPECTS = 32
-PROBE_BYTES = 128 << 10
-"""Of probers: many full packets each way, as real writes and reads have."""
-ECHO_BYTES = 10 << 10
-"""Of all others, which may be thousands. A link with a wrong MTU drops this much."""
-ECHOES = 7
-"""Small exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
-PROBE_TIMEOUT_S = 2.0
 REDIAL_TIMEOUT_S = 1.0
 REDIAL_PAUSE_S = 5.0
 """Time for the leader to take out a node whose new link is silent at once: that is no backoff."""
@@ -49,81 +41,7 @@ REDIALS = 3
 REDIALS_WITHIN_S = 60.0
 """This host's own lossy link may stall twice in a row. What keeps stalling is the node's fault."""
 SICK_PAUSE_S = 1.0
-"""Between the probes that watch a node which is out already; that may go on for days."""
-
-
-class _Probes:
-    """What one task has measured by probing a node."""
-
-    def __init__(self) -> None:
-        self.samples: deque[float] = deque(maxlen=SAMPLES)
-        self._work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
-        """When probes were answered, and how much work the node had done by then."""
-        self._disk_asked = inf
-        """When the exchange under way was sent, if it involves the disk."""
-        self._echo_sent = inf
-        """When the echo under way was sent."""
-        self._lagging_since = inf
-        """When the first late echo was sent, after the last probe that had none."""
-
-    def look(self, now: float) -> None:
-        """Count a late exchange that is still under way."""
-        if now - self._echo_sent > outliers.LATE_S:
-            # Or the worse a link is, the longer it would take to collect samples.
-            self.samples.append(now - self._echo_sent)
-            self._lagging_since = min(self._lagging_since, self._echo_sent)
-        elif now - self._disk_asked > outliers.LATE_S and len(self.samples) < outliers.MIN_SAMPLES:
-            # Only after a late answer and no timeout: one long sync must not count many times.
-            slowest_s = max(self.samples, default=0.0)
-            if outliers.LATE_S < slowest_s < 0.9 * PROBE_TIMEOUT_S:
-                self.samples.append(now - self._disk_asked)
-
-    @property
-    def is_in_a_hurry(self) -> bool:
-        """Whether the last probe was late, and a pause would delay the verdict."""
-        are_few = 0 < len(self.samples) < outliers.MIN_SAMPLES
-        return self._lagging_since < inf or (are_few and self.samples[-1] > outliers.LATE_S)
-
-    async def probe(self, link: Link, flags: int) -> float:
-        """Return how long the slowest exchange of one probe takes. A late echo ends it."""
-        slowest_s = 0.0
-        for number in range(ECHOES if flags else 1):
-            self._echo_sent = sent = trio.current_time()
-            took_s = await self._exchange(link, ECHO_BYTES, 0, notes_work=not number)
-            self._echo_sent = inf
-            if took_s > outliers.LATE_S:
-                self._lagging_since = min(self._lagging_since, sent)
-                return took_s
-            slowest_s = max(slowest_s, took_s)
-        self._lagging_since = inf
-        if flags:
-            self._disk_asked = trio.current_time()
-            slowest_s = max(slowest_s, await self._exchange(link, PROBE_BYTES, flags))
-            self._disk_asked = inf
-        return slowest_s
-
-    async def _exchange(self, link: Link, size: int, flags: int, notes_work: bool = False) -> float:
-        began = trio.current_time()
-        # An older version refuses it, but only once all of it has arrived.
-        with suppress(SheepError):
-            header, _ = await link.call(
-                Op.PROBE, bytes(size), flags=flags, timeout_s=PROBE_TIMEOUT_S
-            )
-            if notes_work:
-                self._work.append((trio.current_time(), header.version))
-        return trio.current_time() - began
-
-    def lag_s(self, now: float) -> float:
-        """Return for how long every probe has had a late echo."""
-        return max(now - self._lagging_since, 0.0)
-
-    @property
-    def work_per_s(self) -> float:
-        """The node's load while it was probed."""
-        if len(self._work) < 2:
-            return 0.0
-        (first, before), (last, after) = self._work[0], self._work[-1]
-        return (after - before) / max(last - first, LOOK_EVERY_S)
+"""At least, between the probes that watch a node which is out already."""
 
 
 class _Peer:
@@ -136,15 +54,16 @@ class _Peer:
         self.redials = deque([-inf] * REDIALS, maxlen=REDIALS)
         """When its link was last replaced."""
         self.requests: deque[float] = deque(maxlen=SAMPLES)
-        self.probes = _Probes()
+        self.probes = Probes()
         self.probing: trio.CancelScope | None = None
-        self.flags = 0
-        self.is_urgent = False
+        self.effort = Effort.NONE
+        self.harm = Harm()
+        self.was_accused = False
         self._link: Link | None = None
         self._received_bytes = 0
         self._sample: Sample | None = None
 
-    def look(self, link: Link | None, now: float) -> None:
+    def look(self, link: Link | None, is_awaited: bool, now: float) -> None:
         """End the last sample, begin the next, and note whether anything has arrived."""
         if self._sample is not None:
             self.requests.append(self._sample.end())
@@ -157,6 +76,16 @@ class _Peer:
             if link is self._link and received_bytes > self._received_bytes:
                 self.heard = now
             self._link, self._received_bytes = link, received_bytes
+        if not is_awaited and not (self.probing and self.is_silent(now)):
+            self.heard = now
+
+    def is_silent(self, now: float) -> bool:
+        """Return whether an answer is overdue."""
+        return now - self.heard > outliers.SILENT_S
+
+    def wait_s(self, now: float) -> float:
+        """Return how long it holds requests up, to rank suspects."""
+        return now - self.heard if self.is_silent(now) else sum(self.requests) / SAMPLES
 
     @property
     def next_redial(self) -> float:
@@ -169,7 +98,7 @@ class _Peer:
             self.probing.cancel()
             self.probing = None
             # Not cleared: a task that is awake already goes on, and begins an echo that never ends.
-            self.probes = _Probes()
+            self.probes = Probes()
 
 
 class Observer:
@@ -179,7 +108,7 @@ class Observer:
         name: of this program, for people.
         writes: returns whether it holds disks, or is attaching one.
         node: its id if it is a daemon, else 0.
-        on_observation: called with each report that it sends.
+        on_observation: called with each of its observations.
     """
 
     def __init__(
@@ -196,15 +125,25 @@ class Observer:
         self._node = node
         self._on_observation = on_observation
         self._peers: dict[int, _Peer] = {}
+        self._budget = Budget()
+        self._hears_others = True
+        self._sick_pause_s = SICK_PAUSE_S
         self._new_suspect = trio.Event()
 
-    def suspect(self, node: int) -> None:
-        """Probe a node for a while, because somebody has trouble with it."""
-        if peer := self._peers.get(node):
-            now = trio.current_time()
-            if peer.suspected_until <= now:
+    def suspect(self, node: int, wait_s: float | None = None) -> None:
+        """Probe a node for a while, because somebody has trouble with it.
+
+        Args:
+            wait_s: for how long it holds up a mount that writes, if it does.
+        """
+        now = trio.current_time()
+        if peer := self._peer(node):
+            is_harmful = wait_s is not None and now - peer.harm.at > SUSPECTED_S
+            if peer.suspected_until <= now or is_harmful:
                 self._new_suspect.set()
             peer.suspected_until = now + SUSPECTED_S
+            if wait_s is not None:
+                peer.harm = Harm(now, wait_s)
 
     async def run(self) -> None:
         """Observe until cancelled."""
@@ -213,20 +152,25 @@ class Observer:
             while True:
                 await sleep_about(LOOK_EVERY_S)
                 now = trio.current_time()
-                self._follow_map(now)
+                self._follow_router(now)
                 for node, peer in self._peers.items():
-                    peer.look(self._router.link(node), now)
-                suspects = self._suspects(now)
-                self._probe(suspects, nursery)
-                silent = [n for n, p in self._peers.items() if now - p.heard > outliers.SILENT_S]
-                for node, peers in suspects.items():
-                    self._report(self._observation(node, peers, silent, now), peers)
-                if silent and self._writes() and outliers.hears_others(self._router.map, silent):
-                    for node in silent:
-                        nursery.start_soon(self._redial, node, self._peers[node])
+                    peer.look(self._router.links.get(node), self._router.awaits(node), now)
+                self._act(now, nursery)
+
+    def _act(self, now: float, nursery: trio.Nursery) -> None:
+        silent = [node for node, peer in self._peers.items() if peer.is_silent(now)]
+        among = (self._node, *self._peers)
+        self._hears_others = not silent or outliers.hears_others(self._router.map, silent, among)
+        suspects = self._suspects(now)
+        self._probe(suspects, nursery)
+        for node, effort in suspects.items():
+            self._report(node, effort, now)
+        if silent and self._writes() and self._hears_others:
+            for node in silent:
+                nursery.start_soon(self._redial, node, self._peers[node])
 
     async def _redial(self, node: int, peer: _Peer) -> None:
-        link = self._router.link(node)
+        link = self._router.links.get(node)
         if not link or self._router.map.sickness(node) or trio.current_time() < peer.next_redial:
             return
         with trio.move_on_after(REDIAL_TIMEOUT_S):
@@ -240,109 +184,149 @@ class Observer:
         while True:
             await self._new_suspect.wait()
             self._new_suspect = trio.Event()
-            self._follow_map(trio.current_time())
+            self._follow_router(trio.current_time())
             self._probe(self._suspects(trio.current_time()), nursery)
 
-    def _follow_map(self, now: float) -> None:
+    def _run_of(self, node: int) -> int | None:
+        """Return the incarnation of a node that is up or sick."""
+        found = self._router.map.nodes.get(node)
+        if found is None or (found.state is NodeState.DOWN and not self._router.map.sickness(node)):
+            return None
+        return found.incarnation
+
+    def _peer(self, node: int) -> _Peer | None:
+        if node not in self._peers and node != self._node:
+            run = self._run_of(node)
+            if run is not None:
+                self._peers[node] = _Peer(run, trio.current_time())
+        return self._peers.get(node)
+
+    def _follow_router(self, now: float) -> None:
+        """Observe the nodes that are in use, suspected, probed or sick, and no others."""
+        contacts, sick = self._router.contacts, self._router.map.sick
+        for node, peer in list(self._peers.items()):
+            matters = node in contacts or node in sick or peer.effort or now < peer.suspected_until
+            if not matters or self._run_of(node) != peer.incarnation:
+                self._peers.pop(node).stop_probing()
+        for node in (*contacts, *sick):
+            self._peer(node)
+
+    def _suspects(self, now: float) -> dict[int, Effort]:
+        """Return the nodes to report on, and how they are probed."""
         cluster_map = self._router.map
-        runs = {
-            node.id: node.incarnation
-            for node in cluster_map.nodes.values()
-            if node.id != self._node
-            if node.state is not NodeState.DOWN or cluster_map.sickness(node.id)
-        }
-        for node in [n for n, peer in self._peers.items() if runs.get(n) != peer.incarnation]:
-            self._peers.pop(node).stop_probing()
-        for node, incarnation in runs.items():
-            if node not in self._peers:
-                self._peers[node] = _Peer(incarnation, now)
+        found, sick = {}, {}
+        for node, peer in list(self._peers.items()):
+            if cluster_map.sickness(node):
+                # Others have no say in when it returns.
+                if self._writes() or self._node in outliers.probers(cluster_map, node):
+                    sick[node] = Effort.SICK
+            elif now < peer.suspected_until or peer.is_silent(now) or self._holds_up(node, peer):
+                found[node] = Harm(now, peer.wait_s(now)) if self._writes() else peer.harm
+        worst = sorted(found, key=found.__getitem__, reverse=True)[:MAX_SUSPECTS]
+        efforts = self._budget.share({node: found[node] for node in worst}, now)
+        for node in worst:
+            if not self._peers[node].is_silent(now):
+                if not efforts[node]:
+                    del efforts[node]
+            elif self._writes() and self._hears_others:
+                # Writes wait until all nodes of the zone are out, and that takes probes.
+                efforts[node] = max(efforts[node], Effort.FOCUSED)
+        return efforts | sick
 
-    def _suspects(self, now: float) -> dict[int, list[int]]:
-        """Return the nodes to report on -> their probers."""
+    def _holds_up(self, node: int, peer: _Peer) -> bool:
+        if max(peer.requests, default=0.0) <= outliers.SLOW_S:
+            return False
+        return outliers.holds_up(peer.requests, self._other_requests(node))
+
+    def _other_requests(self, node: int) -> list[deque[float]]:
+        """Return what a node's requests are compared with: its peers' first, if they are in use."""
         cluster_map = self._router.map
-        found: dict[int, list[int]] = {}
-        for node, peer in self._peers.items():
-            is_sick = bool(cluster_map.sickness(node))
-            is_known = is_sick or now < peer.suspected_until
-            is_silent = now - peer.heard > outliers.SILENT_S
-            if is_known or is_silent or max(peer.requests, default=0.0) > outliers.SLOW_S:
-                peers = outliers.probers(cluster_map, node)
-                if is_sick and self._node and self._node not in peers:
-                    continue  # This daemon has no say in when it returns.
-                others = [other.requests for other in self._alike(node)]
-                if is_known or is_silent or outliers.holds_up(peer.requests, others):
-                    found[node] = peers
-                    if len(found) == MAX_SUSPECTS:
-                        break
-        return found
+        own = cluster_map.nodes[node].device_class if cluster_map.class_rules else ""
+        others = (
+            self._peers[n].requests
+            for n in dict.fromkeys((*outliers.disk_peers(cluster_map, node), *self._router.watched))
+            if n != node and n in self._peers and not cluster_map.sickness(n)
+            if cluster_map.nodes[n].is_of(own)
+            if len(self._peers[n].requests) >= outliers.MIN_SAMPLES
+        )
+        return list(islice(others, outliers.PROBERS))
 
-    def _alike(self, node: int) -> list[_Peer]:
-        peers = outliers.disk_peers(self._router.map, node)
-        return [self._peers[n] for n in peers if n != self._node]
-
-    def _probe(self, suspects: dict[int, list[int]], nursery: trio.Nursery) -> None:
+    def _probe(self, suspects: dict[int, Effort], nursery: trio.Nursery) -> None:
         """Have the suspects and their peers probed, and no others."""
         cluster_map = self._router.map
-        probed: set[int] = set()
-        urgent: set[int] = set()
-        with_disk: set[int] = set()
-        for node, probers in suspects.items():
-            is_prober = self._node in probers
-            peers = [*probers, *outliers.disk_peers(cluster_map, node)] if is_prober else probers
-            if not cluster_map.sickness(node):
-                urgent.update((node, *peers))
-            # Of a sick node, others only have to know whether large requests get through.
-            probed.update((node, *peers) if is_prober and self._router.link(node) else (node,))
-            if is_prober:
-                with_disk.update((node, *peers))
+        efforts: dict[int, Effort] = {}
+        for node, effort in suspects.items():
+            peers = outliers.probers(cluster_map, node)
+            if not effort or (self._node and self._node not in peers):
+                continue
+            if effort is Effort.SICK and not (self._node and self._router.link(node)):
+                peers = []  # Of a sick node, a mount only asks whether large requests get through.
+            elif self._node:
+                peers += outliers.disk_peers(cluster_map, node)
+            for each in filter(self._peer, (node, *peers)):
+                efforts[each] = max(effort, efforts.get(each, effort))
+        watched = sum(effort is Effort.SICK for effort in efforts.values())
+        requests = watched * (ECHOES + 1 if self._node else 1)
+        self._sick_pause_s = max(SICK_PAUSE_S, ceil(requests / SICK_PER_S))
         for node, peer in self._peers.items():
-            flags = FLAG_DISK if node in with_disk else 0
-            is_probed = node in probed or node in urgent
-            if not is_probed or flags != peer.flags:
-                peer.stop_probing()
-            peer.flags, peer.is_urgent = flags, node in urgent
-            if is_probed and peer.probing is None:
-                peer.probing = trio.CancelScope()
+            effort = efforts.get(node, Effort.NONE)
+            if not effort or (peer.effort is Effort.SICK and effort > Effort.SICK):
+                peer.stop_probing()  # Its pause may be long.
+            peer.effort = effort
+            if effort and peer.probing is None:
+                peer.probing, peer.probes = trio.CancelScope(), Probes(partial(self._pay, peer))
                 nursery.start_soon(self._keep_probing, node, peer, peer.probes, peer.probing)
 
+    def _pay(self, peer: _Peer) -> None:
+        self._budget.spend(peer.effort)
+
     async def _keep_probing(
-        self, node: int, peer: _Peer, probes: _Probes, scope: trio.CancelScope
+        self, node: int, peer: _Peer, probes: Probes, scope: trio.CancelScope
     ) -> None:
+        is_prober = bool(self._node)
         with scope:
             while True:
-                link = self._router.link(node)
-                took_s = PROBE_TIMEOUT_S if link is None else await probes.probe(link, peer.flags)
+                echoes = ECHOES if is_prober and peer.effort in (Effort.URGENT, Effort.SICK) else 1
+                took_s = PROBE_TIMEOUT_S
+                if link := self._router.link(node):
+                    took_s = await probes.probe(link, echoes, is_prober=is_prober)
                 probes.samples.append(took_s)
-                if not peer.is_urgent:
-                    await sleep_about(SICK_PAUSE_S)
+                if peer.effort is Effort.SICK:
+                    await sleep_about(self._sick_pause_s)
                 elif link is None or not probes.is_in_a_hurry:
                     await sleep_about(LOOK_EVERY_S)
+                await probes.wait_turn()
 
-    def _observation(
-        self, node: int, peers: list[int], silent: list[int], now: float
-    ) -> Observation:
+    def _observation(self, node: int, peers: list[int], now: float) -> Observation:
         peer = self._peers[node]
-        others = [self._peers[n] for n in peers if n != self._node]
-        alike = self._alike(node)
         # Echoes involve no disk, so a bad link shows against nodes of any class.
-        if peer.flags and peer.probes.lag_s(now) <= outliers.LAG_S:
-            others = alike
+        if self._node and peer.probes.lag_s(now) <= outliers.LAG_S:
+            peers = outliers.disk_peers(self._router.map, node)
+        others = [other.probes for other in map(self._peer, peers) if other]
         return Observation(
             *(self._name, self._node, node, peer.incarnation),
             writes=self._writes(),
             silent_s=now - peer.heard,
-            hears_others=outliers.hears_others(self._router.map, silent),
-            requests=compare(peer.requests, [other.requests for other in alike]),
-            probes=compare(peer.probes.samples, [other.probes.samples for other in others]),
-            is_busy=outliers.is_busy(peer.probes.work_per_s, [o.probes.work_per_s for o in others]),
+            hears_others=self._hears_others,
+            requests=compare(peer.requests, self._other_requests(node)),
+            probes=compare(peer.probes.samples, [other.samples for other in others]),
+            is_busy=outliers.is_busy(peer.probes.work_per_s, [o.work_per_s for o in others]),
             lag_s=peer.probes.lag_s(now),
         )
 
-    def _report(self, observation: Observation, peers: list[int]) -> None:
+    def _report(self, node: int, effort: Effort, now: float) -> None:
+        peer, probers = self._peers[node], outliers.probers(self._router.map, node)
+        if peer.probes.turn > now + LOOK_EVERY_S and not peer.is_silent(now):
+            return  # Many other mounts are reporting it.
+        observation = self._observation(node, probers, now)
         if observation.is_suspicious:
-            self.suspect(observation.node)
+            self.suspect(node)
         self._on_observation(observation)
-        body = observation.encode()
-        for node in peers:
-            if link := self._router.link(node):
+        # Only a prober's good word counts; others just withdraw their complaint.
+        is_due = observation.is_suspicious or peer.was_accused or self._node in probers
+        peer.was_accused = observation.is_suspicious
+        if is_due:
+            self._budget.spend(effort)
+            body = observation.encode()
+            for link in filter(None, map(self._router.link, probers)):
                 link.request(Op.REPORT, next_request(), ignore_answer, body)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
-from sheepfs.core.outliers import CUT_S, Observation, probers
+from sheepfs.core.outliers import CUT_S, MIN_SAMPLES, Observation, probers
 from sheepfs.core.records import AliveRecord, Patience
 from sheepfs.core.stripe_placement import unreadable
 
@@ -145,7 +145,13 @@ def _is_still_sick(current: ClusterMap, about: Sequence[Observation], patience: 
     if any(each.writes and each.is_unreachable for each in about):
         return True
     reports = _of_probers(current, about)
-    bad = sum(o.silent_s > CUT_S or o.probes.is_slow(patience.slow_s) for o in reports)
+    # Many sick nodes share a prober's budget, so their first samples may outlast a probation.
+    bad = sum(
+        o.silent_s > CUT_S
+        or o.probes.is_slow(patience.slow_s)
+        or 0 < o.probes.samples < MIN_SAMPLES
+        for o in reports
+    )
     return bad > 0 and 2 * bad >= len(reports)
 
 

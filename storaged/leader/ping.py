@@ -17,7 +17,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.wire import Op
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link
-from sheepfs.net.observer import ECHO_BYTES
+from sheepfs.net.probes import ECHO_BYTES
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors

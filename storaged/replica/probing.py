@@ -8,6 +8,8 @@ import trio
 
 from sheepfs.core.errors import DiskError
 from sheepfs.core.wire import FLAG_DISK, Buffer, Header
+from sheepfs.net.probe_budget import Turns
+from sheepfs.net.probes import FLAG_PACED
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.server import Client
@@ -25,6 +27,7 @@ class Probing:
         self._local = local
         self._requests = requests
         self._work = work
+        self._turns = Turns()
         self._running: trio.Event | None = None
         """Set when the disk work under way has ended. Probes that arrive meanwhile share it."""
 
@@ -34,7 +37,8 @@ class Probing:
         if header.flags & FLAG_DISK:
             self._requests.answer(client, header, self._with_disk, size)
         else:
-            client.reply(header, bytes(size), version=self._work())
+            pause_s = self._turns.pause_s(trio.current_time()) if header.flags & FLAG_PACED else 0
+            client.reply(header, bytes(size), version=self._work(), span=int(1000 * pause_s))
 
     async def _with_disk(self, client: Client, header: Header, size: int) -> None:
         if self._running is None:
