@@ -14,6 +14,7 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
+from sheepfs.core.features import SCALE
 from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
 from sheepfs.core.map_log import is_logged
 from storaged.store.base_directory import Directory
@@ -35,7 +36,12 @@ class MapSaver:
         """Once the deltas have cost as much as the map, it is written again."""
 
     def save(self, cluster_map: ClusterMap) -> None:
-        """Replace the saved map, if there is room. Blocks. Raises DiskError."""
+        """Take the format that a map needs, and save the map if there is room. Blocks.
+
+        Raises ShortageError, DiskError.
+        """
+        if SCALE in cluster_map.requires:
+            self._directory.allow_wide_ids()
         deltas = deltas_since(cluster_map, self._base)
         with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.
             if deltas and len(deltas) <= self._credit_bytes:
