@@ -27,7 +27,7 @@ def candidates(cluster_map: ClusterMap, device_class: str = "") -> dict[int, Can
         device_class: empty: any.
     """
     return {
-        node.id: Candidate(node.zone, node.weight * node.share)
+        node.id: Candidate(node.zone, node.weight * node.share, node.rack)
         for node in cluster_map.nodes.values()
         if node.weight > 0 and node.state not in (NodeState.DOWN, NodeState.DRAINING)
         if node.is_of(device_class)
@@ -52,7 +52,7 @@ def with_stand_ins(
         if n not in own and node.weight > 0 and have[node.zone] < most
     }
     scale = STAND_IN * min(weights) / sum(node.weight for node in others.values())
-    return own | {n: Candidate(node.zone, node.weight * scale) for n, node in others.items()}
+    return own | {n: node._replace(weight=node.weight * scale) for n, node in others.items()}
 
 
 def hot_shortfall(cluster_map: ClusterMap, device_class: str, copies: int) -> str:

@@ -4,6 +4,8 @@ Always holds:
 - A count only doubles, and never exceeds `MAX_GROUPS`.
 - It changes only because an operator asks, or in a cluster that has grown (`ClusterMap.has_grown`):
   an upgrade alone moves no data.
+- A cold pool has a stripe for each group (sheepfs.core.splitting). So beside one, all replicated
+  pools get the same count, which suits its nodes too.
 - Nodes that are down count, so a failure splits nothing.
 """
 
@@ -13,10 +15,9 @@ from dataclasses import dataclass, field
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.record_format import Record
+from sheepfs.core.splitting import MAX_GROUPS
 
 SETTING = "groups"
-MAX_GROUPS = 1 << 16
-"""A group's number has 16 bits on the wire."""
 SMALL_CLUSTER = 10
 """Up to so many nodes, the count that a cluster was created with is kept."""
 PER_NODE = 32
@@ -34,23 +35,12 @@ class GroupsRecord(Record):
     auto: bool = True
     """They split as the cluster grows."""
     at_least: dict[str, str] = field(default_factory=dict)
-    """A pool's number -> the groups that an operator has asked for."""
+    """Copies -> the groups that an operator has asked for."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a count is no number."""
         for count in self.at_least.values():
             int(count)
-
-
-def counts(cluster_map: ClusterMap) -> dict[int, int]:
-    """Return pool -> its groups, for the pools in use, cold ones included."""
-    cold = {n: len(pool.stripes) for n, pool in cluster_map.cold.items() if not pool.closed}
-    return {n: len(groups) for n, groups in cluster_map.used_pools.items()} | cold
-
-
-def width_of(cluster_map: ClusterMap, pool: int) -> int:
-    """Return the copies or shards of each group of a pool."""
-    return cluster_map.cold[pool].code.shards if pool in cluster_map.cold else pool
 
 
 def weights_of(cluster_map: ClusterMap, pool: int) -> list[float]:
@@ -67,13 +57,18 @@ def doubled(count: int, least: float) -> int:
 
 
 def advised(cluster_map: ClusterMap, pool: int, count: int, per_node: int = PER_NODE) -> int:
-    """Return the count that suits the nodes, for a pool that has `count`."""
+    """Return the count that suits the nodes, for a replicated pool that has `count`."""
+    linked = (*cluster_map.cold, *cluster_map.used_pools) if cluster_map.cold else ()
+    return doubled(count, max(_needed(cluster_map, each, per_node) for each in {pool, *linked}))
+
+
+def _needed(cluster_map: ClusterMap, pool: int, per_node: int) -> float:
     weights = weights_of(cluster_map, pool)
     if len(weights) <= SMALL_CLUSTER:
-        return count
+        return 0
     lightest = max(min(weights), LIGHTEST * sum(weights) / len(weights))
-    copies = max(per_node * len(weights), ON_LIGHTEST * sum(weights) / lightest)
-    return doubled(count, copies / width_of(cluster_map, pool))
+    width = cluster_map.cold[pool].code.shards if pool in cluster_map.cold else pool
+    return max(per_node * len(weights), ON_LIGHTEST * sum(weights) / lightest) / width
 
 
 def wanted(cluster_map: ClusterMap, setting: GroupsRecord, pool: int, count: int) -> int:
@@ -86,6 +81,6 @@ def due_splits(cluster_map: ClusterMap, setting: GroupsRecord) -> dict[int, int]
     """Return pool -> its new count, for those that are to split."""
     return {
         pool: target
-        for pool, count in counts(cluster_map).items()
-        if (target := wanted(cluster_map, setting, pool, count)) > count
+        for pool, groups in cluster_map.used_pools.items()
+        if (target := wanted(cluster_map, setting, pool, len(groups))) > len(groups)
     }

@@ -3,6 +3,7 @@
 Always holds:
 - A PG's members are distinct nodes, over as many zones as there can be: with enough zones no two
   members share one, else the members are spread over all zones as evenly as the zones allow.
+- They are spread over racks in the same way (sheepfs.core.spread).
 - Every node gets its weight's share, rounded down or up, as far as the spread allows.
 - Members move only to fill a gap, to even out a surplus, or to restore the spread.
 
@@ -16,11 +17,15 @@ Schindelhain and Schomaker, "Weighted distributed hash tables" (2005).
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict, deque
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import NamedTuple, TypeVar
 
 from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.racks import racks_of_zones
+from sheepfs.core.spread import Spread
 
 _WINDOW = 64
 """Most candidates scored for one gap; more would cost time without improving the spread."""
@@ -36,6 +41,12 @@ class Candidate(NamedTuple):
 
     zone: str
     weight: float
+    rack: str = ""
+
+
+Rows = Sequence[Sequence[int]]
+Plan = Callable[[Mapping[int, Candidate], int, int, Callable[[], Rows]], Rows | None]
+"""Like `plan_now`, but it may answer None: not yet."""
 
 
 def place(
@@ -51,15 +62,45 @@ def place(
         copies: members wanted for each PG; with fewer candidates, all are members.
         previous: for each PG the members it has, those to keep first; may be more than `copies`.
     """
+    return next(rows for rows in placing(nodes, copies, pg_count, previous) if rows is not None)
+
+
+def placing(
+    nodes: Mapping[int, Candidate], copies: int, pg_count: int, previous: Rows | None = None
+) -> Iterator[list[tuple[int, ...]] | None]:
+    """Do `place` in short steps: yield None after each, and at last the result."""
     usable = {n: c for n, c in nodes.items() if c.weight > 0}
-    usable = usable or {n: Candidate(c.zone, 1.0) for n, c in nodes.items()}
+    usable = usable or {n: c._replace(weight=1.0) for n, c in nodes.items()}
+    if len({c.zone for c in usable.values()}) == 1 and all(c.rack for c in usable.values()):
+        # A trial on one machine: only its racks tell the nodes apart.
+        usable = {n: Candidate(c.rack, c.weight) for n, c in usable.items()}
     copies = min(copies, len(usable))
     if not copies:
-        return [()] * pg_count
+        yield [()] * pg_count
+        return
     board = _Board(usable, copies, pg_count, previous or [()] * pg_count)
-    board.fill_gaps()
-    board.even_out()
-    return [tuple(row) for row in board.rows]
+    yield from board.keep_previous()
+    board.set_quotas(usable)
+    yield from board.fill_gaps()
+    yield from board.even_out()
+    yield [tuple(row) for row in board.rows]
+
+
+def plan_now(
+    nodes: Mapping[int, Candidate], copies: int, pg_count: int, previous: Callable[[], Rows]
+) -> Rows:
+    """Return what `place` does, and remember it: most decisions repeat the last one's question."""
+    # Order matters only in rows with too many nodes. Sort the others, so that a node that goes down
+    # for a while changes nothing.
+    rows = tuple(tuple(row if len(row) > copies else sorted(row)) for row in previous())
+    return _placed(tuple(sorted(nodes.items())), copies, pg_count, rows)
+
+
+@lru_cache(maxsize=16)
+def _placed(
+    nodes: tuple[tuple[int, Candidate], ...], copies: int, pg_count: int, previous: Rows
+) -> Rows:
+    return place(dict(nodes), copies, pg_count, previous)
 
 
 class _Board:
@@ -81,7 +122,8 @@ class _Board:
         self.by_zone: dict[str, list[int]] = defaultdict(list)
         for node, zone in self.zone.items():
             self.by_zone[zone].append(node)
-        self.low, self.high = _spread({z: len(ids) for z, ids in self.by_zone.items()}, copies)
+        racks = racks_of_zones((node.zone, node.rack) for node in nodes.values())
+        self.spread = Spread({z: len(ids) for z, ids in self.by_zone.items()}, racks, copies)
         self.node_key = {n: n.to_bytes(8, "little") for n in self.zone}
         self.zone_key = {z: z.encode(errors="surrogateescape") for z in self.by_zone}
         self.rows: list[list[int]] = [[] for _ in range(pg_count)]
@@ -89,32 +131,52 @@ class _Board:
         self.lacking = dict.fromkeys(self.zone, 0)
         """Quota less what the node has; negative is surplus."""
         self.zone_lacking = dict.fromkeys(self.by_zone, 0)
+        self.rack_lacking = dict.fromkeys(self.spread.zones_in, 0)
+        self.lacking_in: dict[str, set[int]] = {}
+
+    def keep_previous(self) -> Iterator[None]:
+        """Begin with the members that the PGs have, as far as they fit."""
         for pg, row in enumerate(self.rows):
-            for node in previous[pg]:
-                if node in self.zone and self.fits(pg, node):
+            known = [node for node in self.previous[pg] if node in self.zone]
+            all_fit = self.spread.are_apart([self.zone[node] for node in known])
+            for node in known:
+                if all_fit or self.fits(pg, node):
                     row.append(node)
                     self.pgs_of[node][pg] = None
-        self._set_quotas(nodes)
-        by_hash = sorted(self.by_zone, key=lambda z: (xxh3_64_intdigest(self.zone_key[z]), z))
-        self.lacking_in = {
-            z: {n for n in self.by_zone[z] if self.lacking[n] > 0}
-            for z in by_hash
-            if any(self.lacking[n] > 0 for n in self.by_zone[z])
-        }
+            yield
 
-    def _set_quotas(self, nodes: Mapping[int, Candidate]) -> None:
+    def _set_zone_quotas(
+        self, weights: Mapping[str, float], have: Mapping[str, int]
+    ) -> dict[str, float]:
+        """Divide all members among the racks, and each rack's among its zones; return shares."""
+        spread, total = self.spread, self.copies * len(self.rows)
+        low, high, rack_low, rack_high = (
+            {name: count * len(self.rows) for name, count in limits.items()}
+            for limits in (spread.low, spread.high, spread.rack_low, spread.rack_high)
+        )
+        rack_weights = {r: sum(weights[z] for z in zones) for r, zones in spread.zones_in.items()}
+        rack_has = {r: sum(have[z] for z in zones) for r, zones in spread.zones_in.items()}
+        of_racks = {"": float(total)}
+        if spread.has_racks:
+            of_racks = _share(total, rack_weights, rack_low, rack_high)
+        shares: dict[str, float] = {}
+        self.zone_quota: dict[str, int] = {}
+        for rack, quota in _round(total, of_racks, rack_has).items():
+            inside = {zone: weights[zone] for zone in spread.zones_in[rack]}
+            inside = _share(of_racks[rack], inside, low, high)
+            shares |= inside
+            self.zone_quota |= _round(quota, inside, have)
+            self.rack_lacking[rack] = quota - rack_has[rack]
+        return shares
+
+    def set_quotas(self, nodes: Mapping[int, Candidate]) -> None:
         """Set how many PGs each node should have; the sums fit the spread exactly."""
         pg_count = len(self.rows)
-        total = self.copies * pg_count
-        shares = _share(
-            total,
-            {z: sum(nodes[n].weight for n in ids) for z, ids in self.by_zone.items()},
-            {z: low * pg_count for z, low in self.low.items()},
-            {z: high * pg_count for z, high in self.high.items()},
-        )
         have = {n: len(pgs) for n, pgs in self.pgs_of.items()}
         have_in = {z: sum(have[n] for n in ids) for z, ids in self.by_zone.items()}
-        self.zone_quota = _round(total, shares, have_in)
+        shares = self._set_zone_quotas(
+            {z: sum(nodes[n].weight for n in ids) for z, ids in self.by_zone.items()}, have_in
+        )
         self.quota: dict[int, int] = {}
         for zone, ids in self.by_zone.items():
             weights = {n: nodes[n].weight for n in ids}
@@ -124,6 +186,9 @@ class _Board:
             self.quota.update(_round(self.zone_quota[zone], wanted, have))
             self.zone_lacking[zone] = self.zone_quota[zone] - have_in[zone]
         self.lacking = {n: quota - have[n] for n, quota in self.quota.items()}
+        for zone in sorted(self.by_zone, key=lambda z: (xxh3_64_intdigest(self.zone_key[z]), z)):
+            if below := {n for n in self.by_zone[zone] if self.lacking[n] > 0}:
+                self.lacking_in[zone] = below
 
     def put(self, pg: int, node: int) -> None:
         """Make a node a member."""
@@ -141,6 +206,7 @@ class _Board:
         zone = self.zone[node]
         self.lacking[node] += step
         self.zone_lacking[zone] += step
+        self.rack_lacking[self.spread.rack[zone]] += step
         if self.lacking[node] > 0:
             self.lacking_in.setdefault(zone, set()).add(node)
         elif zone in self.lacking_in:
@@ -150,13 +216,7 @@ class _Board:
 
     def closed_zones(self, pg: int) -> set[str]:
         """Return the zones that may not take one more member of a PG that has a gap."""
-        row = self.rows[pg]
-        used = Counter([self.zone[n] for n in row])
-        if len(self.by_zone) < self.copies:
-            owed = {z: low - used[z] for z, low in self.low.items() if used[z] < low}
-            if sum(owed.values()) >= self.copies - len(row):
-                return self.by_zone.keys() - owed
-        return {z for z, count in used.items() if count >= self.high[z]}
+        return self.spread.closed([self.zone[n] for n in self.rows[pg]])
 
     def fits(self, pg: int, node: int) -> bool:
         """Return whether the PG has a gap that the node may fill."""
@@ -195,12 +255,25 @@ class _Board:
         zones = list(self.lacking_in)
         if remaining:
             forced = choose([z for z in zones if self.zone_lacking[z] >= remaining])
+            if forced is None and self.spread.has_racks:
+                forced = choose(self._of_pressing_racks(pg, remaining))
             if forced is not None:
                 return forced
         chosen = choose(_window(zones, pg))
         return choose(zones) if chosen is None and len(zones) > _WINDOW else chosen
 
-    def fill_gaps(self) -> None:
+    def _of_pressing_racks(self, pg: int, remaining: int) -> list[str]:
+        """Return zones of the racks that lack more than the PGs after this one could give them."""
+        spread = self.spread
+        return [
+            zone
+            for rack, lack in self.rack_lacking.items()
+            if lack > (remaining - 1) * spread.rack_high[rack]
+            for zone in _window(spread.zones_in[rack], pg)
+            if zone in self.lacking_in
+        ]
+
+    def fill_gaps(self) -> Iterator[None]:
         """Complete every row, with nodes below their quota as long as they fit."""
         gaps = [pg for pg, row in enumerate(self.rows) if len(row) < self.copies]
         for done, pg in enumerate(gaps):
@@ -209,22 +282,23 @@ class _Board:
                 if node is None:
                     break
                 self.put(pg, node)
+            yield
         for pg in gaps:
             while len(self.rows[pg]) < self.copies:
-                if not self._chain([(pg, None)]):
+                if not (yield from self._chain([(pg, None)])):
                     fitting = [n for n in self.zone if self.fits(pg, n)]
                     self.put(pg, min(fitting, key=lambda n: _draw(self.node_key[n], pg, 1)))
 
-    def even_out(self) -> None:
+    def even_out(self) -> Iterator[None]:
         """Move members from nodes above their quota to nodes below it."""
         for node in [n for n, lack in self.lacking.items() if lack < 0]:
-            self._unload(node)
+            yield from self._unload(node)
         for node, lack in list(self.lacking.items()):
             for _ in range(2 * -lack):
                 if self.lacking[node] < 0:
-                    self._chain([(pg, node) for pg in self.pgs_of[node]])
+                    yield from self._chain([(pg, node) for pg in self.pgs_of[node]])
 
-    def _unload(self, node: int) -> None:
+    def _unload(self, node: int) -> Iterator[None]:
         """Hand PGs of `node` straight to nodes that lack some; first those that it fits least."""
 
         def order(pg: int) -> tuple[bool, float]:
@@ -237,8 +311,9 @@ class _Board:
             self.take(pg, node)
             other = self.pick(pg)
             self.put(pg, node if other is None else other)
+            yield
 
-    def _chain(self, starts: Iterable[tuple[int, int | None]]) -> bool:
+    def _chain(self, starts: Iterable[tuple[int, int | None]]) -> Generator[None, None, bool]:
         """Make the shortest chain of moves that ends at a node below its quota.
 
         Breadth first over (PG, member that leaves it). Each member that enters a PG leaves
@@ -248,6 +323,7 @@ class _Board:
         came: dict[tuple[int, int | None], tuple[int, int | None] | None] = dict.fromkeys(starts)
         queue = deque(came)
         while queue:
+            yield
             state = queue.popleft()
             pg, leaving = state
             if leaving is not None:
@@ -306,17 +382,6 @@ class _Board:
                 node = leaving
             state = came[state]
         return True
-
-
-def _spread(zones: Mapping[str, int], copies: int) -> tuple[dict[str, int], dict[str, int]]:
-    """Return the fewest and the most members of one PG in each zone, given its number of nodes."""
-    level = 1
-    while sum(min(count, level) for count in zones.values()) < copies:
-        level += 1
-    return (
-        {z: min(count, level - 1) for z, count in zones.items()},
-        {z: min(count, level) for z, count in zones.items()},
-    )
 
 
 def _share(

@@ -20,18 +20,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Candidate, place
+from sheepfs.core.placement import Candidate, Plan, Rows, plan_now
 from sheepfs.core.stripe_layouts import capacity
 from sheepfs.core.stripes import Code, Slot, Stripe
 
 MOVES_PER_NODE = 4
 """Few at a time: a stripe takes no packs while it moves. Rebuilds count, so moves wait for them."""
+NEW_AT_ONCE = 1024
+"""New stripes that get their nodes in one decision, which must stay short."""
 
 
 class NodeStatus(NamedTuple):
@@ -47,6 +48,7 @@ class NodeStatus(NamedTuple):
     weight: float
     is_up: bool = True
     is_full: bool = False
+    rack: str = ""
 
     @property
     def takes_shards(self) -> bool:
@@ -66,7 +68,13 @@ class Filled(NamedTuple):
 
 
 def next_stripes(
-    stripes: Sequence[Stripe], code: Code, nodes: Nodes, filled: Collection[Filled], epoch: int
+    stripes: Sequence[Stripe],
+    code: Code,
+    nodes: Nodes,
+    filled: Collection[Filled],
+    epoch: int,
+    plan: Plan = plan_now,
+    speed: int = 1,
 ) -> tuple[Stripe, ...]:
     """Return a cold pool's stripes for the next map; equal ones if there is nothing to change.
 
@@ -74,39 +82,87 @@ def next_stripes(
         nodes: all that may hold shards now; any other counts as given up.
         filled: reports; those of another `changed`, or of a node that is not up, are ignored.
         epoch: that of the next map.
+        plan: gives the targets. Until it does, no slot gets another node.
+        speed: a factor for `MOVES_PER_NODE`.
     """
     reports = {report for report in filled if _is_up(report.node, nodes)}
-    rows = []
-    for pg, stripe in enumerate(stripes):
+    rows = {}
+    for pg in _unsettled(stripes, nodes):
+        changed = stripes[pg].changed
         row = [
-            Slot(slot.node, is_filled=True) if (slot.node, pg, stripe.changed) in reports else slot
-            for slot in stripe.slots
+            Slot(slot.node, is_filled=True) if (slot.node, pg, changed) in reports else slot
+            for slot in stripes[pg].slots
         ]
-        rows.append(_settled(row, code, nodes))
+        rows[pg] = _settled(row, code, nodes) if changed else row
     candidates = {
-        n: Candidate(node.zone, node.weight) for n, node in sorted(nodes.items()) if node.weight > 0
+        n: Candidate(node.zone, node.weight, node.rack)
+        for n, node in sorted(nodes.items())
+        if node.weight > 0
     }
-    previous = tuple(tuple(sorted(s.node for s in row if s.node is not None)) for row in rows)
-    targets = _targets(code, tuple(candidates.items()), previous)
-    for pg, row in enumerate(rows):
-        if not _is_lost(row, code, nodes):
-            _rebuild(row, pg, code, nodes, targets[pg], candidates)
-        if stripes[pg].changed:
-            _begin_anew(row, code)
-        else:
-            # No pack can exist yet, so there is nothing to wait for.
-            fits = all(slot.node is not None for slot in row)
-            row[:] = [Slot(slot.node, is_filled=True) if fits else Slot() for slot in row]
-    filling = [s for row in rows for s in row if not s.is_filled and _is_up(s.node, nodes)]
+
+    def previous() -> Rows:
+        each = (rows.get(pg, stripe.slots) for pg, stripe in enumerate(stripes))
+        return [sorted(slot.node for slot in row if slot.node is not None) for row in each]
+
+    # Asked for more than the zones can take, placement would put over m in one.
+    targets = plan(candidates, capacity(code, candidates), len(stripes), previous)
+    if targets is not None:
+        new = [pg for pg in rows if not stripes[pg].changed]
+        for pg in new[NEW_AT_ONCE:]:
+            del rows[pg]
+        for pg, row in rows.items():
+            if not _is_lost(row, code, nodes):
+                _rebuild(row, pg, code, nodes, targets[pg], candidates)
+            if stripes[pg].changed:
+                _begin_anew(row, code)
+            else:
+                # No pack can exist yet, so there is nothing to wait for.
+                fits = all(slot.node is not None for slot in row)
+                row[:] = [Slot(slot.node, is_filled=True) if fits else Slot() for slot in row]
+        _begin_moves(stripes, rows, code, nodes, targets, MOVES_PER_NODE * speed)
+    following = list(stripes)
+    for pg, row in rows.items():
+        if tuple(row) != stripes[pg].slots:
+            following[pg] = _stamped(stripes[pg], row, epoch)
+    return tuple(following)
+
+
+def _unsettled(stripes: Sequence[Stripe], nodes: Nodes) -> Iterator[int]:
+    """Yield the stripes that have a slot to fill, or a node that was given up."""
+    for pg, stripe in enumerate(stripes):
+        for slot in stripe.slots:
+            if not slot.is_filled or slot.node not in nodes:
+                yield pg
+                break
+
+
+def _begin_moves(
+    stripes: Sequence[Stripe],
+    rows: dict[int, list[Slot]],
+    code: Code,
+    nodes: Nodes,
+    targets: Rows,
+    limit: int,
+) -> None:
+    """Add moves to `rows`, the next slots of some stripes; at most `limit` for each node."""
+    filling = [s for row in rows.values() for s in row if not s.is_filled and _is_up(s.node, nodes)]
     busy = Counter(n for slot in filling for n in (slot.node, slot.former))
-    for row, target in zip(rows, targets, strict=True):
+    candidates = {n for n, node in nodes.items() if node.weight > 0}
+    for pg, (stripe, target) in enumerate(zip(stripes, targets, strict=True)):
+        row = rows.get(pg, stripe.slots)
+        has = {slot.node for slot in row}
+        if (
+            has.issuperset(target)
+            or all(n is None or busy[n] >= limit for n in has.difference(target))
+            or all(n in has or busy[n] >= limit for n in target)
+        ):
+            continue
         for index, node in _moves(row, code, nodes, target, candidates):
             former = row[index].node
-            if max(busy[node], busy[former]) < MOVES_PER_NODE:
+            if max(busy[node], busy[former]) < limit:
                 busy.update((node, former))
-                row[index] = Slot(node, former)
+                rows[pg] = [*row[:index], Slot(node, former), *row[index + 1 :]]
                 break
-    return tuple(_stamped(stripe, row, epoch) for stripe, row in zip(stripes, rows, strict=True))
 
 
 def nodes_in(cluster_map: ClusterMap) -> Nodes:
@@ -119,10 +175,10 @@ def nodes_in(cluster_map: ClusterMap) -> Nodes:
 
 def unreadable(cluster_map: ClusterMap, running: Collection[int]) -> Iterator[tuple[int, Stripe]]:
     """Yield (pool, stripe) of the stripes whose packs cannot be read from only these nodes."""
-    nodes = dict.fromkeys(running, NodeStatus("", 0.0))
+    up = set(running)
     for number, pool in cluster_map.cold.items():
         for stripe in pool.stripes:
-            if not is_readable(stripe, pool.code, nodes):
+            if stripe.changed and len([s for s in stripe.slots if s.holder in up]) < pool.code.data:
                 yield number, stripe
 
 
@@ -206,15 +262,18 @@ def _rebuild(
             continue
         zones = _zones(row[:index] + row[index + 1 :], nodes)
         named = _named(row)
-        # By hash, or the lowest ids would get all data shards, and with them all reads.
-        ranked = [
-            (n not in target, zones[nodes[n].zone], xxh3_64_intdigest(b"%d" % n, pg), n)
-            for n in candidates
-            if nodes[n].is_up and nodes[n].takes_shards
-            if n not in named and zones[nodes[n].zone] < code.parity
-        ]
-        if ranked:
-            row[index] = Slot(min(ranked)[-1], slot.former)
+        racks = _racks(row[:index] + row[index + 1 :], nodes)
+        for choice in (target, candidates):
+            # By hash, or the lowest ids would get all data shards, and with them all reads.
+            ranked = [
+                (zones[nodes[n].zone], racks[nodes[n].rack], xxh3_64_intdigest(b"%d" % n, pg), n)
+                for n in choice
+                if nodes[n].is_up and nodes[n].takes_shards
+                if n not in named and zones[nodes[n].zone] < code.parity
+            ]
+            if ranked:
+                row[index] = Slot(min(ranked)[-1], slot.former)
+                break
 
 
 def _moves(
@@ -237,10 +296,12 @@ def _moves(
     for old in members.keys() - target:
         index = members[old]
         zones = _zones([*row[:index], *row[index + 1 :]], nodes)
+        racks = _racks([*row[:index], *row[index + 1 :]], nodes)
         for new in entering:
             crowding = zones[nodes[new].zone] - zones[nodes[old].zone]
             if zones[nodes[new].zone] < code.parity and (crowding <= 0 or old not in candidates):
-                ranks[index, new] = (old in candidates, crowding)
+                in_rack = racks[nodes[new].rack] - racks[nodes[old].rack]
+                ranks[index, new] = (old in candidates, crowding, in_rack)
     best = min(ranks.values(), default=None)
     return sorted(move for move, rank in ranks.items() if rank == best)
 
@@ -268,13 +329,7 @@ def _zones(row: Iterable[Slot], nodes: Nodes) -> Counter[str]:
     return Counter(z for s in row for z in {nodes[n].zone for n in _named([s]) if n in nodes})
 
 
-@lru_cache(maxsize=16)
-def _targets(
-    code: Code,
-    candidates: tuple[tuple[int, Candidate], ...],
-    previous: tuple[tuple[int, ...], ...],
-) -> Sequence[tuple[int, ...]]:
-    """Return the set of nodes that each stripe should have. Cached for an idle cluster (I16)."""
-    nodes = dict(candidates)
-    # Asked for more than the zones can take, `place` would put over m in one.
-    return place(nodes, capacity(code, nodes), len(previous), previous)
+def _racks(row: Iterable[Slot], nodes: Nodes) -> Counter[str]:
+    """Return how many slots are to be in each rack."""
+    known = (nodes[s.node] for s in row if s.node is not None and s.node in nodes)
+    return Counter(node.rack for node in known if node.rack)

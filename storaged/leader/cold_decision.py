@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.records import AcceptedLoss
+from sheepfs.core.splitting import with_stripes
 from sheepfs.core.stripe_placement import (
     Filled,
     Nodes,
@@ -15,7 +16,9 @@ from sheepfs.core.stripe_placement import (
     next_stripes,
     without_holders,
 )
-from sheepfs.core.stripes import Code, ColdPool, Stripe
+from sheepfs.core.stripes import ColdPool, Stripe
+from storaged.leader.planner import Plans
+from storaged.leader.view import Inputs
 
 
 def with_deletions(current: ClusterMap, closed: Mapping[int, int]) -> ClusterMap:
@@ -58,26 +61,35 @@ def with_losses(
 
 def next_cold_pools(
     current: ClusterMap,
-    wanted: Mapping[int, Code],
-    pg_count: int,
+    inputs: Inputs,
     nodes: Nodes,
     filled: Collection[tuple[int, Filled]],
+    plans: Plans,
 ) -> dict[int, ColdPool]:
     """Return the next map's cold pools. One that exists keeps its code.
 
     Args:
-        current: the map to follow, with the nodes and class rules of the next one.
+        current: the map to follow, with the nodes, groups and class rules of the next one.
         filled: the reports of nodes, each with its pool.
     """
+    wanted, pg_count = inputs.cold_wanted or {}, inputs.pg_count
     new = {pool: ColdPool(code, (Stripe.new(code),) * pg_count) for pool, code in wanted.items()}
     following = {}
-    for number, pool in sorted({**new, **current.cold}.items()):
+    for number, pool in sorted(with_stripes({**new, **current.cold}, current.pools).items()):
         reports = [report for each, report in filled if each == number]
         own = current.of_class(current.cold_class(number))
         # The others are drained, not given up: they keep their shards until these have moved.
         holders = {n: node if n in own else node._replace(weight=0.0) for n, node in nodes.items()}
-        stripes = next_stripes(pool.stripes, pool.code, holders, reports, current.epoch + 1)
-        following[number] = replace(pool, stripes=stripes)
+        stripes = next_stripes(
+            pool.stripes,
+            pool.code,
+            holders,
+            reports,
+            current.epoch + 1,
+            plans(number),
+            inputs.speed,
+        )
+        following[number] = pool if stripes == pool.stripes else replace(pool, stripes=stripes)
     return following
 
 

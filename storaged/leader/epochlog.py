@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.monitoring.logs import fields
@@ -47,7 +48,12 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
         log.info("epoch %d: the pool of %d copies is %s", epoch, copies, state)
     for number in sorted(after.deleted_cold - before.deleted_cold):
         log.info("epoch %d: cold pool %d is deleted", epoch, number)
-    for copies in after.used_pools:
+    for copies, groups in after.used_pools.items():
+        if len(before.pools.get(copies, groups)) < len(groups):
+            log.info(
+                "epoch %d: the pool of %d copies splits into %d groups", epoch, copies, len(groups),
+                extra=fields(event="split", epoch=epoch, copies=copies, groups=len(groups)),
+            )  # fmt: skip
         counts = _count_groups(after, copies)
         if copies not in before.pools or counts != _count_groups(before, copies):
             log.info(
@@ -108,9 +114,11 @@ def _count_groups(cluster_map: ClusterMap, copies: int) -> dict[str, int]:
     """Count groups that take no writes, that have fewer good copies than asked for, and so on."""
     down = {n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN}
     groups = cluster_map.pools[copies]
-    good = [sum(node not in down for node in group.sync) for group in groups]
-    stopped = sum(count < cluster_map.needed(copies) for count in good)
-    whole = sum(count >= copies for count in good)
+    good = Counter(
+        len(g.sync) if down.isdisjoint(g.sync) else len(set(g.sync) - down) for g in groups
+    )
+    stopped = sum(n for count, n in good.items() if count < cluster_map.needed(copies))
+    whole = sum(n for count, n in good.items() if count >= copies)
     return {
         "whole": whole,
         "degraded": len(groups) - whole - stopped,

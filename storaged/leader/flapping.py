@@ -71,14 +71,15 @@ def held_out(
     return held - _needed(current, held, staying) if held else held
 
 
-def _needed(current: ClusterMap, held: Collection[int], staying: Collection[int]) -> set[int]:
+def _needed(current: ClusterMap, held: set[int], staying: Collection[int]) -> set[int]:
     """Return the held nodes that some group needs because it has too few other copies."""
     needed: set[int] = set()
     for copies, groups in current.used_pools.items():
         enough = current.needed(copies)
         for group in groups:
-            if sum(node in staying for node in group.sync) < enough:
-                needed.update(n for n in (*group.sync, *group.joining, *group.away) if n in held)
+            named = held.intersection(group.sync + group.joining + group.away)
+            if named and sum(node in staying for node in group.sync) < enough:
+                needed |= named
     for _, stripe in unreadable(current, staying):
         needed.update(stripe.nodes.intersection(held))
     return needed

@@ -34,7 +34,8 @@ from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import wall_clock
 from storaged.leader.complaints import Complaints
-from storaged.leader.decision import Joined, as_in_map, decide
+from storaged.leader.decider import Decider
+from storaged.leader.decision import Joined, as_in_map
 from storaged.leader.downtime import Downtimes
 from storaged.leader.ejection import Ejection
 from storaged.leader.election import Election
@@ -44,6 +45,7 @@ from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
 from storaged.leader.relief import Relief
 from storaged.leader.requirements import Requirements, able
+from storaged.leader.view import Inputs
 from storaged.membership.membership import ALIVE_TTL_S, Announcer, refuse_older_map
 from storaged.replica.joining import JoinedGroup
 
@@ -134,12 +136,10 @@ class Leader:
         self._answered = math.inf
         """When etcd answered last."""
         self._complaint = Complaint()
-        self._joined: dict[Joined, None] = {}
+        self._decider = Decider(self._decide_soon)
         self._empty: EmptyPools | None = None
         self._reported: set[Run] = set()
         self._seen = EtcdState(ClusterMap(0, config.cluster))
-        self._at_rest: object = None
-        """The inputs of the last decision, if it changed nothing."""
         self._reading = trio.CancelScope()
         self._is_idle = False
         """All is well, and time alone changes nothing."""
@@ -177,10 +177,8 @@ class Leader:
 
     def joined(self, node: int, incarnation: int, groups: list[JoinedGroup]) -> None:
         """Take a node's report that it has resynced groups (ignored unless leading)."""
-        if self.is_leader:
-            for group in groups:
-                report = Joined(node, incarnation, group.pool, group.pg, group.changed)
-                self._joined[report] = None
+        reports = (Joined(node, incarnation, *group) for group in groups)
+        if self.is_leader and self._decider.promotions.add(reports, trio.current_time()):
             self._wake.set()
 
     @property
@@ -226,6 +224,7 @@ class Leader:
                 nursery.start_soon(self._hint, LEAD_POLL_S, keys.leader, keys.alive, *wanted)
                 await nursery.start(self._liveness.run)
                 nursery.start_soon(self._ping_reported)
+                nursery.start_soon(self._decider.planner.run)
                 nursery.start_soon(self._hear_complaints)
                 while await self._look_and_decide():
                     with trio.move_on_after(math.inf if self._is_idle else DECIDE_EVERY_S):
@@ -234,7 +233,7 @@ class Leader:
                 nursery.cancel_scope.cancel()
         finally:
             self.is_leader = False
-            self._joined.clear()
+            self._decider = Decider(self._decide_soon)
             self._empty = None
             self._liveness.forget()
         log.warning("node %d is no longer the leader", self._announcer.node)
@@ -282,7 +281,6 @@ class Leader:
             await self._give_up("is sick: stepping down")
             return None
         if not await self._liveness.can_judge(seen.map, alive):
-            self._at_rest = None
             return None
         return alive
 
@@ -291,51 +289,52 @@ class Leader:
         alive = await self._nodes_to_judge(seen)
         if alive is None or await self._require(seen):
             return
-        taken = list(self._joined)
         empty, self._empty = self._empty, None
-        unreachable = self._liveness.unreachable(seen.map)
-        sick = self._find_sick()
-        judged = (seen, alive, unreachable, sick)
-        now = trio.current_time()
-        relief = self._relief.look(seen.map, self._rooms(), now)
-        self._downtimes.look(seen.map.nodes, now, seen.map.sick)
-        if not (taken or relief or empty) and judged == self._at_rest:
-            self._is_idle = alive == seen.alive and not unreachable
+        inputs = self._inputs(seen, alive, empty)
+        decision = self._decider.decide(seen, inputs, trio.current_time())
+        if decision is None:
+            # While a node is down or sick, or a report waits, time alone may change the decision.
+            is_all_up = all(node.state is not NodeState.DOWN for node in seen.map.nodes.values())
+            waits = inputs.unreachable or inputs.sick or self._decider.promotions.reports
+            self._is_idle = is_all_up and alive == seen.alive and not waits
             return
-        following = decide(
-            seen.map,
-            alive,
-            unreachable,
-            seen.pools,
-            self._config.pg_count,
-            taken,
-            self._started_wall + now,
-            [node for node, left_s in self.given_up_in_s().items() if not left_s],
-            seen.wishes,
-            seen.accepted,
-            seen.patience,
-            relief,
-            seen.ended,
-            empty.pools if empty else (),
-            sick,
-            seen.cold_pools,
-            seen.classes,
-            seen.cold_closed,
-            self._downtimes.longer_than(self._peer_wait_s(), now),
-        )
+        following = decision.following
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):
             self._wake.set()  # Read the leader key and the map again.
             return
-        # While a node is down or sick, time alone may change the decision.
-        is_all_up = all(node.state is not NodeState.DOWN for node in seen.map.nodes.values())
-        self._at_rest = judged if following is None and is_all_up and not sick else None
         if following is not None:
             log_changes(seen.map, following)
             log_losses(seen, following)
             self._publish(following)
-        for report in taken:
-            self._joined.pop(report, None)
+        self._decider.done(decision, trio.current_time())
+
+    def _inputs(
+        self, seen: EtcdState, alive: Mapping[int, AliveRecord], empty: EmptyPools | None
+    ) -> Inputs:
+        unreachable = self._liveness.unreachable(seen.map)
+        sick = self._find_sick()
+        now = trio.current_time()
+        self._downtimes.look(seen.map.nodes, now, seen.map.sick)
+        return Inputs(
+            *(alive, unreachable, seen.pools, self._config.pg_count),
+            joined=(),
+            now=self._started_wall + now,
+            overdue=[node for node, left_s in self.given_up_in_s().items() if not left_s],
+            wishes=seen.wishes,
+            accepted=seen.accepted,
+            patience=seen.patience,
+            relief=self._relief.look(seen.map, self._rooms(), now),
+            ended=seen.ended,
+            empty=empty.pools if empty else (),
+            sick=sick,
+            cold_wanted=seen.cold_pools,
+            classes=seen.classes,
+            cold_closed=seen.cold_closed,
+            late=self._downtimes.longer_than(self._peer_wait_s(), now),
+            racks=seen.racks,
+            groups=seen.groups,
+        )
 
     async def _require(self, seen: EtcdState) -> bool:
         """Shut older programs out if that is due, in an epoch of its own; return whether it was."""
@@ -419,6 +418,9 @@ class Leader:
             await trio.sleep(DECIDE_EVERY_S)
 
     # --- hints and reports ---------------------------------------------------------------------
+
+    def _decide_soon(self) -> None:
+        self._wake.set()
 
     def _hear_news(self) -> None:
         """Decide again because a node came or went, without waiting for a read that hangs.

@@ -75,7 +75,7 @@ def _live_node(
         weight = wish.weight
     elif known is not None and abs(known.weight - weight) < SAME_WEIGHT * weight:
         weight = known.weight
-    node = Node(
+    return Node(
         id=record.id,
         state=NodeState.DRAINING if wish.leaves else NodeState.ACTIVE,
         address=record.address,
@@ -87,10 +87,11 @@ def _live_node(
         device_class=wish.device_class or record.device_class or SSD,
         features=record.features,
         features_of=record.incarnation if record.features else 0,
+        share=known.share if known else 1.0,
+        is_full=known.is_full if known else False,
+        unknown=known.unknown if known else (),
+        rack=known.rack if known else "",
     )
-    if known is None:
-        return node
-    return replace(node, share=known.share, is_full=known.is_full, unknown=known.unknown)
 
 
 def without_removed(

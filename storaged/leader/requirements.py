@@ -20,6 +20,7 @@ from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.features import SCALE
+from sheepfs.core.group_counts import due_splits
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import AliveRecord, HolderRecord
 from sheepfs.metadata.store import Store
@@ -33,7 +34,11 @@ def _fewer_pings(seen: EtcdState) -> str:
     return "limiting the connections of mounts" if is_large else ""
 
 
-NEEDS: list[Callable[[EtcdState], str]] = [_fewer_pings]
+def _more_groups(seen: EtcdState) -> str:
+    return "splitting placement groups" if due_splits(seen.map, seen.groups) else ""
+
+
+NEEDS: list[Callable[[EtcdState], str]] = [_more_groups, _fewer_pings]
 """Each says what waits for the feature, as in "splitting placement groups", or returns nothing.
 They are asked before every decision."""
 ASK_AGAIN_S = 4.0

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, Node, PlacementGroup
 from sheepfs.core.features import STANDBY
-from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten
+from sheepfs.core.unwritten import Marks, Unwritten
 
 Group = tuple[int, int]
 
@@ -70,11 +70,11 @@ def next_marks(
     """
     marks, is_any_down = {}, not runs.live >= following.nodes.keys()
     for pool, groups in following.used_pools.items():
+        marked = {pg for each, pg in current.unwritten if each == pool}
         for pg, (old, new) in enumerate(zip(current.pools.get(pool, ()), groups, strict=False)):
-            mark = current.mark(pool, pg)
-            if mark is NO_MARK and old is new:
+            if old is new and pg not in marked:
                 continue
-            mark = _after_restarts(mark, runs)
+            mark = _after_restarts(current.mark(pool, pg), runs)
             if (pool, pg) in chosen:
                 if chosen[pool, pg] not in mark.standby:
                     continue  # An operator has chosen another history.

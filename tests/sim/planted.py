@@ -24,7 +24,7 @@ from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
 from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
 from storaged.leader import decision as leader
-from storaged.leader import liveness
+from storaged.leader import group_decision, liveness
 from storaged.leader.decision import Groups
 from storaged.peering import peering
 from storaged.recovery import recovery
@@ -106,7 +106,7 @@ def delete_strays_unconfirmed(put: Put) -> None:
 def level_from_the_stale_side(put: Put) -> None:
     """Who comes back first has the say, although its peers wrote without it."""
 
-    def standings(groups: Groups, copies: int, needed: int, view: Any, *more: Any) -> list[Any]:
+    def standings(groups: Groups, copies: int, needed: int, view: Any, *more: Any) -> Any:
         led = tuple(stale(group, view.live) for group in groups)
         return original(led, copies, needed, view, *more)
 
@@ -117,8 +117,8 @@ def level_from_the_stale_side(put: Put) -> None:
             group = PlacementGroup(group.changed, (back[0],), tuple(back[1:]), tuple(away))
         return group
 
-    original = leader._standings
-    put(leader, "_standings", standings)
+    original = group_decision._standings
+    put(group_decision, "_standings", standings)
 
 
 def keep_links_to_the_voted_out(put: Put) -> None:

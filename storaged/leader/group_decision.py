@@ -1,0 +1,236 @@
+"""The replicated pools' part of the leader's decision, whose rules are in `decision.py`.
+
+Always holds: a group whose members are all well and in place costs a glance, and stays the same
+object. So does a pool in which no group changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, replace
+
+from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.device_classes import with_stand_ins
+from sheepfs.core.placement import Candidate, Plan, Rows
+from storaged.leader.moves import Move, to_begin
+from storaged.leader.planner import Plans
+from storaged.leader.view import Inputs, Joined, View
+
+Groups = tuple[PlacementGroup, ...]
+Chosen = Mapping[tuple[int, int], int]
+"""(pool, pg) -> the node that replaces all its `sync` members."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Standing:
+    """A group as it stands, before it is decided who joins it."""
+
+    group: PlacementGroup
+    stay: Sequence[int]
+    """Nodes that have everything and remain `sync`."""
+    row: Sequence[int]
+    """The group's nodes if no new move begins, in order of preference."""
+    kept: Sequence[int]
+    """The same with its full nodes, for as long as there is no plan."""
+    is_cut: bool = False
+    """It continues, but no member is left that had every write in memory."""
+
+
+def next_pools(
+    current: ClusterMap, view: View, inputs: Inputs, chosen: Chosen, plans: Plans
+) -> dict[int, Groups]:
+    """Return the next groups of all existing pools."""
+    renewed = _renewed(current, view, plans)
+    drafts = {}
+    for copies, groups in current.pools.items():
+        if copies not in renewed:
+            own = view.of_pool(copies).in_hot_class(copies)
+            complete = _complete(current, copies, own, inputs.joined)
+            standings = _standings(groups, copies, current.needed(copies), own, complete, chosen)
+            drafts[copies] = _Draft(groups, copies, own, standings, plans(copies))
+    pending = [move for draft in drafts.values() for move in draft.pending()]
+    under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]
+    for copies, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
+        drafts[copies].begin(pg)
+    return {copies: draft.groups() for copies, draft in drafts.items()} | renewed
+
+
+def new_groups(copies: int, pg_count: int, view: View, plans: Plans) -> Groups:
+    """Make a pool, once it has a plan. It has no objects yet, so members start with everything."""
+    view = view.of_pool(copies)
+    usable = {n: c for n, c in view.candidates.items() if n in view.live}
+    usable = dict(with_stand_ins(usable, view.hot, copies))
+    # With nothing but draining nodes a VDI can still be made; it moves when others come.
+    usable = usable or {n: Candidate("", 1.0) for n in view.live}
+    rows = plans(("new", copies))(usable, copies, pg_count, lambda: [()] * pg_count)
+    return tuple(PlacementGroup(view.epoch, tuple(members)) for members in rows or ())
+
+
+def _renewed(current: ClusterMap, view: View, plans: Plans) -> dict[int, Groups]:
+    """Return new groups for the retired pools that wait for dead nodes, or keep removed ones."""
+
+    def is_stuck(groups: Groups) -> bool:
+        return any(view.live.isdisjoint(g.sync) or view.removed & {*g.sync} for g in groups)
+
+    fresh = {
+        copies: new_groups(copies, len(groups), view, plans)
+        for copies, groups in current.pools.items()
+        if copies in current.retired and view.live and is_stuck(groups)
+    }
+    return {copies: groups for copies, groups in fresh.items() if groups and not is_stuck(groups)}
+
+
+class _Draft:
+    """One pool's next groups. Those without a standing stay as they are, unless a move begins."""
+
+    def __init__(
+        self, groups: Groups, copies: int, view: View, standings: dict[int, _Standing], plan: Plan
+    ) -> None:
+        self._groups, self._copies, self._view, self._standings = groups, copies, view, standings
+        self._targets = plan(view.candidates, copies, len(groups), self._rows) or ()
+        self._aims = {pg: self._aims_of(pg, standing) for pg, standing in standings.items()}
+        """Each group's targets for this epoch."""
+
+    def _rows(self) -> Rows:
+        known = self._standings
+        return [known[pg].row if pg in known else g.sync for pg, g in enumerate(self._groups)]
+
+    def _aims_of(self, pg: int, standing: _Standing) -> Sequence[int]:
+        if not self._targets:
+            return standing.kept[: self._copies]
+        target = self._targets[pg]
+        return standing.row[: self._copies] if _is_to_move(standing.row, target) else target
+
+    def pending(self) -> Iterator[Move]:
+        """Yield the moves that could begin: no member has to resync, or is expected back."""
+        view = self._view
+        for pg, (group, target) in enumerate(zip(self._groups, self._targets, strict=False)):
+            if (one := self._standings.get(pg)) is None:
+                if len(nodes := frozenset((*group.sync, *target))) > len(group.sync):
+                    yield Move(self._copies, pg, nodes, empties=False)
+            elif _is_to_move(one.row, target) and view.live >= set(one.stay) >= set(one.row):
+                empties = not view.candidates.keys() >= set(one.stay)
+                yield Move(self._copies, pg, frozenset((*one.stay, *target)), empties)
+
+    def under_way(self) -> Iterator[set[int]]:
+        """Yield the nodes of each group in which one resyncs."""
+        for pg, aims in self._aims.items():
+            stay = self._standings[pg].stay
+            if any(n in self._view.live and n not in stay for n in aims):
+                yield {*stay, *aims}
+
+    def begin(self, pg: int) -> None:
+        """Begin a pending move."""
+        group = self._groups[pg]
+        self._standings.setdefault(pg, _Standing(group, group.sync, group.sync, group.sync))
+        self._aims[pg] = self._targets[pg]
+
+    def groups(self) -> Groups:
+        """Return the result."""
+        groups = list(self._groups)
+        for pg, standing in self._standings.items():
+            groups[pg] = _next_group(standing, self._aims[pg], self._copies, self._view)
+        return self._groups if (following := tuple(groups)) == self._groups else following
+
+
+def _is_to_move(row: Sequence[int], target: Sequence[int]) -> bool:
+    """Return whether a group lacks no copy, but some should move."""
+    return len(row) >= len(target) and not set(target) <= set(row)
+
+
+def _complete(
+    current: ClusterMap, copies: int, view: View, joined: Collection[Joined]
+) -> dict[int, set[int]]:
+    """Return pg -> the members whose reports make them `sync`."""
+    groups = current.pools[copies]
+    complete: dict[int, set[int]] = {}
+    for report in joined:
+        if (
+            report.pool == copies
+            and 0 <= report.pg < len(groups)
+            and report.changed == groups[report.pg].changed
+            and report.node in view.same
+            and report.incarnation == current.nodes[report.node].incarnation
+        ):
+            complete.setdefault(report.pg, set()).add(report.node)
+    return complete
+
+
+def _standings(
+    groups: Groups,
+    copies: int,
+    needed: int,
+    view: View,
+    complete: Mapping[int, AbstractSet[int]],
+    words: Chosen,
+) -> dict[int, _Standing]:
+    """Return the standings of the groups that are not simply whole and well."""
+    well = (view.candidates.keys() & view.same).difference(view.full)
+    return {
+        pg: _standing(g, needed, view, complete.get(pg, ()), words.get((copies, pg)))
+        for pg, g in enumerate(groups)
+        if g.joining or g.away or len(g.sync) != copies or not well.issuperset(g.sync)
+    }
+
+
+def _standing(
+    group: PlacementGroup, needed: int, view: View, done: Collection[int], chosen: int | None
+) -> _Standing:
+    whole = [*group.sync, *(n for n in group.joining if n in done)]
+    unbroken = [n for n in whole if n in view.intact]
+    with_room = [n for n in unbroken if n not in view.full]
+    if len(with_room) >= needed:
+        unbroken = with_room
+    stay = unbroken or _last_stand(whole, view)
+    is_cut = not unbroken and not view.live.isdisjoint(stay)
+    if chosen is not None:
+        stay, is_cut = [chosen], True
+    known = dict.fromkeys((*group.joining, *group.away, *group.sync, *stay))
+    # The last members may have been given up long ago: a node that the group only waits for
+    # does not count as a copy.
+    kept = [n for n in known if n in view.candidates or (n in stay and n in view.live)]
+    row = [n for n in kept if n in stay or n not in view.full]
+    return _Standing(group, stay, row, kept, is_cut)
+
+
+def _last_stand(whole: Sequence[int], view: View) -> list[int]:
+    """All that hold the PG failed at once: keep one that is already back, or all until one is.
+
+    Choosing one that is down would mean waiting for a node that may never return.
+    """
+    back = [n for n in whole if n in view.live]
+    return back[:1] or list(whole)
+
+
+def _next_group(
+    standing: _Standing, placed: Sequence[int], copies: int, view: View
+) -> PlacementGroup:
+    group, stay = standing.group, standing.stay
+    # Too few places for all copies (draining, weight 0): the current members keep the PG.
+    extra = [n for n in stay if n not in placed and not (placed and n in view.removed)]
+    targets = [*placed, *extra][: max(copies, len(placed))]
+    joining = tuple(n for n in targets if n in view.live and n not in stay)
+    away = tuple(n for n in targets if n not in view.live and n not in stay)
+    leavers = [n for n in stay if n not in targets]
+    if not joining and not away:
+        leavers = []
+    sync = (*(n for n in targets if n in stay), *leavers)
+    following = replace(group, sync=sync, joining=joining, away=away)
+    if _roles(following) == _roles(group):
+        following = group
+    members = following.members
+    has_stepped_back = not set(group.sync).isdisjoint(following.joining)
+    if (
+        has_stepped_back
+        or set(members) != set(group.members)
+        or not view.renewed.isdisjoint(members)
+    ):
+        following = replace(following, changed=view.epoch)
+    if standing.is_cut:
+        following = replace(following, lost=view.epoch)
+    return following
+
+
+def _roles(group: PlacementGroup) -> tuple[set[int], set[int], set[int]]:
+    return set(group.sync), set(group.joining), set(group.away)

@@ -1,0 +1,86 @@
+"""Placement of large pools: computed between decisions, in time slices, and kept (I16).
+
+Always holds:
+- A plan is kept while its pool has the same candidates and size. A node that is merely down stays
+  a candidate, so neither its death nor its return computes anything.
+- No decision waits for a plan. Until it is ready, groups lose and regain members as ever, but get
+  no other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from sheepfs.core.placement import Candidate, Plan, Rows, placing, plan_now
+from sheepfs.turns import Turn
+
+AT_ONCE = 1536
+"""A pool with at most so many copies or shards of groups is placed within the decision."""
+
+
+Plans = Callable[[Hashable], Plan]
+"""Gives the source of a pool's targets."""
+
+
+@dataclass(slots=True)
+class _Plan:
+    question: tuple[Mapping[int, Candidate], int, int]
+    previous: Rows
+    targets: Rows | None = None
+
+
+class Planner:
+    """One term's plans. `on_ready` is called when there is a new one."""
+
+    def __init__(self, on_ready: Callable[[], None]) -> None:
+        self.made = 0
+        """How many plans have been computed."""
+        self._on_ready = on_ready
+        self._plans: dict[Hashable, _Plan] = {}
+        self._asked = trio.Event()
+
+    def __call__(self, name: Hashable) -> Plan:
+        """Return the source of a pool's targets."""
+        return partial(self._plan, name)
+
+    def _plan(
+        self,
+        name: Hashable,
+        nodes: Mapping[int, Candidate],
+        copies: int,
+        count: int,
+        previous: Callable[[], Rows],
+    ) -> Rows | None:
+        """Return a pool's targets, as `plan_now` does; None while they are being computed."""
+        if copies * count <= AT_ONCE:
+            self._plans.pop(name, None)
+            return plan_now(nodes, copies, count, previous)
+        known = self._plans.get(name)
+        if known is None or known.question != (nodes, copies, count):
+            known = self._plans[name] = _Plan((nodes, copies, count), previous())
+            self._asked.set()
+        return known.targets
+
+    async def run(self) -> None:
+        """Compute the plans that are asked for, until cancelled."""
+        while True:
+            await self._asked.wait()
+            self._asked = trio.Event()
+            for name, plan in list(self._plans.items()):
+                if plan.targets is None:
+                    await self._compute(name, plan)
+
+    async def _compute(self, name: Hashable, plan: _Plan) -> None:
+        turn = Turn()
+        for targets in placing(*plan.question, plan.previous):
+            await turn.give_way()
+            if self._plans.get(name) is not plan:
+                return
+            plan.targets = targets
+        plan.previous = ()
+        self.made += 1
+        self._on_ready()
