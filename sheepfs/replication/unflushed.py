@@ -19,6 +19,7 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import FencedError, LostWritesError, Status
+from sheepfs.core.splitting import regrouped
 from sheepfs.core.wire import Header
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link, describe
@@ -129,7 +130,7 @@ class Unflushed:
 
     def add(self, state: ObjectState) -> None:
         """An object has changed, on all its members or some."""
-        self.groups.add(state.group)
+        self.groups.add(self.replicator.router.map.place(state.oid))
         self.layers.add(state.layer)
         state.flush = self._begun
 
@@ -164,6 +165,14 @@ class Unflushed:
             self.lose(lost)
         if not self.lost:
             self.on_intact(new.epoch)
+
+    def regroup(self, old: ClusterMap, new: ClusterMap) -> None:
+        """Follow a split: any child of a group may have its unflushed changes."""
+        for groups in (self.groups, self._flushing, self.lost):
+            # In place, since a flush in flight has the same set.
+            now = regrouped(groups, old, new)
+            groups.clear()
+            groups.update(now)
 
     def lose(self, groups: set[Group]) -> None:
         """Every member that had the unflushed changes of these groups is lost."""

@@ -243,9 +243,10 @@ class GroupPass:
         policy = await self._policies.of_layer(layer_of(infos[0].oid))
         policy = policy or ColdPolicy(pool_of_pack(pack))
         cluster_map, pg = self._replica.gate.map, self._group[1]
-        # This is how cold data spreads after a split. In a hold, the old pack would stay too.
-        is_at_home = stripe_of(cluster_map, pg, pack) == pg
-        is_placed = policy.pool == pool_of_pack(pack) and (is_at_home or bool(cluster_map.restore))
+        # This is how cold data spreads after a split. That needs room, and a hold frees none.
+        is_to_move = stripe_of(cluster_map, pg, pack) != pg
+        is_to_move &= not (self._is_urgent or cluster_map.restore)
+        is_placed = policy.pool == pool_of_pack(pack) and not is_to_move
         state = hash((pack, *(info[:3] for info in infos)))
         at = bisect_left(self._sound, state)
         if is_placed and state in self._sound[at : at + 1]:

@@ -176,7 +176,7 @@ class Scrubber:
 
     async def _check(self, work: Pass) -> None:
         """Continue a deep pass."""
-        number = work.number
+        number, splits = work.number, self._replica.gate.map.splits
         for pool, pg in work.left_of(self._groups(self._selfcheck.is_mine)):
             here = work.position
             done = here.oid if here is not None and here[:2] == (pool, pg) else -1
@@ -189,6 +189,8 @@ class Scrubber:
                     return
             work.advance(number, Position(pool, pg, END_OF_GROUP))
             await trio.lowlevel.checkpoint()
+            if self._replica.gate.map.splits != splits:
+                return  # The new groups have higher numbers, so they are still to come.
         await trio.to_thread.run_sync(self._replica.store.directory.repair_tokens)
         self._finish(Kind.DEEP, number)
 
@@ -203,7 +205,7 @@ class Scrubber:
 
     async def _compare(self, work: Pass) -> None:
         """Continue a light pass."""
-        number = work.number
+        number, splits = work.number, self._replica.gate.map.splits
         if self._skipped.number != number:
             self._skipped = _Skipped(number)
         left_out, left_to_holders = self._skipped.groups, self._skipped.objects
@@ -220,7 +222,7 @@ class Scrubber:
                 left_out.append(group)
             work.advance(number, Position(*group, END_OF_GROUP))
             await self._save_now_and_then()
-            if self._is_interrupted(Kind.LIGHT, number):
+            if self._is_interrupted(Kind.LIGHT, number) or self._replica.gate.map.splits != splits:
                 return
         mine = set(self._groups(self._agreement.is_mine))
         left_out = [g for g in left_out if g in mine and not await compare(g)]
