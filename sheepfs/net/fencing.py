@@ -129,17 +129,14 @@ def _missing(
     router: Router, done: set[tuple[int, int]], used: Collection[int] | None
 ) -> list[tuple[int, int]]:
     """Return the nodes that may serve the VDI and have not refused the old holder yet."""
-    members = {
-        node
-        for copies, groups in router.map.pools.items()
-        if used is None or copies in used
-        for group in groups
-        for node in group.members
-    }
+
+    def is_member(node: int) -> bool:
+        return any(used is None or pool in used for pool, _ in router.map.groups_of(node))
+
     return [
         (node.id, node.incarnation)
         for node in router.map.nodes.values()
-        if (not _is_out(router, node.id) or node.id in members)
+        if (not _is_out(router, node.id) or is_member(node.id))
         and (node.id, node.incarnation) not in done
     ]
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
@@ -24,7 +24,7 @@ from typing import Any
 
 import trio
 
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
@@ -33,8 +33,9 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.map_delta import changed_rows
 from sheepfs.core.splitting import groups_of_stripe
-from sheepfs.core.stripes import Stripe
+from sheepfs.core.stripes import ColdPool, Stripe
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
@@ -114,7 +115,9 @@ class ShardRecovery:
         self._gate = replica.gate
         self._tell_filled = tell_filled
         self._states: dict[Group, _State] = defaultdict(_State)
-        self._known: dict[Group, Stripe] | None = None
+        self._known: Mapping[int, ColdPool] | None = None
+        self._unsettled: set[Group] = set()
+        """Includes each stripe that is not settled as it is now."""
         self._to_count: set[Group] = set()
         self._progress = Progress()
         self._cleared: set[int] = set()
@@ -126,14 +129,18 @@ class ShardRecovery:
     def map_changed(self) -> None:
         """Look at the stripes again."""
         if self._gate.is_known:
-            known, self._known = self._known, self._stripes()
-            up = up_nodes(self._gate.map) if self._known else set()
-            for group, stripe in self._known.items():
-                if known is not None and group not in known and not self._gate.map.restore:
-                    self._states[group].missing = 0  # A new pool has no packs.
-                if known is None or known.get(group) != stripe:
-                    self._to_count.add(group)
-                if (state := self._states[group]).unheard & up:
+            cluster_map = self._gate.map
+            known, self._known = self._known, cluster_map.cold
+            for number, pool in cluster_map.cold.items():
+                before = known[number].stripes if known and number in known else ()
+                for pg in changed_rows(before, pool.stripes):
+                    if known is not None and pg >= len(before) and not cluster_map.restore:
+                        self._states[number, pg].missing = 0  # A new stripe has no packs.
+                    self._to_count.add((number, pg))
+                    self._unsettled.add((number, pg))
+            for group in self._stripes():
+                state = self._states[group]
+                if any(_is_up(cluster_map, node) for node in state.unheard):
                     state.missing, state.unheard = None, set()
                     self._look_again(group)
         if self._gate.map.cold or self._gate.map.deleted_cold - self._cleared:
@@ -141,6 +148,7 @@ class ShardRecovery:
 
     def _look_again(self, group: Group, sources: Collection[int] = ()) -> None:
         self._states[group].unsettle()
+        self._unsettled.add(group)
         self._states[group].sources.update(sources)
         self._to_count.add(group)
         self._wake.set()
@@ -152,6 +160,7 @@ class ShardRecovery:
             self._found += 1
             self.on_found()
             self._states[name.group].unsettle()
+            self._unsettled.add(name.group)
             self._wake.set()
 
     def _count_repair(self) -> None:
@@ -197,8 +206,16 @@ class ShardRecovery:
         }
 
     def _stripes(self) -> dict[Group, Stripe]:
-        pools = sorted(self._gate.map.cold.items())
-        return {(n, pg): stripe for n, pool in pools for pg, stripe in enumerate(pool.stripes)}
+        """Return this node's stripes, and those of which it may have strays."""
+        pools = self._gate.map.cold
+        groups = self._unsettled.union(self._gate.map.stripes_of(self._gate.node))
+        if self._known is not pools:  # The map does not name this run.
+            groups = {(n, pg) for n, pool in pools.items() for pg in range(len(pool.stripes))}
+        return {
+            (n, pg): pools[n].stripes[pg]
+            for n, pg in sorted(groups)
+            if n in pools and pg < len(pools[n].stripes)
+        }
 
     def groups(self) -> list[Group]:
         """Return (pool, pg) of the stripes in which this node has a filled slot."""
@@ -239,6 +256,7 @@ class ShardRecovery:
         """Settle the stripes that need it, unfilled slots first; return whether all is done."""
         await self._count_due()
         due = [(g, s) for g, s in self._stripes().items() if self._states[g].settled != s]
+        self._unsettled = {group for group, _ in due}
         due.sort(
             key=lambda each: (not self._is_filling(each[1]), not self._states[each[0]].missing)
         )
@@ -296,6 +314,7 @@ class ShardRecovery:
     async def _count(self, group: Group, state: _State) -> tuple[StripeListing, list[ShardName]]:
         """List a stripe, and note its gaps; also return what this node's slot lacks."""
         self._to_count.discard(group)
+        self._unsettled.add(group)
         cluster_map, repair = self._gate.map, self._repair
         if group[0] not in cluster_map.cold:
             raise RetryableError(f"cold pool {group[0]} is gone")
@@ -472,6 +491,10 @@ class ShardRecovery:
                 self._repair.forget(name)
         self._local.damage.solved(pack, SHARD)
         return size
+
+
+def _is_up(cluster_map: ClusterMap, node: int) -> bool:
+    return node in cluster_map.nodes and cluster_map.nodes[node].state is not NodeState.DOWN
 
 
 def _filled_by(stripe: Stripe) -> set[int]:

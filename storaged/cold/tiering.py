@@ -247,26 +247,26 @@ class Tiering:
         # A node that has started may have come back without its shards.
         self.census.count.counted.intersection_update(former if runs <= self._runs else ())
         self._runs = runs
-        for copies, groups in cluster_map.pools.items():
-            for pg, members in enumerate(groups):
-                if members.sync[:1] != (gate.node,):
-                    continue
-                tended = former.get((copies, pg)) or _Tended(_Chore(), _Chore())
-                self._groups[copies, pg] = tended
-                stripes = tuple(pool.stripes[pg] for pool in cluster_map.cold.values())
-                surroundings = (
-                    members.changed,
-                    members.sync,
-                    members.away,
-                    stripes,
-                    runs,
-                    len(nodes),
-                    cluster_map.restore,
-                )
-                if surroundings != tended.surroundings:
-                    tended.surroundings = surroundings
-                    tended.packing.wake()
-                    tended.census.wake()
+        for copies, pg in cluster_map.groups_of(gate.node):
+            members = cluster_map.pools[copies][pg]
+            if members.sync[:1] != (gate.node,):
+                continue
+            tended = former.get((copies, pg)) or _Tended(_Chore(), _Chore())
+            self._groups[copies, pg] = tended
+            stripes = tuple(pool.stripes[pg] for pool in cluster_map.cold.values())
+            surroundings = (
+                members.changed,
+                members.sync,
+                members.away,
+                stripes,
+                runs,
+                len(nodes),
+                cluster_map.restore,
+            )
+            if surroundings != tended.surroundings:
+                tended.surroundings = surroundings
+                tended.packing.wake()
+                tended.census.wake()
 
     async def _pass(self, group: Group, tended: _Tended, look_s: float) -> bool:
         """Give a group its pass; return whether it has more to do."""

@@ -136,18 +136,18 @@ class Peering:
         elif before.splits != gate.map.splits:
             self._split_waits(before)
             before = as_if_split(before, gate.map)
-        for pool, groups in gate.map.pools.items():
-            for pg, members in enumerate(groups):
-                group = pool, pg
-                if gate.node not in members.sync:
-                    self._waits.pop(group, None)
-                    gate.peering.pop(group, None)
-                elif (epoch := self._taken_over(group, before)) or before is None:
-                    self._begin(group, _Wait(self._began, trio.current_time(), taken_over=epoch))
-                elif pool not in before.pools:
-                    self._record(group)
-                elif group not in gate.peering:
-                    self._follow(group, before)
+        for group in sorted({*gate.map.groups_of(gate.node), *self._waits, *gate.peering}):
+            pool, pg = group
+            groups = gate.map.pools.get(pool, ())
+            if pg >= len(groups) or gate.node not in groups[pg].sync:
+                self._waits.pop(group, None)
+                gate.peering.pop(group, None)
+            elif (epoch := self._taken_over(group, before)) or before is None:
+                self._begin(group, _Wait(self._began, trio.current_time(), taken_over=epoch))
+            elif pool not in before.pools:
+                self._record(group)
+            elif group not in gate.peering:
+                self._follow(group, before)
         for group, baselines in list(self._notes.baselines.items()):
             sync = self._members(group).sync if group[0] in gate.map.pools else ()
             left = {n: b for n, b in baselines.items() if n in gate.map.nodes and n not in sync}

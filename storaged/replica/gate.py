@@ -79,10 +79,10 @@ class Gate:
         self.serving: set[tuple[int, int]] = set()
         known = cluster_map.nodes.get(self.node)
         self.is_known = known is not None and known.incarnation == self.incarnation
-        self._groups: dict[int, list[tuple[int, Role | None, bool]]] = {
-            pool: [(group.changed, _role_of(group, self.node), False) for group in groups]
-            for pool, groups in cluster_map.pools.items()
+        self._groups: dict[int, dict[int, tuple[int, Role | None, bool]]] = {
+            pool: {} for pool in cluster_map.pools
         }
+        """Filled as requests come: a node sees few of a large cluster's groups."""
 
     def set_incarnation(self, incarnation: int) -> None:
         """Say which run this is, once it has announced itself."""
@@ -104,10 +104,8 @@ class Gate:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._epoch}")
         try:
             changed, role, is_used = self._groups[header.pool][header.pg]
-        except (KeyError, IndexError):
-            raise Refusal(
-                Status.BAD_REQUEST, f"there is no group {header.pg} in pool {header.pool}"
-            ) from None
+        except KeyError:
+            changed, role, is_used = self._look_up(header.pool, header.pg)
         if epoch < changed:
             raise Refusal(Status.STALE_EPOCH, f"group {header.pg} changed in epoch {changed}")
         if role is None:
@@ -124,6 +122,13 @@ class Gate:
                 self.serving.add(group)
                 self.on_first_use(group)
         return role
+
+    def _look_up(self, pool: int, pg: int) -> tuple[int, Role | None, bool]:
+        groups = self.map.pools.get(pool, ())
+        if pg >= len(groups):
+            raise Refusal(Status.BAD_REQUEST, f"there is no group {pg} in pool {pool}") from None
+        found = self._groups[pool][pg] = groups[pg].changed, _role_of(groups[pg], self.node), False
+        return found
 
     def _check_unwritten(self, header: Header, role: Role) -> None:
         """Keep a group's mark true (sheepfs.core.unwritten)."""
@@ -161,7 +166,7 @@ class Gate:
     def place_of(self, oid: int) -> tuple[int, int]:
         """Return an object's pool and placement group; group 0 if there is no such pool."""
         pool = pool_of(oid)
-        return pool, pg_of(oid, len(self._groups.get(pool, ())) or 1)
+        return pool, pg_of(oid, len(self.map.pools.get(pool, ())) or 1)
 
     def group_of(self, oid: int) -> PlacementGroup:
         """Return the members of an object's placement group."""

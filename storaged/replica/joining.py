@@ -93,9 +93,8 @@ class Joins:
         node = self._gate.node
         joins = [
             self.of_group(pool, pg)
-            for pool, groups in self._gate.map.pools.items()
-            for pg, group in enumerate(groups)
-            if node in group.joining
+            for pool, pg in self._gate.map.groups_of(node)
+            if node in self._gate.map.pools[pool][pg].joining
         ]
         self._joins = {join.group[:2]: join for join in joins}
         return joins
