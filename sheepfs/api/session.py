@@ -7,7 +7,6 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 import trio
@@ -23,6 +22,7 @@ from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.restored import refuse_restored
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.link import Link, connect_node
 from sheepfs.net.router import MANY_LINKS
@@ -85,19 +85,18 @@ class Session:
 
     async def cluster_map(self) -> ClusterMap:
         """Read the map; epoch 0 when no leader has made one yet."""
-        found = await self.store.get(self.keys.map)
-        return await self._map_of(found.value) if found else ClusterMap(0, self.config.cluster)
+        found = await read_map(self.store, self.keys)
+        return await self._map_of(found.map) if found else ClusterMap(0, self.config.cluster)
 
     async def known_map(self) -> tuple[ClusterMap, int]:
         """Read the map and its mod_revision. Raises UnreachableError: there is none yet."""
-        found = await self.store.get(self.keys.map)
+        found = await read_map(self.store, self.keys)
         if found is None:
             raise UnreachableError("the cluster has no map yet: no storage daemon has joined")
-        return await self._map_of(found.value), found.mod_revision
+        return await self._map_of(found.map), found.revision
 
-    async def _map_of(self, content: bytes) -> ClusterMap:
-        """Decode the map. A pool counts from its first disk on, before any leader says so."""
-        found = _decoded(content)
+    async def _map_of(self, found: ClusterMap) -> ClusterMap:
+        """Count a pool from its first disk on, before any leader says so."""
         if not found.retired:
             return found
         wanted = {kv.key for kv in (await self.store.list(self.keys.pools))[0]}
@@ -172,12 +171,6 @@ class Session:
         if len(asked) >= MANY_LINKS:
             raise_open_files()
         return {node.id: answer for node, answer in await gather(ask, asked)}
-
-
-@lru_cache(maxsize=1)
-def _decoded(content: bytes) -> ClusterMap:
-    """Decode a map. Cached, because polling mostly finds it unchanged."""
-    return ClusterMap.decode(content)
 
 
 async def ask_node(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
-from functools import lru_cache
 
 import trio
 
@@ -22,6 +21,7 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.restored import refuse_restored
 from sheepfs.metadata.store import Store
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.monitoring.logs import watch_slow
 from sheepfs.net.observer import Observer
 from sheepfs.net.router import Router
@@ -33,14 +33,10 @@ DIAL_ALL_AFTER_S = 2.0
 """If no heartbeat peer answers: all of them may be dead, and not voted out."""
 
 
-_decode_map = lru_cache(maxsize=1)(ClusterMap.decode)
-"""The map is polled much more often than it changes."""
-
-
-async def fetch_map(store: Store, keys: Keys) -> ClusterMap | None:
-    """Read the cluster map from etcd."""
-    found = await store.get(keys.map)
-    return None if found is None else _decode_map(found.value)
+async def fetch_map(store: Store, keys: Keys, known: ClusterMap | None = None) -> ClusterMap | None:
+    """Read the cluster map from etcd, as far as it differs from `known`."""
+    found = await read_map(store, keys, known)
+    return None if found is None else found.map
 
 
 @asynccontextmanager
@@ -58,7 +54,9 @@ async def join(
     store.trust(keys.fencing)
     catalog = Catalog(store, keys)
     config = await catalog.config()
-    router = Router(config.cluster, lambda: fetch_map(store, keys), network=network)
+    router: Router = Router(
+        config.cluster, lambda: fetch_map(store, keys, router.map), network=network
+    )
     first = await fetch_map(store, keys)
     if first is not None:
         router.take_map(first)

@@ -39,7 +39,12 @@ from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_ranges import Pages, end_of, key_value, read_history
 from sheepfs.metadata.etcd_space import make_room
 from sheepfs.metadata.etcd_survey import MOMENT_S, are_one, identify, survey
-from sheepfs.metadata.etcd_transaction import PART_FAILED, encode_key, encode_transaction
+from sheepfs.metadata.etcd_transaction import (
+    PART_FAILED,
+    encode_key,
+    encode_transaction,
+    read_if_changed,
+)
 from sheepfs.metadata.etcd_watch import WatchStream, reason_of
 from sheepfs.metadata.history import History, WentBackError
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
@@ -184,8 +189,15 @@ class Etcd:
             if not pages.advance(encode_key(first), encode_key(last), has_more):
                 return found, revision
 
-    async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
+    async def read(
+        self,
+        keys: Sequence[str],
+        prefixes: Sequence[str],
+        after: int,
+        known: KeyValue | None = None,
+    ) -> Reading:
         """Read some keys, and what has changed, in one snapshot (see Store)."""
+        keys = [key for key in keys if known is None or key != known.key]
 
         def call(member: Member, client: Any, timeout_s: float) -> Reading:
             until = time.monotonic() + timeout_s
@@ -201,8 +213,12 @@ class Etcd:
                 for key in keys[first : first + _READS]:
                     operation = request.success.add().request_range
                     operation.key, operation.revision = encode_key(key), revision
+                if known and not first:
+                    read_if_changed(request, known)
                 left_s = max(until - time.monotonic(), 0)
                 reply = member.linear(client.kvstub.Txn, request, left_s)
+                if known and not first and reply.succeeded:
+                    found.append(known)
                 revision = revision or reply.header.revision
                 answers = [map(key_value, r.response_range.kvs) for r in reply.responses]
                 ranges = 0 if first else len(prefixes)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
+from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.metadata.etcd_member import etcdrpc
 
 _LIMIT = 128
@@ -43,6 +43,13 @@ def encode_transaction(txn: Transaction) -> Any:
         invalid.ignore_value = True
     _fill(request, txn.conditions[-_OUTER:], txn.changes[-_OUTER:])
     return request
+
+
+def read_if_changed(request: Any, known: KeyValue) -> None:
+    """Add a key to a request of reads. If the request succeeds, it is unchanged and left out."""
+    _fill(request, [Unchanged(known.key, known.mod_revision)], [])
+    request.failure.extend(request.success)
+    request.failure.add().request_range.key = encode_key(known.key)
 
 
 def _fill(request: Any, conditions: Sequence[Unchanged], changes: Sequence[Put | Delete]) -> None:

@@ -16,16 +16,17 @@ from dataclasses import replace
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Put, Transaction, Unchanged
+from sheepfs.core.kv import Put
 from sheepfs.core.records import ClassesRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata.store import Store
+from sheepfs.metadata.stored_map import read_map, write_map
 
 
 async def check_in(store: Store, keys: Keys, seen: HighestSeen, saved: ClusterMap | None) -> None:
     """Add what a data directory knows to a restored map. Raises SheepError; safe to repeat."""
-    while found := await store.get(keys.map):
-        current = base = ClusterMap.decode(found.value)
+    while found := await read_map(store, keys):
+        current = base = found.map
         if current.restore is None or seen.epoch >= current.restore.epoch:
             return
         epoch, before = current.epoch + 1, current.restore
@@ -39,8 +40,8 @@ async def check_in(store: Store, keys: Keys, seen: HighestSeen, saved: ClusterMa
             return
         if current.awaits_saved_maps:
             restore = restore._replace(open_in=epoch)
-        changes.append(Put(keys.map, replace(base, epoch=epoch, restore=restore).encoded))
-        if await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], changes)):
+        following = replace(base, epoch=epoch, restore=restore)
+        if await write_map(store, keys, found, following, changes=changes):
             return
 
 
@@ -83,14 +84,13 @@ async def release(store: Store, keys: Keys, accepted: Collection[str] | None = N
 
     Raises SheepError; safe to repeat.
     """
-    while found := await store.get(keys.map):
-        current = ClusterMap.decode(found.value)
+    while found := await read_map(store, keys):
+        current = found.map
         if current.restore is None:
             break
         if accepted is not None and set(reasons_to_hold(current)).difference(accepted):
             return False
-        put = Put(keys.map, replace(current, restore=None).with_changes().encoded)
-        await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], [put]))
+        await write_map(store, keys, found, replace(current, restore=None).with_changes())
     return True
 
 
@@ -106,9 +106,8 @@ async def release_if_settled(store: Store, keys: Keys, cluster_map: ClusterMap) 
 
 async def stop_waiting(store: Store, keys: Keys) -> None:
     """Let the leader go on with the newest map so far; the hold stays. Raises SheepError."""
-    while found := await store.get(keys.map):
-        current = ClusterMap.decode(found.value)
+    while found := await read_map(store, keys):
+        current = found.map
         if not current.awaits_saved_maps:
             return
-        put = Put(keys.map, current.with_changes().encoded)
-        await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], [put]))
+        await write_map(store, keys, found, current.with_changes())

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.keys import Keys
+from sheepfs.core.map_log import epoch_of
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata.store import Store
@@ -30,7 +30,7 @@ async def numbers_of(store: Store, keys: Keys) -> HighestSeen:
     """
     fencing = await Records(store, keys).get(keys.fencing, FencingRecord) or FencingRecord()
     found, revision = await store.list(keys.map)
-    epochs = [ClusterMap.decode(kv.value).epoch for kv in found if kv.key == keys.map]
+    epochs = [epoch_of(kv.value) for kv in found if kv.key == keys.map]
     counter = await store.get(keys.counter("layer"))
     try:
         layer = 0 if counter is None else int(counter.value)

@@ -104,8 +104,18 @@ class Store(Protocol):
         """Read all keys that start with `prefix`, by key, and the revision of this snapshot."""
         ...
 
-    async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
-        """Read some keys, and all below prefixes that changed after a revision, in one snapshot."""
+    async def read(
+        self,
+        keys: Sequence[str],
+        prefixes: Sequence[str],
+        after: int,
+        known: KeyValue | None = None,
+    ) -> Reading:
+        """Read some keys, and all below prefixes that changed after a revision, in one snapshot.
+
+        Args:
+            known: one of `keys` as it was read before. It is sent only if it has changed since.
+        """
         ...
 
     async def replay(self, first: int, last: int) -> Sequence[Revision]:

@@ -5,21 +5,25 @@ Always holds:
   Until then no daemon creates or serves a cluster of that name.
 - Accepting what an etcd holds is one transaction: either all counters advance as after an import,
   or none does.
+- An export has the whole cluster map in `map`, however etcd stores it.
 - An interrupted import resumes only with the same file, and only over keys that it wrote itself.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.map_log import HEAD, plan_write, with_whole_map
 from sheepfs.core.metadata_export import Export, imported
 from sheepfs.core.records import ClusterConfig, ImportRecord
 from sheepfs.metadata.store import Store
+from sheepfs.metadata.stored_map import as_changes, commit_staged
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +68,7 @@ async def _read(store: Store, keys: Keys, created: float) -> tuple[Export, dict[
         raise UsageError(f"there is no cluster called {name!r} in this etcd")
     cluster = ClusterConfig.decode(values[keys.config]).cluster
     plain = {key.removeprefix(keys.root): value for key, value in values.items()}
-    export = Export(cluster, name, created, revision, plain)
+    export = Export(cluster, name, created, revision, with_whole_map(plain))
     export.check()
     return export, {kv.key: kv for kv in found}
 
@@ -85,7 +89,10 @@ async def import_metadata(
         UnreachableError: etcd does not answer; retry.
         SheepError: somebody else changes these keys.
     """
-    wanted = {keys.root + key: value for key, value in imported(export).items()}
+    values = imported(export)
+    write = plan_write(ClusterMap.decode(values[HEAD]))
+    values |= {**write.staged, **write.puts}
+    wanted = {keys.root + key: value for key, value in values.items()}
     marker, present = await _begin(store, keys, export, wanted, started)
     config = wanted.pop(keys.config)
     for batch in _batches({k: v for k, v in wanted.items() if k not in present}):
@@ -197,10 +204,12 @@ class Acceptance:
     Attributes:
         export: what etcd holds.
         change: advances all counters, provided that nothing changed and there is no leader.
+        staged: parts of a large cluster map, which are put before that.
     """
 
     export: Export
     change: Transaction
+    staged: Sequence[Put] = ()
 
 
 async def propose_acceptance(store: Store, keys: Keys, created: float) -> Acceptance:
@@ -221,16 +230,19 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
             " ran when etcd's data were saved, is gone from etcd after a few seconds"
         )
     wanted = {keys.root + key: value for key, value in imported(export).items()}
+    head = there[keys.map].value if keys.map in there else b""
+    staged, changes = as_changes(keys, plan_write(ClusterMap.decode(wanted.pop(keys.map)), head))
     changed = {
         key: value for key, value in wanted.items() if key not in there or there[key].value != value
     }
     # Allocating an id changes a counter, and running daemons soon elect a leader.
     conditions = [
         Unchanged(key, there[key].mod_revision if key in there else 0)
-        for key in (*changed, keys.config)
+        for key in (*changed, keys.map, keys.config)
     ]
     conditions += [Unchanged(keys.importing, 0), Unchanged(keys.leader, 0)]
-    return Acceptance(export, Transaction(conditions, [Put(*item) for item in changed.items()]))
+    changes += [Put(*item) for item in changed.items()]
+    return Acceptance(export, Transaction(conditions, changes), staged)
 
 
 async def accept(store: Store, acceptance: Acceptance) -> None:
@@ -240,7 +252,7 @@ async def accept(store: Store, acceptance: Acceptance) -> None:
         SheepError: it was changed since it was read; nothing was done.
         UnreachableError: etcd does not answer: it may have happened. Safe to retry.
     """
-    if await store.commit(acceptance.change) is None:
+    if await commit_staged(store, acceptance.staged, acceptance.change) is None:
         raise SheepError("etcd was changed meanwhile, and nothing was accepted: look again")
 
 

@@ -28,6 +28,7 @@ from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, LeaderRecord
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.tasks import tick_after
 from storaged.leader.complaints import Complaints
 from storaged.leader.ejection import lags
@@ -246,12 +247,12 @@ class Election:
         if has_led and not self._liveness.has_answered(run, self._leader_since):
             return False
         # Behind a firewall the leader votes this node out at this very moment: ask etcd.
-        found = await self._store.get(self._keys.map)
-        me = ClusterMap.decode(found.value).nodes.get(self._announcer.node) if found else None
+        found = await read_map(self._store, self._keys)
+        me = found.map.nodes.get(self._announcer.node) if found else None
         if me is not None and me.state is NodeState.DOWN:
             return False
         log.warning("leader %d at %s is gone", leader.node, leader.address)
-        same_map = Unchanged(self._keys.map, found.mod_revision if found else 0)
+        same_map = Unchanged(self._keys.map, found.revision if found else 0)
         return await self._claim(key.mod_revision, same_map)
 
     async def _ping_leader(self, run: Run) -> None:

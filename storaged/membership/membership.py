@@ -28,9 +28,11 @@ from sheepfs.core.errors import SheepError, UnreachableError, UsageError, WrongC
 from sheepfs.core.features import CLASSES, FEATURES
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
+from sheepfs.core.map_delta import record_delta
 from sheepfs.core.records import AliveRecord, ClusterConfig, NodeRecord, NodeWish
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper, Store
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transfer import refuse_half_done
 from sheepfs.monitoring.logs import Complaint
 from storaged.settings import follow
@@ -140,8 +142,8 @@ async def refuse_removed(store: Store, keys: Keys, node: int) -> None:
     found = await store.get(keys.wish(node))
     if found is None or not NodeWish.decode(found.value).removed:
         return
-    current = await store.get(keys.map)
-    if current is None or node not in ClusterMap.decode(current.value).nodes:
+    current = await read_map(store, keys)
+    if current is None or node not in current.map.nodes:
         raise UsageError(f"node {node} {REMOVED}")
 
 
@@ -344,7 +346,7 @@ class MapFollower:
     ) -> None:
         self.map = ClusterMap(0, cluster)
         self._store = store
-        self._key = keys.map
+        self._keys = keys
         self._on_map = on_map
 
     def take(self, cluster_map: ClusterMap) -> bool:
@@ -354,13 +356,15 @@ class MapFollower:
             return False
         if cluster_map.epoch <= self.map.epoch:
             return False
+        if self.map.epoch and not cluster_map.memo.deltas:
+            record_delta(self.map, cluster_map)  # It came whole, but is passed on as a delta.
         self.map = cluster_map
         self._on_map(cluster_map)
         return True
 
     async def run(self) -> None:
         """Follow `map` in etcd until cancelled."""
-        await follow(self._store, self._key, self.refresh)
+        await follow(self._store, self._keys.map, self.refresh)
 
     async def refresh(self) -> None:
         """Read the map now.
@@ -369,9 +373,7 @@ class MapFollower:
             UnreachableError: etcd does not answer, or went back to an older map.
             ProtocolError: the map is of a format that this version does not know.
         """
-        epoch = self.map.epoch
-        found = await self._store.get(self._key)
-        if found is not None and found.value != self.map.encoded:
-            cluster_map = ClusterMap.decode(found.value)
-            refuse_older_map(cluster_map.epoch, epoch)
-            self.take(cluster_map)
+        known = self.map
+        if found := await read_map(self._store, self._keys, known):
+            refuse_older_map(found.map.epoch, known.epoch)
+            self.take(found.map)

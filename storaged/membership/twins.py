@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import AliveRecord
 from sheepfs.metadata.store import Store
+from sheepfs.metadata.stored_map import read_map
 
 PING_S = 1.0
 RENEWED_AFTER_S = 20.0
@@ -61,7 +61,7 @@ async def refuse_twin(
         if trio.current_time() > give_up:
             raise TwinError(node, other.address)
     # A daemon that has lost etcd, or whose disk hangs, lives without a lease.
-    found = None if own else await store.get(keys.map)
-    if found is not None and (known := ClusterMap.decode(found.value).nodes.get(node)):
+    found = None if own else await read_map(store, keys)
+    if found is not None and (known := found.map.nodes.get(node)):
         await is_over(known.address, known.incarnation)
     return 0

@@ -15,8 +15,8 @@ class CountingEtcd(FakeEtcd):
         self.visited += len(found)
         return found, revision
 
-    async def read(self, keys, prefixes, after):
-        reading = await super().read(keys, prefixes, after)
+    async def read(self, keys, prefixes, after, known=None):
+        reading = await super().read(keys, prefixes, after, known)
         self.visited += len(keys) + reading.total
         return reading
 

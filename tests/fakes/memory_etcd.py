@@ -214,13 +214,21 @@ class FakeEtcd:
         found.sort(key=lambda kv: kv.key.encode(errors="surrogateescape"))
         return found, self.server.revision
 
-    async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
+    async def read(
+        self,
+        keys: Sequence[str],
+        prefixes: Sequence[str],
+        after: int,
+        known: KeyValue | None = None,
+    ) -> Reading:
         await self._call()
         there = self.server.keys
         below = tuple(prefixes)
-        every = [kv for key, kv in there.items() if key.startswith(below)]
+        every = [kv for key, kv in there.items() if key.startswith(below)] if below else []
         changed = [kv for kv in every if kv.mod_revision > after]
         found = [there[key] for key in keys if key in there]
+        if known and known.key in there and there[known.key].mod_revision == known.mod_revision:
+            found[found.index(there[known.key])] = known
         return Reading(found, changed, self.server.revision, len(every))
 
     async def replay(self, first: int, last: int) -> Sequence[Revision]:

@@ -311,6 +311,19 @@ async def test_a_long_list_may_take_longer_than_the_deadline_of_a_call(
         assert len(keys) == 50
 
 
+async def test_read_sends_a_known_key_only_if_it_has_changed(store: Store, root: str) -> None:
+    a, b = root + "a", root + "b"
+    await put(store, a)
+    await put(store, b)
+    known, other = await store.get(a), await store.get(b)
+    assert (await store.read([a], [], 0, known)).found[0] is known
+    for change in Put(root + "c", b""), Put(a, b"new"), Delete(a):
+        await store.commit(Transaction([], [change]))
+        reading = await store.read([a, b], [b], 0, known)
+        assert set(reading.found) == {await store.get(a), other} - {None}
+        assert (reading.changed, reading.total) == ([other], 1)
+
+
 async def test_read_gives_keys_and_what_has_changed_in_one_snapshot(
     store: Store, root: str
 ) -> None:

@@ -68,9 +68,9 @@ def count_requests(put, counts):
         counts["keys read"] += sum("/curves/" not in kv.key for kv in found)
         return found, revision
 
-    def counted_read(self, keys, prefixes, after):
+    def counted_read(self, keys, prefixes, after, known=None):
         counts["keys read"] += len(keys)
-        return read(self, keys, prefixes, after)
+        return read(self, keys, prefixes, after, known)
 
     put(SimEtcd, "read", counted_read)
     put(Connection, "_next_frame", counted_frame)

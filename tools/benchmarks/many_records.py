@@ -31,9 +31,15 @@ class _CountingEtcd(Etcd):
         self.received += len(found)
         return found, revision
 
-    async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
+    async def read(
+        self,
+        keys: Sequence[str],
+        prefixes: Sequence[str],
+        after: int,
+        known: KeyValue | None = None,
+    ) -> Reading:
         """See Store."""
-        reading = await super().read(keys, prefixes, after)
+        reading = await super().read(keys, prefixes, after, known)
         self.received += len(reading.found) + len(reading.changed)
         return reading
 
