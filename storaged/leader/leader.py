@@ -43,6 +43,7 @@ from storaged.leader.epochlog import log_changes, log_losses
 from storaged.leader.liveness import Liveness, Ping
 from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
+from storaged.leader.readmission import Probe, Readmission
 from storaged.leader.relief import Relief
 from storaged.leader.requirements import Requirements, able
 from storaged.leader.view import Inputs
@@ -85,6 +86,7 @@ class Leader:
         rooms: how full nodes are, as far as known.
         older_hosts: as `Server.older_hosts`.
         sample: as `Deputy.sample`.
+        probe: what a run must pass to enter the map.
     """
 
     def __init__(
@@ -105,6 +107,7 @@ class Leader:
         rooms: Callable[[], Mapping[int, Room]] = dict,
         older_hosts: Callable[[], list[str] | None] = list,
         sample: Callable[[], Collection[int] | None] = lambda: None,
+        probe: Probe | None = None,
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
@@ -115,9 +118,8 @@ class Leader:
         self._on_map = on_map
         self._out_after_s, self._peer_wait_s = out_after_s, peer_wait_s
         self._leads_since = 0.0
-        self._served = served
-        self._wall = wall
-        self._rooms = rooms
+        self._served, self._wall, self._rooms = served, wall, rooms
+        self._readmission = Readmission(announcer.node, probe, self._decide_soon)
         self._requirements = Requirements(store, keys, older_hosts)
         self._relief = Relief()
         self._complaints = Complaints()
@@ -168,7 +170,7 @@ class Leader:
         if not self.is_leader:
             return []
         lasting = self._complaints.lasting(self._seen.map, self._seen.patience.slow_s)
-        return lasting + self._requirements.complaints
+        return lasting + self._readmission.complaints + self._requirements.complaints
 
     @property
     def known_leader(self) -> LeaderRecord | None:
@@ -223,6 +225,7 @@ class Leader:
                 wanted = keys.pools, keys.cold_pools, keys.wishes, keys.accepted_loss, keys.settings
                 nursery.start_soon(self._hint, LEAD_POLL_S, keys.leader, keys.alive, *wanted)
                 await nursery.start(self._liveness.run)
+                await nursery.start(self._readmission.run)
                 nursery.start_soon(self._ping_reported)
                 nursery.start_soon(self._decider.planner.run)
                 nursery.start_soon(self._hear_complaints)
@@ -277,7 +280,7 @@ class Leader:
         if self._liveness.is_cut_off(seen.map, alive):
             await self._give_up(CUT_OFF)
             return None
-        if self._election.should_yield(seen.map):
+        if self._election.should_yield(seen.map) or self._readmission.has_failed:
             await self._give_up("is sick: stepping down")
             return None
         if not await self._liveness.can_judge(seen.map, alive):
@@ -290,7 +293,7 @@ class Leader:
         if alive is None or await self._require(seen):
             return
         empty, self._empty = self._empty, None
-        inputs = self._inputs(seen, alive, empty)
+        inputs = await self._inputs(seen, alive, empty)
         decision = self._decider.decide(seen, inputs, trio.current_time())
         if decision is None:
             # While a node is down or sick, or a report waits, time alone may change the decision.
@@ -309,11 +312,12 @@ class Leader:
             self._publish(following)
         self._decider.done(decision, trio.current_time())
 
-    def _inputs(
+    async def _inputs(
         self, seen: EtcdState, alive: Mapping[int, AliveRecord], empty: EmptyPools | None
     ) -> Inputs:
-        unreachable = self._liveness.unreachable(seen.map)
-        sick = self._find_sick()
+        unreachable, sick = await self._readmission.hold_back(
+            seen.map, alive, self._liveness.unreachable(seen.map), self._find_sick()
+        )
         now = trio.current_time()
         self._downtimes.look(seen.map.nodes, now, seen.map.sick)
         return Inputs(
