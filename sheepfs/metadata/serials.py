@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import UsageError
 from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import MAX_SERIAL, next_serial
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft, Records
 
 SWITCH_PATIENCE_S = 15.0
@@ -42,8 +42,8 @@ class Serials:
         return serials
 
     async def _is_switched(self) -> bool:
-        if not self._may_be_wide and (stored := await self._store.get(self._keys.map)):
-            self._may_be_wide = SCALE in ClusterMap.decode(stored.value).requires
+        if not self._may_be_wide and (stored := await read_map(self._store, self._keys)):
+            self._may_be_wide = SCALE in stored.map.requires
         return self._may_be_wide
 
     async def _ask_leader(self, copies: int) -> None:

@@ -13,7 +13,7 @@ from typing import TypeVar
 from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.counters import COUNTERS
-from sheepfs.core.errors import ProtocolError, SheepError, UsageError
+from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
@@ -21,6 +21,7 @@ from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, ClassesRecord, NodeWish, Patience
 from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
+from sheepfs.metadata.stored_map import StoredMap, last_known, resolve
 from storaged.leader.decision import DEFAULT_PATIENCE
 from storaged.leader.reachability import Run
 
@@ -47,7 +48,7 @@ class EtcdState:
     """
 
     map: ClusterMap
-    map_revision: int = 0
+    stored: StoredMap | None = None
     alive: Mapping[int, AliveRecord] = field(default_factory=dict)
     pools: frozenset[int] = frozenset()
     wishes: Mapping[int, NodeWish] = field(default_factory=dict)
@@ -63,13 +64,18 @@ class EtcdState:
     counters: Mapping[str, int] = field(default_factory=dict, compare=False)
     """Each snapshot changes them, which is no reason to decide again."""
 
+    @property
+    def map_revision(self) -> int:
+        """That of the key `map`; 0: there is none."""
+        return self.stored.revision if self.stored else 0
+
 
 async def look(
     store: Store, keys: Keys, known: EtcdState, revision: int | None, complain: Complain
 ) -> EtcdState | None:
     """Read the inputs of a decision; None if the leader key is no longer at `revision`.
 
-    Without a `revision` that key is not checked. An unchanged map is reused from `known`.
+    Without a `revision` that key is not checked. An unchanged map is not sent again.
 
     Raises:
         UnreachableError: etcd does not answer.
@@ -86,8 +92,11 @@ async def look(
         keys.racks,
         keys.counters,
     )
+    head = last.head if (last := last_known(store, keys)) else None
     # One call for everything: an idle cluster is polled as often as a busy one.
-    reading = await store.read((*single, keys.setting("classes"), keys.setting(SETTING)), groups, 0)
+    reading = await store.read(
+        (*single, keys.setting("classes"), keys.setting(SETTING)), groups, 0, head
+    )
     there = {kv.key: kv for kv in reading.found}
 
     def below(prefix: str) -> list[KeyValue]:
@@ -108,10 +117,10 @@ async def look(
             patience = Patience.decode(setting.value)
     except ProtocolError as error:
         complain("cannot read operator settings: %s", error)
-    current, revision = _map(there, keys, known)
+    stored = await _map(store, keys, there)
     return EtcdState(
-        map=current,
-        map_revision=revision,
+        map=stored.map if stored else ClusterMap(0, known.map.cluster),
+        stored=stored,
         alive=alive,
         pools=frozenset(int(copies) for copies in pools if copies in _POOLS),
         wishes=wishes,
@@ -128,16 +137,16 @@ async def look(
     )
 
 
-def _map(there: Mapping[str, KeyValue], keys: Keys, known: EtcdState) -> tuple[ClusterMap, int]:
-    """Return the map and its revision (ProtocolError)."""
+async def _map(store: Store, keys: Keys, there: Mapping[str, KeyValue]) -> StoredMap | None:
     found = there.get(keys.map)
     if found is None:
         if keys.config not in there:
             # A map made from scratch would call members `sync` that do not have the data.
             raise ProtocolError("the cluster is not in etcd any more: was etcd's data lost?")
-        return ClusterMap(0, known.map.cluster), 0
-    is_known = found.mod_revision == known.map_revision
-    return known.map if is_known else ClusterMap.decode(found.value), found.mod_revision
+        return None
+    if stored := await resolve(store, keys, found):
+        return stored
+    raise UnreachableError("the cluster map changed while it was read")
 
 
 def _counters(prefix: str, found: list[KeyValue]) -> dict[str, int]:

@@ -22,6 +22,7 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.features import SCALE
 from sheepfs.core.group_counts import due_splits
 from sheepfs.core.keys import Keys
+from sheepfs.core.map_log import is_large
 from sheepfs.core.records import AliveRecord, HolderRecord
 from sheepfs.metadata.store import Store
 from storaged.leader.observation import EtcdState
@@ -38,7 +39,11 @@ def _more_groups(seen: EtcdState) -> str:
     return "splitting placement groups" if due_splits(seen.map, seen.groups) else ""
 
 
-NEEDS: list[Callable[[EtcdState], str]] = [_more_groups, _fewer_pings]
+def _map_deltas(seen: EtcdState) -> str:
+    return "storing the cluster map as deltas" if is_large(seen.map) else ""
+
+
+NEEDS: list[Callable[[EtcdState], str]] = [_more_groups, _fewer_pings, _map_deltas]
 """Each says what waits for the feature, as in "splitting placement groups", or returns nothing.
 They are asked before every decision."""
 ASK_AGAIN_S = 4.0

@@ -217,7 +217,8 @@ class Announcer:
 
         Such a node has no features in the map, and as the leader it drops those of all others.
         """
-        is_among_older = not all(node.supports(CLASSES) for node in cluster_map.nodes.values())
+        nodes = () if cluster_map.requires else cluster_map.nodes.values()
+        is_among_older = not all(node.supports(CLASSES) for node in nodes)
         if is_among_older != self._is_among_older:
             self._is_among_older = is_among_older
             self._again.set()

@@ -162,10 +162,9 @@ class Scrubber:
 
     def _may_work(self) -> bool:
         """Return whether this node is fully in sync: recovery has priority."""
-        pools = self._replica.gate.map.pools.values()
-        node = self._replica.gate.node
-        joins = any(node in group.joining for groups in pools for group in groups)
-        return self._replica.gate.is_known and not joins
+        gate = self._replica.gate
+        groups = (gate.map.pools[pool][pg] for pool, pg in gate.map.groups_of(gate.node))
+        return gate.is_known and not any(gate.node in group.joining for group in groups)
 
     def _is_interrupted(self, kind: Kind, number: int) -> bool:
         now = trio.current_time()
@@ -235,8 +234,8 @@ class Scrubber:
             log.info("the %s pass is complete", kind)
 
     def _groups(self, is_mine: Callable[[int, int], bool]) -> Groups:
-        pools = self._replica.gate.map.pools
-        groups = [(c, n) for c in sorted(pools) for n in range(len(pools[c])) if is_mine(c, n)]
+        gate = self._replica.gate
+        groups = [group for group in gate.map.groups_of(gate.node) if is_mine(*group)]
         return groups + (self._shards.groups() if self._shards else [])
 
     async def _pace(self, read_bytes: int) -> None:

@@ -24,6 +24,7 @@ from typing import Any, cast
 
 import trio
 
+from fakes.changing_maps import map_in
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
 from sheepfs import turns
@@ -384,7 +385,7 @@ class World:
         if found is None:
             return None
         if found is not self._map[0]:
-            self._map = found, ClusterMap.decode(found.value)
+            self._map = found, map_in(self.etcd, self.keys, self._map[1])
         return self._map[1]
 
     def state_of(self, name: str) -> NodeState:

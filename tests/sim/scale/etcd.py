@@ -74,6 +74,14 @@ def _size(value):
     return 8
 
 
+def _traffic(kind, arguments, result):
+    if kind == "read" and result and len(arguments) > 3:
+        # Of a known key, only the revision is sent.
+        *arguments, known = arguments
+        result = result._replace(found=[0 if kv is known else kv for kv in result.found])
+    return _size((arguments, result))
+
+
 def _metered(kind, method):
     async def call(self, *arguments, **options):
         meter, host, result = self.server.meter, self._host.name, None
@@ -82,9 +90,7 @@ def _metered(kind, method):
             return result
         finally:
             meter.charge("")
-            size = _size((arguments, result))
-            if result and (known := options.get("known")) and known in result.found:
-                size -= len(known.value)  # An unchanged value is not sent.
+            size = _traffic(kind, arguments, result)
             meter.count(ETCD, host, f"etcd {kind}", size, messages=2)
             meter.charge(host)
 
