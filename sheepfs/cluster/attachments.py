@@ -377,9 +377,9 @@ class Attachments:
         """Raise StaleMapError if a node may have a newer map; SheepError if that is unknown."""
         await self._stale.check(Roots(record.family, 0, [RootMap(record.map, record.maps, name)]))
 
-    async def want_reclaim(self, family: int) -> None:
+    async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Ask the leader to reclaim a family's unused objects. Raises SheepError."""
-        await self._catalog.reclaim.add(family)
+        await self._catalog.reclaim.add(family, vdi)
 
     async def lease(self) -> LeaseKeeper:
         """One lease for all VDIs that this mount holds. Raises UnreachableError."""

@@ -28,7 +28,8 @@ class ChangeFeed:
         self.revision = 0
         self._store = store
         self._keys = keys
-        self._voucher = b""
+        self.voucher = b""
+        """The `fencing` record at that revision (see `Store.trust`)."""
         self._last: Revision | None = None
 
     async def begin(self, prefix: str) -> list[KeyValue]:
@@ -36,7 +37,7 @@ class ChangeFeed:
         # First of all: if etcd is restored meanwhile, that is noticed the next time.
         voucher, _ = await self._head()
         found, self.revision = await self._store.list(prefix)
-        self._voucher, self._last = voucher, None
+        self.voucher, self._last = voucher, None
         return found
 
     async def advance(self, apply: Callable[[Revision], None], max_lag: int = MAX_LAG) -> bool:
@@ -45,7 +46,7 @@ class ChangeFeed:
         Cancellation: the next call continues.
         """
         voucher, head = await self._head()
-        if voucher != self._voucher or not 0 <= head - self.revision <= max_lag:
+        if voucher != self.voucher or not 0 <= head - self.revision <= max_lag:
             return False
         while self.revision < head:
             known = [self._last] if self._last else []
@@ -62,6 +63,10 @@ class ChangeFeed:
                 self.revision, self._last = revision.number, revision
                 await turn.give_way()
         return True
+
+    def skip_to(self, revision: int) -> None:
+        """Continue from a revision that the caller has reached in another way."""
+        self.revision, self._last = revision, None
 
     async def _head(self) -> tuple[bytes, int]:
         reading = await self._store.read([self._keys.fencing], [], 0)

@@ -7,17 +7,21 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import trio
 
 from sheepfs.core.kv import KeyValue
+from sheepfs.metadata.change_feed import ChangeFeed
+from sheepfs.metadata.store import Revision
 from sheepfs.metadata.transactions import Records
 from sheepfs.turns import in_turns
 
 KEPT_S = 60.0
 """After a pause this long everything is reread: the changes might not fit into one reply."""
+MANY = 2000
+"""With so many records, history is cheaper than a scan, though etcd sends it up to 0.1 s late."""
 
 _T = TypeVar("_T")
 
@@ -34,11 +38,10 @@ class Followed(Generic[_T]):
         self._prefix = prefix
         self._parse = parse
         self._items: dict[str, _T | None] = {}
-        """By key, in etcd's order; None: it is left out."""
-        self._revision = 0
-        """The revision of the cached items; 0: nothing is cached."""
-        self._voucher = b""
-        """The `fencing` record at that revision (see `Store.trust`)."""
+        """By key; None: it is left out."""
+        self._feed = ChangeFeed(records.store, records.keys)
+        self._is_cached = False
+        self._is_sorted = True
         self._asked_at = float("-inf")
         self._turn = trio.Lock()
 
@@ -48,42 +51,43 @@ class Followed(Generic[_T]):
             now = trio.current_time()
             is_seldom, self._asked_at = now > self._asked_at + KEPT_S, now
             if is_seldom:
-                self._items, self._revision = {}, 0
+                self._items, self._is_cached = {}, False
                 return await self._records.read_all(self._prefix, self._parse)
-            if not self._revision or not await self._follow():
-                await self._begin()
+            if not (self._is_cached and (await self._replay() or await self._scan())):
+                self._items, self._is_cached = {}, False
+                await in_turns(self._take, await self._feed.begin(self._prefix))
+                self._is_cached = self._is_sorted = True
+            if not self._is_sorted:
+                order = sorted(self._items, key=lambda key: key.encode(errors="surrogateescape"))
+                self._items, self._is_sorted = {key: self._items[key] for key in order}, True
             return [item for item in self._items.values() if item is not None]
 
-    async def _begin(self) -> None:
-        """Read all."""
-        store = self._records.store
-        # First of all: if etcd is restored meanwhile, that is noticed the next time.
-        fencing = await store.get(self._records.keys.fencing)
-        found, revision = await store.list(self._prefix)
-        self._items, self._revision = {}, 0
-        await self._take(found)
-        self._voucher, self._revision = fencing.value if fencing else b"", revision
+    async def _replay(self) -> bool:
+        """Catch up through etcd's history, if that is possible and pays."""
+        count = len(self._items)
+        return count >= MANY and await self._feed.advance(self._apply, count // 10)
 
-    async def _follow(self) -> bool:
-        """Fetch the changes; return False if a full read is needed."""
-        fencing = self._records.keys.fencing
-        reading = await self._records.store.read([fencing], [self._prefix], self._revision)
+    async def _scan(self) -> bool:
+        """Have etcd search for the changes; return False if a full read is needed."""
+        fencing, feed = self._records.keys.fencing, self._feed
+        reading = await self._records.store.read([fencing], [self._prefix], feed.revision)
         voucher = reading.found[0].value if reading.found else b""
-        if voucher != self._voucher or reading.revision < self._revision:
+        if voucher != feed.voucher or reading.revision < feed.revision:
             return False  # It was restored from older data.
-        before = len(self._items)
-        await self._take(reading.changed)
+        await in_turns(self._take, reading.changed)
         # Every existing key is cached by now, so equal counts mean that none was deleted.
         if len(self._items) != reading.total:
             return False
-        if len(self._items) > before:
-            order = sorted(self._items, key=lambda key: key.encode(errors="surrogateescape"))
-            self._items = {key: self._items[key] for key in order}
-        self._revision = reading.revision
+        feed.skip_to(reading.revision)
         return True
 
-    async def _take(self, found: Iterable[KeyValue]) -> None:
-        def take(kv: KeyValue) -> None:
-            self._items[kv.key] = self._records.parsed(kv, self._parse)
+    def _apply(self, revision: Revision) -> None:
+        for key in revision.deleted:
+            self._items.pop(key, None)
+        for kv in revision.put:
+            if kv.key.startswith(self._prefix):
+                self._take(kv)
 
-        await in_turns(take, found)
+    def _take(self, kv: KeyValue) -> None:
+        self._is_sorted &= kv.key in self._items
+        self._items[kv.key] = self._records.parsed(kv, self._parse)

@@ -6,6 +6,7 @@ Source: docs/internals/snapshots.md.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 
 from sheepfs.core.kv import Delete, KeyValue, Transaction, Unchanged
@@ -20,11 +21,11 @@ class ReclaimRequests:
         self._records = records
         self._keys = records.keys
 
-    async def add(self, family: int) -> None:
-        """Request a reclaim of a family."""
+    async def add(self, family: int, vdi: int | None = None) -> None:
+        """Request a reclaim of all of a family, or of what one VDI and its snapshots used."""
 
         async def decide(draft: Draft) -> None:
-            draft.put(self._keys.reclaim_family(family))
+            draft.put(self._keys.reclaim_family(family), b"" if vdi is None else b"%d" % vdi)
 
         await self._records.commit(decide)
 
@@ -39,6 +40,19 @@ class ReclaimRequests:
             return int(kv.key.removeprefix(self._keys.reclaim)), kv.mod_revision
 
         return sorted(await self._records.read_all(self._keys.reclaim, parse))
+
+    async def forget(self, layers: Sequence[int], vdis: Sequence[int]) -> bool:
+        """Delete the records of empty layers, and the cold policies of VDIs that have no others.
+
+        Returns:
+            False, with nothing changed, if one of the layers is being built.
+        """
+        keys = self._keys
+        txn = Transaction(
+            [Unchanged(keys.building_layer(layer), 0) for layer in layers],
+            [Delete(key) for key in (*map(keys.layer, layers), *map(keys.cold_policy, vdis))],
+        )
+        return await self._records.store.commit(txn) is not None
 
     async def done(self, family: int, mod_revision: int) -> bool:
         """Remove a request that every node has handled. False: it was renewed meanwhile."""

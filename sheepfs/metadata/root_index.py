@@ -117,6 +117,10 @@ class RootIndex:
         entries = self.families[family].disks.get(disk, {}) if family in self.families else {}
         return [entry for entry in entries.values() if entry.kind is kind]
 
+    def is_building(self, layer: int) -> bool:
+        """Return whether a layer's map is being made."""
+        return self.keys.building_layer(layer) in self._entries
+
     def is_locked(self, vdi: int) -> bool:
         """Return whether a VDI has a holder."""
         return self.keys.lock(vdi) in self._locks

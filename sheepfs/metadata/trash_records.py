@@ -39,9 +39,8 @@ PARTIAL_KEEP_S = 3 * 86400
 """How long an interrupted restore from a backup can be resumed: over a weekend."""
 
 
-def _file_and_id(kv: KeyValue) -> tuple[str, int]:
-    item = TrashRecord.decode(kv.value)
-    return snapshot_file(item.name, item.tag) if item.tag else item.name, item.id
+def _parse(kv: KeyValue) -> tuple[TrashRecord, int]:
+    return TrashRecord.decode(kv.value), kv.mod_revision
 
 
 class TrashRecords:
@@ -51,17 +50,16 @@ class TrashRecords:
         self._records = records
         self._keys = records.keys
         self._names = names
-        self._followed = Followed(records, self._keys.trash, _file_and_id)
+        self._followed = Followed(records, self._keys.trash, _parse)
 
     async def vdis_named(self, name: str) -> list[int]:
         """Return the ids of the VDIs that had a name. Asking often reads only what has changed."""
-        return [item for file, item in await self._followed.all() if file == name]
+        found = await self._followed.all()
+        return [item.id for item, _ in found if item.name == name and not item.tag]
 
     async def all(self) -> list[tuple[TrashRecord, int]]:
         """All that can still be restored, by time, as (record, mod_revision)."""
-        items = await self._records.read_all(
-            self._keys.trash, lambda kv: (TrashRecord.decode(kv.value), kv.mod_revision)
-        )
+        items = await self._followed.all()
         return sorted(items, key=lambda item: (item[0].deleted, item[0].id))
 
     async def find(self, item: int) -> tuple[str, str, VdiRecord | SnapshotRecord] | None:

@@ -54,6 +54,6 @@ class Attacher(Protocol):
         """Raise StaleMapError if a node may have a newer map; SheepError if that is unknown."""
         ...
 
-    async def want_reclaim(self, family: int) -> None:
+    async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Request a reclaim of a family's unused objects."""
         ...

@@ -3,7 +3,7 @@
 A retired pool counts for nothing: not for health, and not when a node is to stop or leave. It stays
 in the map, because mounts and daemons rely on that, and its next layer brings it back into use.
 
-Always holds: all records are read only when the one family that was known to use a pool no longer
+Always holds: all families are searched only when the one that was known to use a pool no longer
 does (I16).
 """
 
@@ -53,6 +53,6 @@ class EmptyPoolFinder:
         for pool, family in list(self._users.items()):
             # Also when a request ends: only then are the layers of a living family forgotten.
             has_changed = reclaims.get(family) != self._reclaims.get(family)
-            if has_changed and pool not in (await self._roots.of(family)).pools:
+            if has_changed and pool not in await self._roots.pools_of(family):
                 del self._users[pool]
         self._reclaims = reclaims

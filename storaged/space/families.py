@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import replace
+
 from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import map_object
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.roots import RootMap
+from sheepfs.metadata.roots import RootMap, Roots
 from sheepfs.metadata.stale_maps import StaleMaps
 from storaged.scrub.mapreading import MapReading
 from storaged.space.live import Family, Live, References
@@ -41,14 +44,24 @@ class FamilyReading:
         live = Live()
 
         async def read(root: RootMap) -> None:
-            settled = root.settled and not every_replica
-            async for number, page in self._maps.pages(root.map, root.maps, settled):
-                live.add_page(number, page)
+            await self.read_map(replace(root, settled=False) if every_replica else root, live)
 
         roots = await self._catalog.roots.read_maps(family, read)
         maps = {root.map for root in roots.maps}
         layers = Family(set(roots.layers), roots.open, maps, roots.building)
         return References(layers, live.indexes)
+
+    async def check(self, family: int, maps: Iterable[RootMap]) -> None:
+        """Raise as `read` does if maps may be stale. The next outage voids the answer."""
+        if self._stale.last_outage():
+            await self._stale.check(Roots(family, 0, list(maps)))
+
+    async def read_map(self, root: RootMap, live: Live) -> set[int]:
+        """Add what a map names to `live`, and return the layers. Raises SheepError."""
+        layers: set[int] = set()
+        async for number, page in self._maps.pages(root.map, root.maps, root.settled):
+            layers.update(live.add_page(number, page))
+        return layers
 
     async def versions(self, root: RootMap) -> dict[int, int]:
         """Return the version of each object of a map, by index. Raises SheepError."""

@@ -9,7 +9,7 @@ Always holds:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -28,6 +28,8 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import owned, parse_pages
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import MAX_RANGES, Buffer
+
+PAGES_REMEMBERED = 4096
 
 
 class Indexes:
@@ -61,26 +63,35 @@ class Indexes:
 class Live:
     """The references of all maps of a family: layer -> indexes of live data objects."""
 
-    def __init__(self) -> None:
+    def __init__(self, among: Container[int] | None = None) -> None:
+        """`among`: keep only the indexes of these layers."""
+        self._among = among
         self.indexes: dict[int, Indexes] = {}
-        self._seen: set[tuple[int, bytes]] = set()
+        self._seen: dict[tuple[int, bytes], tuple[int, ...]] = {}
 
-    def add_page(self, number: int, page: Buffer) -> None:
+    def add_page(self, number: int, page: Buffer) -> tuple[int, ...]:
         """Take page `number` (512 entries) of some map; equal pages cost only their hash.
 
+        Returns the layers that it names.
         Raises ProtocolError: it is not a page, or has an invalid layer.
         """
         if len(page) != BLOCK_SIZE:
             raise ProtocolError(f"a map page of {len(page)} bytes")
         key = (number, xxh3_128_digest(page))
         if key in self._seen:
-            return
-        self._seen.add(key)
-        bits: dict[int, int] = {}
-        for entry, layer in owned(parse_pages(page), 0):
-            bits[layer] = bits.get(layer, 0) | 1 << entry
+            return self._seen[key]
+        owners = parse_pages(page)
+        layers = tuple(set(owners) - {0})
+        bits = {layer: 0 for layer in layers if self._among is None or layer in self._among}
+        for entry, layer in owned(owners, 0) if bits else ():
+            if layer in bits:
+                bits[layer] |= 1 << entry
         for layer, named in bits.items():
             self.indexes.setdefault(layer, Indexes()).add(number, named)
+        if len(self._seen) >= PAGES_REMEMBERED:
+            self._seen.clear()
+        self._seen[key] = layers
+        return layers
 
 
 class Order(NamedTuple):

@@ -2,7 +2,7 @@
 
 Always holds:
 - An object is removed only if its layer was frozen before the first map was read, and no root's map
-  named it (`LayerCatalog.read_maps`; docs/internals/snapshots.md says why that needs no lock).
+  named it (marking.py; docs/internals/snapshots.md says why that needs no lock).
   Open layers have the rules of revived.py.
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
 - A map that cannot be read, or may be stale, stops the family's reclaim: what it names is unknown.
@@ -14,39 +14,54 @@ Always holds:
 
 from __future__ import annotations
 
-import json
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UnreachableError
-from sheepfs.core.geometry import copies_of
-from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
+from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.restore_hold import release_if_settled
+from sheepfs.metadata.root_index import RootIndex
 from sheepfs.metadata.stale_maps import StaleMapError
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.net.link import Link
 from sheepfs.net.router import Router
+from sheepfs.tasks import for_each, sleep_about
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica
+from storaged.space.delivery import Delivery, Outcome
 from storaged.space.emptypools import EmptyPoolFinder
 from storaged.space.families import FamilyReading
-from storaged.space.live import Order, is_forgettable, orders
-from storaged.space.removal import Removal, RemovalCounts
+from storaged.space.ledger import FamilyLedger, Ledger, Ordered
+from storaged.space.live import is_forgettable
+from storaged.space.marking import Marking, Verdict
+from storaged.space.removal import Removal
 from storaged.space.revived import AfterOutage, ForgottenLayers, OutageSweep
 from storaged.space.trash_keeper import TrashKeeper
 
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 5.0
-ALL_EVERY_S = 3600.0
-"""How often all families are checked without a request."""
+ALL_EVERY_S = 86400.0
+"""How often the notes are dropped, so that all maps are read and all nodes told again."""
 AGAIN_S = 60.0
 """Delay before a family is retried because a node was down or resyncing."""
-CALL_TIMEOUT_S = 60.0
+RETRY_S = 2.0
+"""The least delay after an error, and between two looks at the trash."""
+FAMILIES_PER_ROUND = 32
+FAMILIES_AT_ONCE = 4
+FORGOTTEN_AT_ONCE = 60
+"""Each takes up to two changes, and etcd allows 128."""
+
+
+class _Retry(NamedTuple):
+    """When to try again; not while the cluster map is that of `epoch`."""
+
+    at: float
+    epoch: int = 0
 
 
 class Reclaimer:
@@ -73,20 +88,24 @@ class Reclaimer:
         self._catalog = catalog
         self._trash = TrashKeeper(catalog)
         self._replica = replica
-        self._removal = removal
+        self._delivery = Delivery(router, removal, replica.gate.node)
         self._leader = leader
         self._router = router
         self._families = families
         self._empty_pools = EmptyPoolFinder(catalog, leader, check_etcd)
         forgotten = ForgottenLayers(catalog, replica, families, check_maps)
         self._forgotten = AfterOutage(replica, forgotten.record)
-        sweep = OutageSweep(catalog, replica, families, check_maps, self._tell_all)
+        sweep = OutageSweep(catalog, replica, families, check_maps, self._delivery.tell_all)
         self._sweep = AfterOutage(replica, sweep.sweep)
-        self._building: dict[int, int] = {}
-        """Layers seen while their map was being made -> their family."""
-        self._all_at = trio.current_time() + ALL_EVERY_S
-        self._again: dict[int, tuple[int, float]] = {}
-        """Family -> the revision of its incomplete request, and when to retry."""
+        self._ledger: Ledger | None = None
+        self._basis = 0, 0
+        """The leader's term and the last outage, for which the ledger holds."""
+        self._all_at = self._trash_at = 0.0
+        self._failed: dict[int, tuple[int, float]] = {}
+        """Family whose maps could not be read -> its request's revision, and when to retry."""
+        self._again: dict[int, _Retry] = {}
+        """By family with disks that wait for nodes."""
+        self._served: dict[int, float] = {}
         self._held: dict[int, str] = {}
         """Family with a request -> why its maps may be stale."""
 
@@ -100,139 +119,163 @@ class Reclaimer:
     async def run(self) -> None:
         """Handle reclaim requests while this daemon leads."""
         complaint = Complaint()
-        async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
-            async for _ in hints:
-                try:
-                    await self._publish()
-                except SheepError as error:
-                    log.debug("cannot record what this node has compared yet: %s", error)
-                await self._forgotten.look()
-                if self._leader.is_leader:
-                    try:
-                        await self._look()
-                    except UnreachableError as error:
-                        log.debug("reclaim waits: %s", error)
-                    except SheepError as error:
-                        if complaint.due():
-                            log.warning("reclaim waits: %s", error)
+        while True:
+            # Only the leader watches, or etcd would announce each request to every node.
+            while not self._leader.is_leader:
+                await self._work(complaint)
+                await sleep_about(LOOK_EVERY_S)
+            async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
+                while self._leader.is_leader:
+                    await hints.receive()
+                    await self._work(complaint)
 
-    async def _look(self) -> None:
+    async def _work(self, complaint: Complaint) -> None:
+        try:
+            while await self._look():
+                pass
+        except UnreachableError as error:
+            log.debug("reclaim waits: %s", error)
+        except SheepError as error:
+            if complaint.due():
+                log.warning("reclaim waits: %s", error)
+
+    async def _look(self) -> bool:
+        """Do one round; return whether another one has work at once."""
+        try:
+            await self._publish()
+        except SheepError as error:
+            log.debug("cannot record what this node has compared yet: %s", error)
+        await self._forgotten.look()
+        if not self._leader.is_leader:
+            self._ledger = None
+            self._catalog.roots.release_if_idle()
+            return False
         cluster_map = self._replica.gate.map
         if cluster_map.restore or not cluster_map.epoch:
             if cluster_map.restore:
                 await release_if_settled(self._catalog.store, self._catalog.keys, cluster_map)
-            return
-        await self._trash.look()
-        await self._notice_abandoned()
+            return False
+        if trio.current_time() >= self._trash_at:
+            self._trash_at = trio.current_time() + RETRY_S
+            await self._trash.look()
         await self._sweep.look()
-        if trio.current_time() >= self._all_at:
-            self._all_at = trio.current_time() + ALL_EVERY_S
-            for family in await self._catalog.roots.all():
-                await self._catalog.reclaim.add(family)
-        wanted = await self._catalog.reclaim.all()
-        await self._empty_pools.look(self._replica.gate.map, wanted)
-        self._held = {family: self._held[family] for family, _ in wanted if family in self._held}
-        is_held = False
-        if wanted:
+        self._delivery.look()
+        return await self._serve_requests()
+
+    async def _serve_requests(self) -> bool:
+        catalog = self._catalog
+        # Requests first: then the ledger has seen what they are about.
+        wanted = dict(await catalog.reclaim.all())
+        async with catalog.roots.current() as index:
+            ledger = self._ledger_of(index)
+            ready = self._ready(ledger, wanted)
+            chosen = [await ledger.of(family) for family in ready[:FAMILIES_PER_ROUND]]
+        await self._empty_pools.look(self._replica.gate.map, list(wanted.items()))
+        if chosen:
             await self._check_etcd()
-        for family, revision in wanted:
-            if not self._leader.is_leader:
-                return
-            # Holds mostly end together, so the first one is tried at every look.
-            is_probe = family in self._held and not is_held
-            if not is_probe and self._again.get(family, (0, 0.0)) > (revision, trio.current_time()):
+            await self._reclaim(ledger, chosen, wanted)
+        if len(ready) <= FAMILIES_PER_ROUND:
+            for family, disk in ledger.due(FAMILIES_PER_ROUND):
+                await catalog.reclaim.add(family, disk)
+        has_more = any(each.has_work and each.family not in self._failed for each in chosen)
+        return has_more or len(ready) > len(chosen)
+
+    def _ledger_of(self, index: RootIndex) -> Ledger:
+        ledger, now = self._ledger, trio.current_time()
+        basis = self._leader.term, self._router.map.last_outage
+        if not ledger or ledger.index is not index or basis != self._basis or now > self._all_at:
+            ledger = self._ledger = Ledger(index)
+            self._basis, self._all_at = basis, now + ALL_EVERY_S
+        return ledger
+
+    def _ready(self, ledger: Ledger, wanted: dict[int, int]) -> list[int]:
+        """Return the families whose requests can make progress, the longest unserved first."""
+        for table in (self._held, self._failed, self._again, self._served):
+            for family in table.keys() - wanted.keys():
+                del table[family]
+        ready, now, epoch = [], trio.current_time(), self._router.map.epoch
+        # Holds mostly end together, so one is tried at every look.
+        probe = min(self._held, default=None)
+        for family, revision in wanted.items():
+            if family != probe and self._failed.get(family, (0, 0.0)) > (revision, now):
                 continue  # A later request has a newer revision, and is handled at once.
+            notes, retry = ledger.families.get(family), self._again.get(family, _Retry(0))
+            if notes and notes.waiting and now >= retry.at and epoch != retry.epoch:
+                self._again.pop(family, None)
+                notes.resume()
+            if not notes or notes.has_work or not notes.waiting:
+                ready.append(family)
+        return sorted(ready, key=lambda family: self._served.get(family, 0.0))
+
+    async def _reclaim(
+        self, ledger: Ledger, chosen: list[FamilyLedger], wanted: dict[int, int]
+    ) -> None:
+        """Remove what no map names, for the next disks of some families. Raises SheepError."""
+        marked: dict[FamilyLedger, list[Verdict]] = {}
+
+        async def mark(notes: FamilyLedger) -> None:
+            family = notes.family
+            self._served[family] = trio.current_time()
             try:
-                if await self.reclaim(family):
-                    self._again.pop(family, None)
-                    await self._catalog.reclaim.done(family, revision)
-                else:
-                    self._again[family] = revision, trio.current_time() + AGAIN_S
-                self._held.pop(family, None)
+                marking = Marking(self._catalog.roots, self._families, ledger, notes)
+                marked[notes] = await marking.run()
             except StaleMapError as error:
-                is_held, self._held[family] = True, str(error)
-                self._again[family] = revision, trio.current_time() + AGAIN_S
+                self._held[family] = str(error)
+                self._failed[family] = wanted[family], trio.current_time() + AGAIN_S
             except SheepError as error:
                 log.warning("reclaim of family %#x waits: %s", family, error)
-
-    async def _notice_abandoned(self) -> None:
-        """Request reclaim of the map objects left by a client that died while making a map."""
-        now = await self._catalog.layers.all_building()
-        gone = {layer: self._building[layer] for layer in self._building.keys() - now.keys()}
-        self._building = now
-        for family in set(gone.values()):
-            roots = await self._catalog.roots.of(family)
-            used = roots.open | {root.map for root in roots.maps}
-            if any(layer not in used for layer, own in gone.items() if own == family):
-                await self._catalog.reclaim.add(family)
-
-    async def reclaim(self, family: int) -> bool:
-        """Remove what no map of a family names; return whether every node has done it.
-
-        Raises:
-            SheepError: a map cannot be read, or a node does not answer. What was not removed
-                stays for the next time.
-        """
-        named = await self._families.read(family)
-        complete = True
-        # Heirs first: then a base that goes with them need not be retired.
-        for order in reversed(orders(named.family, named.live)):
-            before = self._router.map
-            outcome = await self._tell_all(order)
-            if outcome is not None and outcome.removed:
-                log.info("layer %#x: removed %d replicas", order.layer, outcome.removed)
-            if outcome is None or _was_copied(order.layer, before, self._router.map):
-                complete = False
-                continue
-            if outcome.left:
-                complete = False  # Some objects were held, for a repair, say.
-            elif is_forgettable(order):
-                await self._catalog.layers.forget(order.layer)
-        return complete
-
-    async def _tell_all(self, order: Order) -> RemovalCounts | None:
-        """Have every node carry out an order; None when some node could not be told."""
-        removed = left = 0
-        away = False
-        for node in list(self._router.map.nodes.values()):
-            if node.id == self._replica.gate.node:
-                outcome = await self._removal.remove(order)
-            elif node.state is NodeState.DOWN:
-                away = True
-                continue
+                self._failed[family] = wanted[family], trio.current_time() + RETRY_S
             else:
-                link = self._router.link(node.id)
-                if link is None:
-                    raise UnreachableError(f"node {node.id} cannot be reached")
-                outcome = await tell(link, order)
-            removed += outcome.removed
-            left += outcome.left
-        return None if away else RemovalCounts(removed, left)
+                for each in self._held if family in self._held else (family,):
+                    self._failed.pop(each, None)
+                self._held.pop(family, None)
 
+        await for_each(mark, chosen, FAMILIES_AT_ONCE)
+        basis = self._leader.term, self._router.map.last_outage
+        if not self._leader.is_leader or basis != self._basis:
+            self._ledger = None
+            return
+        if any(marked.values()):
+            await self._carry_out(ledger, marked)
+        for notes in marked:
+            if not (notes.has_work or notes.waiting):
+                await self._catalog.reclaim.done(notes.family, wanted[notes.family])
 
-def _was_copied(layer: int, before: ClusterMap, after: ClusterMap) -> bool:
-    """Return whether nodes may have copied objects of a layer between two maps."""
-    groups = before.pools.get(copies_of(layer), ())
-    return any(group.joining for group in groups) or groups != after.pools.get(copies_of(layer), ())
+    async def _carry_out(self, ledger: Ledger, marked: dict[FamilyLedger, list[Verdict]]) -> None:
+        verdicts = [each for some in marked.values() for each in some]
+        objects = {each.order.layer: each.before.objects for each in verdicts if each.before}
+        epoch = self._router.map.epoch
+        outcome = await self._delivery.send([each.order for each in verdicts], objects)
+        if outcome.removed:
+            log.info("%d layers: removed %d replicas", len(verdicts), outcome.removed)
+        empty = [v for v in verdicts if is_forgettable(v.order) and outcome.is_done(v.order.layer)]
+        outcome.failed |= await self._forget(ledger.index, empty)
+        for notes, some in marked.items():
+            for order, disk, _, after in some:
+                if not outcome.is_done(order.layer):
+                    notes.ordered[order.layer] = Ordered(after.digest)
+                    notes.waiting.add(disk)
+                    self._retry_later(notes.family, order.layer, outcome, epoch)
+                elif is_forgettable(order):
+                    notes.ordered.pop(order.layer, None)
+                else:
+                    notes.ordered[order.layer] = after
 
+    def _retry_later(self, family: int, layer: int, outcome: Outcome, epoch: int) -> None:
+        at = trio.current_time() + (RETRY_S if layer in outcome.failed else AGAIN_S)
+        retry = _Retry(at, 0 if layer in outcome.failed or layer in outcome.left else epoch)
+        known = self._again.get(family, retry)
+        self._again[family] = _Retry(min(known.at, retry.at), min(known.epoch, retry.epoch))
 
-async def tell(link: Link, order: Order) -> RemovalCounts:
-    """Have a node carry out an order. Raises SheepError: perhaps it has not."""
-    body = b"".join(RANGE.pack(*live) for live in order.live)
-    flags = FLAG_KEEP_MAPS if order.keep_maps else 0
-    part = {"offset": order.start, "span": order.end - order.start}
-    if order.below:
-        op, part["prev"] = Op.SWEEP, order.below
-    elif order.is_whole:
-        op, part = Op.RECLAIM, {}
-    else:
-        # A separate operation: an older version would ignore the range and reclaim the whole layer.
-        op = Op.RECLAIM_PART
-    _, answer = await link.call(
-        op, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
-    )
-    try:
-        told = json.loads(answer)
-        return RemovalCounts(int(told["removed"]), int(told["left"]))
-    except MALFORMED as error:
-        raise ProtocolError(f"node {link.node} sent a bad RECLAIM reply: {answer!r}") from error
+    async def _forget(self, index: RootIndex, empty: list[Verdict]) -> set[int]:
+        """Delete the records of layers; return those that may still have one."""
+        empty = [each for each in empty if index.layer(each.order.layer)]
+        left = Counter({each.disk: index.layer_counts[each.disk] for each in empty})
+        with suppress(SheepError):  # The next look reports it.
+            while some := empty[:FORGOTTEN_AT_ONCE]:
+                left.subtract(each.disk for each in some)
+                gone = sorted({each.disk for each in some if not left[each.disk]})
+                if not await self._catalog.reclaim.forget([v.order.layer for v in some], gone):
+                    break
+                del empty[:FORGOTTEN_AT_ONCE]
+        return {each.order.layer for each in empty}

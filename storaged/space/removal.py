@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 USAGE_AT_ONCE = 8192
 """Records in one reply to USAGE. A mount polls it, and keeps a buffer for the largest reply."""
 _LAYER = struct.Struct("<Q")
+_ORDER = struct.Struct("<QIIII")
+"""In RECLAIM_MANY: layer, start, end, flags, and the number of ranges that follow."""
 
 
 class RemovalCounts(NamedTuple):
@@ -54,7 +56,11 @@ class Removal:
 
         RECLAIM_PART: only those with the `span` indexes from `offset` on.
         SWEEP: only those of them below the version `prev`, which go to quarantine.
+        RECLAIM_MANY: like RECLAIM_PART, for several layers.
         """
+        if header.op == Op.RECLAIM_MANY:
+            self._replica.requests.answer(client, header, self._handle_all, decode_orders(payload))
+            return
         if len(payload) % RANGE.size:
             raise UsageError("RECLAIM carries ranges of 8 bytes each")
         live = [(start, end) for start, end in RANGE.iter_unpack(payload)]
@@ -71,29 +77,44 @@ class Removal:
         outcome = await self.remove(order)
         client.reply(header, json.dumps(outcome._asdict()).encode())
 
+    async def _handle_all(self, client: Client, header: Header, orders: list[Order]) -> None:
+        client.reply(header, json.dumps(await self.remove_all(orders)).encode())
+
     async def remove(self, order: Order) -> RemovalCounts:
         """Remove what an order does not name as in use, durably."""
+        return (await self.remove_all([order]))[0]
+
+    async def remove_all(self, orders: Sequence[Order]) -> list[RemovalCounts]:
+        """Carry out several orders with one flush."""
         if self._replica.gate.map.restore:
             raise RetryableError(HELD)  # An older leader does not know of it.
         async with self._one_at_a_time:
-            store = self._replica.store
-            in_use = LiveIndexes(order.live)
-            removed = 0
             turn = Turn()
-            for oids in store.of_layer(order.layer):
-                for oid in _dead(oids, order, in_use):
-                    with suppress(ShortageError):  # Removing the others makes room.
-                        remove = store.quarantine if order.below else store.delete
-                        removed += await change_if(partial(self._may_go, order), remove, oid)
-                    await turn.give_way()
-                await turn.give_way()
+            removed = [await self._remove_dead(order, turn) for order in orders]
             # Even if nothing was removed now: an earlier attempt may not have flushed.
             await self._replica.durability.flush()
-            left = 0
-            for oids in store.of_layer(order.layer):
-                left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
+            left = [await self._count_dead(order, turn) for order in orders]
+            return list(map(RemovalCounts, removed, left))
+
+    async def _remove_dead(self, order: Order, turn: Turn) -> int:
+        store, in_use, removed = self._replica.store, LiveIndexes(order.live), 0
+        remove = store.quarantine if order.below else store.delete
+        await turn.give_way()
+        for oids in store.of_layer(order.layer):
+            for oid in _dead(oids, order, in_use):
+                with suppress(ShortageError):  # Removing the others makes room.
+                    removed += await change_if(partial(self._may_go, order), remove, oid)
                 await turn.give_way()
-            return RemovalCounts(removed, left)
+            await turn.give_way()
+        return removed
+
+    async def _count_dead(self, order: Order, turn: Turn) -> int:
+        in_use, left = LiveIndexes(order.live), 0
+        await turn.give_way()
+        for oids in self._replica.store.of_layer(order.layer):
+            left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
+            await turn.give_way()
+        return left
 
     def _may_go(self, order: Order, oid: int) -> bool:
         is_busy = self._replica.requests.is_held(oid) or self._is_uncompared(oid)
@@ -122,6 +143,29 @@ class Removal:
         engine, charges = self._replica.local.engine, not header.flags & FLAG_UNCHARGED
         found = await engine.inventory(layers, header.oid or -1, USAGE_AT_ONCE, charges)
         client.reply(header, b"".join(starmap(USAGE.pack, found)))
+
+
+def encode_order(order: Order) -> bytes:
+    """Return a frozen layer's part of RECLAIM_MANY's payload."""
+    flags = FLAG_KEEP_MAPS if order.keep_maps else 0
+    head = _ORDER.pack(order.layer, order.start, order.end, flags, len(order.live))
+    return head + b"".join(starmap(RANGE.pack, order.live))
+
+
+def decode_orders(payload: Buffer) -> list[Order]:
+    """Parse RECLAIM_MANY's payload. Raises UsageError."""
+    orders, rest = [], memoryview(payload)
+    while len(rest) >= _ORDER.size:
+        layer, start, end, flags, count = _ORDER.unpack_from(rest)
+        size_bytes = _ORDER.size + count * RANGE.size
+        if size_bytes > len(rest):
+            break
+        live = list(RANGE.iter_unpack(rest[_ORDER.size : size_bytes]))
+        orders.append(Order(layer, live, bool(flags & FLAG_KEEP_MAPS), start, end))
+        rest = rest[size_bytes:]
+    if rest:
+        raise UsageError("RECLAIM_MANY ends within an order")
+    return orders
 
 
 def _dead(oids: Sequence[int], order: Order, live: LiveIndexes) -> list[int]:

@@ -9,6 +9,7 @@ Always holds:
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import islice
 
 import trio
 
@@ -18,6 +19,8 @@ from sheepfs.metadata.catalog import Catalog
 from storaged.space.ages import Ages
 
 SAVE_EVERY_S = 60.0
+MOST_SAVED = 20_000
+"""Ages in one value of etcd. A new leader counts the younger items from 0."""
 BURY_EVERY_S = 3600.0
 
 
@@ -46,7 +49,8 @@ class TrashKeeper:
                 with suppress(VdiNotFoundError):  # restored since it was read
                     await self._catalog.trash.purge(record.id, revision)
         if now >= self._saved + SAVE_EVERY_S:
-            await self._catalog.trash.save_ages(self._ages.encoded())
+            oldest = islice(self._ages.encoded().items(), MOST_SAVED)
+            await self._catalog.trash.save_ages(dict(oldest))
             self._saved = now
 
     async def _bury_partials(self) -> None:

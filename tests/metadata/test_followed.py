@@ -29,12 +29,15 @@ async def put(etcd: FakeEtcd, key: str, value: bytes) -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 async def test_whatever_happens_they_are_as_if_read_anew(
-    seed: int, autojump_clock: trio.abc.Clock
+    seed: int, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
     etcd = FakeEtcd()
     records = Records(etcd.server.client(), KEYS)
     followed = Followed(records, KEYS.vdis, parse)
+    if seed % 2:
+        monkeypatch.setattr("sheepfs.metadata.followed.MANY", 20)
+        await etcd.commit(Transaction([], [Put(f"{KEYS.vdis}{n}", b"") for n in range(20)]))
     await put(etcd, KEYS.fencing, b"1")
     saved = etcd.server.save()
     for number in range(60):

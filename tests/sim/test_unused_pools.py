@@ -152,7 +152,7 @@ async def test_the_first_release_cannot_create_a_disk_in_a_pool_that_stays_retir
 @told()
 async def test_deletions_in_a_pool_that_stays_in_use_do_not_read_all_records(world, cold):
     await trio.sleep(10)
-    with cold.stopping(RootReader, "all", *world.nodes) as stop:
+    with cold.stopping(RootReader, "empty_pools", *world.nodes) as stop:
         await create(cold, 3)
         await delete(cold)
         await cold.mount.clone((await cold.mount.lookup(DISK)).id, SCRATCH)

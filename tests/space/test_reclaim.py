@@ -11,9 +11,9 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import data_object, index_of, make_layer, map_object
 from sheepfs.core.wire import Op
 from storaged.space import live
+from storaged.space.delivery import tell
 from storaged.space.live import Family, Indexes, orders
-from storaged.space.reclaim import tell
-from storaged.space.removal import Removal, RemovalCounts
+from storaged.space.removal import Removal, RemovalCounts, decode_orders, encode_order
 
 LAYER = make_layer(2, 2, 1)
 COUNT = 12
@@ -44,3 +44,13 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
         data, (maps,) = node.store.of_layer(LAYER)
         assert {index_of(oid) for oid in data} == IN_USE
         assert maps == map_object(LAYER, 0)
+
+
+def test_a_batch_of_orders_keeps_its_bytes_and_a_cut_one_is_refused() -> None:
+    order = live.Order(0x20B, [(1, 3)], True, 0, 9)
+    encoded = bytes.fromhex("0b02000000000000 00000000 09000000 01000000 01000000 0100000003000000")
+    assert encode_order(order) == encoded
+    assert decode_orders(2 * encoded) == [order, order]
+    for length in range(1, len(encoded)):
+        with pytest.raises(UsageError):
+            decode_orders(encoded + encoded[:length])

@@ -1,0 +1,180 @@
+"""Sending reclaim's orders: in batches, to many nodes at a time, and only where objects can be.
+
+Always holds: an order skips nodes only if all have carried out the last one for its layer, and no
+group has moved for a while. Otherwise any node may have an orphan or a leftover.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+
+import trio
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UnreachableError
+from sheepfs.core.features import SCALE
+from sheepfs.core.geometry import copies_of, pool_of
+from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
+from sheepfs.net.link import Link
+from sheepfs.net.router import Router
+from sheepfs.tasks import for_each
+from sheepfs.turns import in_turns
+from storaged.space.live import Order
+from storaged.space.removal import Removal, RemovalCounts, encode_order
+
+log = logging.getLogger(__name__)
+
+CALL_TIMEOUT_S = 60.0
+NODES_AT_ONCE = 32
+ORDERS_AT_ONCE = 512
+BATCH_BYTES = 1 << 20
+CALM_S = 600.0
+"""By then, former members have cleared the groups that they left (leftovers.py)."""
+
+_Encoded = tuple[Order, bytes]
+
+
+@dataclass
+class Outcome:
+    """What became of some orders."""
+
+    removed: int = 0
+    failed: set[int] = field(default_factory=set)
+    """Layers for which a node did not answer."""
+    left: set[int] = field(default_factory=set)
+    """Layers with objects that were held, for a repair, say."""
+    unsure: set[int] = field(default_factory=set)
+    """Layers whose objects a node may have because it was down or resyncing."""
+
+    def is_done(self, layer: int) -> bool:
+        """Return whether no node has dead objects of a layer any more."""
+        return not (layer in self.failed or layer in self.left or layer in self.unsure)
+
+
+class Delivery:
+    """Has the nodes carry out orders; `node` is this one."""
+
+    def __init__(self, router: Router, removal: Removal, node: int) -> None:
+        self._router = router
+        self._removal = removal
+        self._node = node
+        self._epoch = 0
+        self._calm_at = inf
+
+    def look(self) -> None:
+        """Note whether the cluster map has changed."""
+        if self._router.map.epoch != self._epoch:
+            self._epoch, self._calm_at = self._router.map.epoch, trio.current_time() + CALM_S
+
+    async def tell_all(self, order: Order) -> RemovalCounts | None:
+        """Have every node carry out an order; None when that is not certain."""
+        outcome = await self.send([order], {})
+        is_told = not (outcome.failed or outcome.unsure)
+        return RemovalCounts(outcome.removed, len(outcome.left)) if is_told else None
+
+    async def send(self, orders: Sequence[Order], objects: Mapping[int, bytes | None]) -> Outcome:
+        """Send orders. `objects` has the packed ids of all objects of some layers."""
+        self.look()
+        before, outcome = self._router.map, Outcome()
+        up = {node.id for node in before.nodes.values() if node.state is not NodeState.DOWN}
+        known = objects if trio.current_time() >= self._calm_at else {}
+        holders = {each.layer: _holders(before, known.get(each.layer), up) for each in orders}
+        # Heirs first: then a base that goes with them need not be retired.
+        parts = (part for order in sorted(orders, reverse=True) for part in order.parts())
+        encoded = await in_turns(lambda part: (part, encode_order(part)), parts)
+
+        async def serve(node: int) -> None:
+            own = [each for each in encoded if node in holders[each[0].layer]]
+            most = ORDERS_AT_ONCE if before.nodes[node].supports(SCALE) else 1
+            try:
+                for batch in _batches(own, most):
+                    answers = await self._tell(node, batch)
+                    for (order, _), counts in zip(batch, answers, strict=True):
+                        outcome.removed += counts.removed
+                        if counts.left:
+                            outcome.left.add(order.layer)
+            except SheepError as error:
+                log.warning("reclaim waits for node %d: %s", node, error)
+                outcome.failed.update(order.layer for order, _ in own)
+
+        await for_each(serve, sorted(up), NODES_AT_ONCE)
+        for pool in set(map(copies_of, holders)):
+            if len(up) < len(before.nodes) or _was_copied(pool, before, self._router.map):
+                outcome.unsure.update(layer for layer in holders if copies_of(layer) == pool)
+        return outcome
+
+    async def _tell(self, node: int, batch: list[_Encoded]) -> list[RemovalCounts]:
+        if node == self._node:
+            return await self._removal.remove_all([order for order, _ in batch])
+        link = self._router.link(node)
+        if link is None:
+            raise UnreachableError("it cannot be reached")
+        if len(batch) == 1:
+            return [await tell(link, batch[0][0])]
+        body = b"".join(encoded for _, encoded in batch)
+        _, answer = await link.call(Op.RECLAIM_MANY, body, timeout_s=CALL_TIMEOUT_S)
+        try:
+            rows = zip(json.loads(answer), batch, strict=True)
+            return [RemovalCounts(int(removed), int(left)) for (removed, left), _ in rows]
+        except MALFORMED as error:
+            raise ProtocolError(f"it sent a bad RECLAIM_MANY reply: {error}") from error
+
+
+def _holders(cluster_map: ClusterMap, objects: bytes | None, everybody: set[int]) -> set[int]:
+    if objects is None:
+        return everybody
+    nodes: set[int] = set()
+    for oid in array("Q", objects):
+        group = cluster_map.group(oid)
+        if group.joining or group.away or len(group.sync) < pool_of(oid):
+            return everybody  # Former members keep their copies.
+        nodes.update(group.sync)
+    return nodes
+
+
+def _batches(orders: list[_Encoded], most: int) -> Iterator[list[_Encoded]]:
+    batch: list[_Encoded] = []
+    size_bytes = 0
+    for order, encoded in orders:
+        # A batch cannot express a sweep.
+        cost_bytes = BATCH_BYTES if order.below else len(encoded)
+        if batch and (len(batch) == most or size_bytes + cost_bytes > BATCH_BYTES):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append((order, encoded))
+        size_bytes += cost_bytes
+    if batch:
+        yield batch
+
+
+def _was_copied(pool: int, before: ClusterMap, after: ClusterMap) -> bool:
+    """Return whether nodes may have copied objects of a pool between two maps."""
+    groups = before.pools.get(pool, ())
+    return any(group.joining for group in groups) or groups != after.pools.get(pool, ())
+
+
+async def tell(link: Link, order: Order) -> RemovalCounts:
+    """Have a node carry out an order. Raises SheepError: perhaps it has not."""
+    body = b"".join(RANGE.pack(*live) for live in order.live)
+    flags = FLAG_KEEP_MAPS if order.keep_maps else 0
+    part = {"offset": order.start, "span": order.end - order.start}
+    if order.below:
+        op, part["prev"] = Op.SWEEP, order.below
+    elif order.is_whole:
+        op, part = Op.RECLAIM, {}
+    else:
+        # A separate operation: an older version would ignore the range and reclaim the whole layer.
+        op = Op.RECLAIM_PART
+    _, answer = await link.call(
+        op, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
+    )
+    try:
+        told = json.loads(answer)
+        return RemovalCounts(int(told["removed"]), int(told["left"]))
+    except MALFORMED as error:
+        raise ProtocolError(f"node {link.node} sent a bad RECLAIM reply: {answer!r}") from error

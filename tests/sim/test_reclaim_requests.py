@@ -1,0 +1,44 @@
+"""How many requests the deletion of a snapshot takes, and which nodes get them."""
+
+import trio
+
+from sheepfs.core.geometry import data_object, map_object
+from sim.test_stories import MIB, change, tell
+from storaged.space import delivery
+from storaged.space.removal import Removal
+
+
+def test_a_deletion_takes_one_request_to_each_node_that_has_its_objects(monkeypatch):
+    asked, remove_all = [], Removal.remove_all
+
+    async def noted(self, orders):
+        counts = await remove_all(self, orders)
+        asked.append((self._replica.gate.node, sum(each.removed for each in counts)))
+        return counts
+
+    async def story(world, cluster):
+        catalog = cluster.catalog
+
+        async def reclaimed():
+            asked.clear()
+            while await catalog.reclaim.all():
+                await trio.sleep(0.1)
+            return sorted(node for node, _ in asked)
+
+        vdi = await catalog.vdis.create("v1.raw", 16 * MIB, 2)
+        for tag in "abcd":
+            await change(cluster, "v1.raw", 0, b"x" * 4096)
+            await cluster.snapshot(vdi.id, tag)
+        await reclaimed()
+        await catalog.reclaim.add(vdi.family)
+        assert await reclaimed() == sorted(world.map().nodes)
+
+        gone = await catalog.snapshots.delete("v1.raw", "b", 0)
+        groups = map(world.map().group, (map_object(gone.map, 0), data_object(vdi.layer, 0)))
+        assert await reclaimed() == sorted({node for group in groups for node in group.sync})
+        assert sum(removed for _, removed in asked) == 4
+        assert await catalog.layers.family_of(gone.map) is None
+
+    monkeypatch.setattr(Removal, "remove_all", noted)
+    monkeypatch.setattr(delivery, "CALM_S", 0)
+    tell(story, nodes=5)
