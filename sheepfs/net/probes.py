@@ -12,13 +12,11 @@ import trio
 from sheepfs.core import outliers
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.wire import FLAG_DISK, Op
+from sheepfs.core.wire import FLAG_DISK, FLAG_PACED, Op
 from sheepfs.net.link import Link, connect_node
 from sheepfs.net.probe_budget import MAX_PAUSE_S
 from sheepfs.net.transport import TCP, Network
 
-FLAG_PACED = 2
-"""PROBE: the sender is one of many; the reply's `span` is the milliseconds until its next turn."""
 LOOK_EVERY_S = 0.5
 SAMPLES = 8
 PROBE_BYTES = 128 << 10

@@ -7,9 +7,8 @@ from collections.abc import Callable
 import trio
 
 from sheepfs.core.errors import DiskError
-from sheepfs.core.wire import FLAG_DISK, Buffer, Header
+from sheepfs.core.wire import FLAG_DISK, FLAG_PACED, Buffer, Header
 from sheepfs.net.probe_budget import Turns
-from sheepfs.net.probes import FLAG_PACED
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.server import Client
