@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
@@ -34,6 +35,7 @@ from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import wall_clock
 from storaged.leader.complaints import Complaints
+from storaged.leader.counter_watch import CounterWatch
 from storaged.leader.decider import Decider
 from storaged.leader.decision import Joined, as_in_map
 from storaged.leader.downtime import Downtimes
@@ -121,6 +123,7 @@ class Leader:
         self._served, self._wall, self._rooms = served, wall, rooms
         self._readmission = Readmission(announcer.node, probe, self._decide_soon)
         self._requirements = Requirements(store, keys, older_hosts)
+        self._counters = CounterWatch(store, keys)
         self._relief = Relief()
         self._complaints = Complaints()
         self._ejection = Ejection()
@@ -170,7 +173,12 @@ class Leader:
         if not self.is_leader:
             return []
         lasting = self._complaints.lasting(self._seen.map, self._seen.patience.slow_s)
+        lasting += self._counters.warnings(self._seen)
         return lasting + self._readmission.complaints + self._requirements.complaints
+
+    def counters_used(self) -> dict[str, float]:
+        """Return the used share of each counter; only the leader knows."""
+        return self._counters.used(self._seen) if self.is_leader else {}
 
     @property
     def known_leader(self) -> LeaderRecord | None:
@@ -229,6 +237,7 @@ class Leader:
                 nursery.start_soon(self._ping_reported)
                 nursery.start_soon(self._decider.planner.run)
                 nursery.start_soon(self._hear_complaints)
+                nursery.start_soon(self._counters.run)
                 while await self._look_and_decide():
                     with trio.move_on_after(math.inf if self._is_idle else DECIDE_EVERY_S):
                         await self._wake.wait()
@@ -360,6 +369,8 @@ class Leader:
         self, seen: EtcdState, following: ClusterMap | None, empty: EmptyPools | None
     ) -> bool:
         """Commit the next map, if any, provided etcd is unchanged; return whether it was."""
+        if following is not None and following.epoch > COUNTERS["epoch"].last:
+            raise ProtocolError("the epochs of the cluster map are used up")
         conditions = [
             Unchanged(self._keys.leader, self._election.revision),
             Unchanged(self._keys.map, seen.map_revision),

@@ -18,6 +18,7 @@ import trio
 
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.counters import WIDEN_AT
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.features import SCALE
 from sheepfs.core.group_counts import due_splits
@@ -43,7 +44,12 @@ def _map_deltas(seen: EtcdState) -> str:
     return "storing the cluster map as deltas" if is_large(seen.map) else ""
 
 
-NEEDS: list[Callable[[EtcdState], str]] = [_more_groups, _fewer_pings, _map_deltas]
+def _wide_ids(seen: EtcdState) -> str:
+    is_due = seen.counters.get("layer", 0) >= WIDEN_AT
+    return "layer ids are running out, and widening them" if is_due else ""
+
+
+NEEDS: list[Callable[[EtcdState], str]] = [_wide_ids, _more_groups, _fewer_pings, _map_deltas]
 """Each says what waits for the feature, as in "splitting placement groups", or returns nothing.
 They are asked before every decision."""
 ASK_AGAIN_S = 4.0

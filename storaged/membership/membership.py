@@ -24,6 +24,7 @@ from dataclasses import replace
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError, WrongClusterError
 from sheepfs.core.features import CLASSES, FEATURES
 from sheepfs.core.keys import Keys
@@ -103,7 +104,7 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
             if record.uuid == store_uuid:
                 return record.id
         last = found_counter[0] if found_counter else None
-        new = (int(last.value) if last else 0) + 1
+        new = COUNTERS["node"].checked((int(last.value) if last else 0) + 1)
         record = NodeRecord(new, store_uuid, time.time())
         conditions = [
             Unchanged(counter, last.mod_revision if last else 0),
