@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -146,8 +147,15 @@ class Session:
         await refuse_restored(self.store, self.keys, witnesses)
 
     async def statuses(self, cluster_map: ClusterMap) -> Answers:
-        """Ask all nodes for their status."""
-        return await self.ask(cluster_map.nodes.values(), Op.STATUS)
+        """Ask all nodes for their status, and add `clock_offset_s` to each."""
+        asked = time.time()
+        answers = await self.ask(cluster_map.nodes.values(), Op.STATUS)
+        answered = time.time()
+        for status in answers.values():
+            if not isinstance(status, str) and isinstance(told := status.get("time"), int):
+                # The least that is certain, so that a slow answer is not taken for skew.
+                status["clock_offset_s"] = told - min(max(told, asked), answered)
+        return answers
 
     async def ask_of_client(self, question: dict[str, Any]) -> list[Mapping[str, Any]]:
         """Ask a mount's witnesses about it (sheepfs.metadata.claims)."""

@@ -17,6 +17,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, read_pem
 from sheepfs.identity.roles import Role
 from sheepfs.identity.sealing import PayloadKey
+from sheepfs.identity.verification import verify_for
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +70,7 @@ class Identity:
         """Read it. Raises UsageError: something is missing, or does not belong together."""
         self.directory = directory
         self.payloads = PayloadKey()
+        self._refused: list[int] | None = None
         self._read()
 
     def client(self) -> ssl.SSLContext:
@@ -92,11 +94,16 @@ class Identity:
         self._server.num_tickets = 0
 
     def _read_again(self) -> None:
-        if self._changed() != self._read_at:
+        if (changed := self._changed()) != self._read_at:
             try:
+                if not self.me.is_over:
+                    verify_for(self.directory, read_pem(self.directory / CERTIFICATE))
                 self._read()
-            except UsageError as error:
-                log.warning("keeping the previous certificate: %s", error)
+            except (UsageError, OSError, ValueError) as error:
+                # It is tried again, since it may become valid.
+                if changed != self._refused:
+                    log.warning("keeping the previous certificate: %s", error)
+                self._refused = changed
 
     def _changed(self) -> list[int]:
         with suppress(OSError):
@@ -128,6 +135,14 @@ def describe(directory: Path) -> Peer:
         return read_certificate(read_pem(directory / CERTIFICATE))
     except (OSError, ValueError) as error:
         raise UsageError(f"{directory} holds no identity: {error}") from error
+
+
+def is_early(directory: Path) -> bool:
+    """Return whether a directory has a certificate that is not valid yet."""
+    with suppress(OSError, ValueError):
+        certificate = x509.load_pem_x509_certificate(read_pem(directory / CERTIFICATE))
+        return certificate.not_valid_before_utc.timestamp() > time.time()
+    return False
 
 
 def read_certificate(pem: bytes) -> Peer:

@@ -16,9 +16,10 @@ from sheepfs.api.text import moment
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import DAYS, Authority, new_id
-from sheepfs.identity.credentials import describe
+from sheepfs.identity.credentials import describe, is_early
 from sheepfs.identity.files import CERTIFICATE, KEY, replace
 from sheepfs.identity.roles import Role
+from sheepfs.identity.verification import verify_for
 from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.net.transport import TCP
@@ -97,10 +98,10 @@ async def identity_issue(arguments: Namespace) -> int:
 async def identity_renew(arguments: Namespace) -> int:
     directory = _directory(arguments)
     if arguments.authority:
-        is_renewed = arguments.force or is_renewal_due(directory)
+        is_renewed = arguments.force or is_renewal_due(directory) or is_early(directory)
         if is_renewed:
             _sign(directory, Authority.load(Path(arguments.authority)), DAYS)
-    elif describe(directory).is_over and (stored := _stored(arguments, directory)):
+    elif stored := _stored(arguments, directory):
         _sign(directory, stored, STOPGAP_DAYS)
         is_renewed = True
     else:
@@ -119,9 +120,10 @@ async def identity_renew(arguments: Namespace) -> int:
 
 
 def _stored(arguments: Namespace, directory: Path) -> Authority | None:
-    """Return the authority in this host's etcd, if it is to renew an expired certificate."""
+    """Return the authority in this host's etcd, if it is to renew an invalid certificate."""
+    me = describe(directory)
     # The cluster forgets other identities once they have expired.
-    if describe(directory).role is not Role.NODE:
+    if me.role is not Role.NODE or not (me.is_over or is_early(directory)):
         return None
     return stored_authority(Path(arguments.etcd_data or DATA), directory)
 
@@ -129,7 +131,9 @@ def _stored(arguments: Namespace, directory: Path) -> Authority | None:
 def _sign(directory: Path, authority: Authority, days: int) -> None:
     """Renew a certificate without asking the cluster."""
     me, key = describe(directory), read_key(directory).public_key()
-    replace(directory / CERTIFICATE, authority.certify(me.id, me.name, key, days, me.addresses))
+    new = authority.certify(me.id, me.name, key, days, me.addresses)
+    verify_for(directory, new)
+    replace(directory / CERTIFICATE, new)
 
 
 async def identity_rotate(arguments: Namespace) -> int:

@@ -33,7 +33,7 @@ from sheepctl.setup.token import Token
 from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import SecurityRecord
-from sheepfs.identity.credentials import Peer, describe
+from sheepfs.identity.credentials import Peer, describe, is_early
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
 from sheepfs.identity.private_key import make_key, private_pem, public_pem
 from sheepfs.identity.roles import Role
@@ -128,7 +128,7 @@ async def _certificate(
     """
     mine: Peer | None = None
     with suppress(UsageError):
-        mine = describe(IDENTITY) if has_identity() else None
+        mine = describe(IDENTITY) if has_identity() and not is_early(IDENTITY) else None
     if bearer.is_over:
         if mine is None or mine.is_over:
             raise UsageError("this token has expired: `sheepctl cluster token` makes another")

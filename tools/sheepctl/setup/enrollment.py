@@ -15,23 +15,29 @@ from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.host_plan import IDENTITY, share_identity
 from sheepctl.setup.steps import sync
+from sheepfs.api.analysis.clocks import MOST_SKEW_S, clock_offsets, cluster_offset, describe_skew
 from sheepfs.api.session import Session
-from sheepfs.core.errors import MALFORMED, ProtocolError, TerminalError, UsageError
+from sheepfs.core.errors import MALFORMED, TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
-from sheepfs.identity.credentials import Identity, describe, read_certificate
+from sheepfs.identity.credentials import Identity, Peer, describe, is_early, read_certificate
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, read_pem, replace
-from sheepfs.identity.private_key import PrivateKey, load_private, public_pem
+from sheepfs.identity.private_key import PrivateKey, load_private, load_public, public_pem
 from sheepfs.identity.roles import REVOKED, Role
+from sheepfs.identity.verification import CertificateError, verify, verify_for
 from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.metadata.transactions import Draft, Records
+from sheepfs.net.transport import TCP
 
 NEW = IDENTITY.parent / "authority"
 """Where a new cluster's authority is until etcd runs."""
+MARGIN_S = 1800.0
+"""A new certificate must also suit peers whose clocks are so far behind: half its backdating."""
+RENEW_BEFORE_S = DAYS * DAY_S / 3
 
 
 def make_authority(cluster: str, address: str) -> None:
@@ -123,7 +129,7 @@ async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
 async def ask_for_certificate(
     session: Session, key: str, name: str = "", known_at: Sequence[str] = (), trusts: str = ""
 ) -> bytes:
-    """Have any storage daemon issue a certificate for a key.
+    """Have any storage daemon issue a certificate for a key, and check it.
 
     Args:
         key: as returned by `public_pem`.
@@ -131,19 +137,42 @@ async def ask_for_certificate(
         trusts: ids of the authorities that this host trusts from now on.
 
     Raises:
-        TerminalError: no daemon issued one.
+        TerminalError: no daemon issued one that is valid by this clock and the cluster's.
     """
     wanted = {"key": key, "name": name, "addresses": list(known_at), "trusts": trusts}
-    reason = "the cluster has no storage daemon"
-    for node in (await session.cluster_map()).nodes.values():
+    if (identity := TCP.identity) is None:
+        raise TerminalError("no certificate: asking for one needs a certificate or a token")
+    cluster_map = await session.cluster_map()
+    security = await session.setting("security", SecurityRecord())
+    authorities = read_pem(identity.directory / AUTHORITY)
+    if identity.me.is_token and security.authorities:
+        authorities = "".join(security.authorities.values()).encode()
+    # A signer on this host would share its wrong clock.
+    offsets = {} if identity.me.is_token else clock_offsets(await session.statuses(cluster_map))
+    if abs(usual_s := cluster_offset(offsets)) > MARGIN_S:
+        raise TerminalError(f"no certificate: this host's clock is {describe_skew(-usual_s)}")
+    skewed = {n for n, offset_s in offsets.items() if abs(offset_s - usual_s) > MOST_SKEW_S}
+    reason, refusal = "the cluster has no storage daemon", ""
+    for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id in skewed):
         (answer,) = (await session.ask([node], Op.CERTIFY, wanted)).values()
+        if isinstance(answer, str):
+            reason = f"node {node.id}: {answer}"
+            continue
         try:
-            if not isinstance(answer, str):
-                return str(answer["certificate"]).encode()
-        except MALFORMED as error:
-            raise ProtocolError(f"node {node.id} sent a bad CERTIFY reply: {error}") from error
-        reason = f"node {node.id}: {answer}"
-    raise TerminalError(f"no certificate: {reason}")
+            new, now = str(answer["certificate"]).encode(), time.time()
+            verify(new, load_public(key), authorities, now - MARGIN_S, now + RENEW_BEFORE_S)
+            _check_subject(read_certificate(new), identity.me, known_at)
+            return new
+        except (CertificateError, *MALFORMED) as error:
+            refusal = f"node {node.id} sent a bad one: {error}"
+    raise TerminalError(f"no certificate: {refusal or reason}")
+
+
+def _check_subject(given: Peer, me: Peer, known_at: Sequence[str]) -> None:
+    if given.role is not me.role or not (me.is_token or given.id == me.id):
+        raise CertificateError(f"the certificate is for the {given.role.value} {given.name}")
+    if len(given.addresses) < len(known_at):
+        raise CertificateError("the certificate lacks an address of this host's etcd")
 
 
 async def give_up_certificate(session: Session) -> None:
@@ -162,11 +191,12 @@ async def give_up_certificate(session: Session) -> None:
 
 
 def refuse_expired(directory: Path) -> None:
-    """Raise TerminalError, with the remedy, if a certificate has expired: nobody would answer."""
-    if (me := describe(directory)).is_over:
+    """Raise TerminalError, with the remedy, if a certificate is not valid: nobody would answer."""
+    if (me := describe(directory)).is_over or is_early(directory):
         day = time.strftime("%Y-%m-%d", time.localtime(me.until))
+        what = f"expired on {day}" if me.is_over else "is not valid yet"
         raise TerminalError(
-            f"the certificate in {directory} expired on {day}. If this host's clock is right: as"
+            f"the certificate in {directory} {what}. If this host's clock is right: as"
             " root, run `sheepctl identity renew` on each host that keeps metadata (with"
             f" --etcd-data DIR if etcd's data is not in {DATA}); other hosts then `sheepctl join`"
             " with a new token. With a saved authority: `sheepctl identity renew --authority DIR`"
@@ -175,7 +205,7 @@ def refuse_expired(directory: Path) -> None:
 
 def is_renewal_due(directory: Path) -> bool:
     """Return whether a certificate has less than a third of a year left. Raises UsageError."""
-    return describe(directory).until - time.time() < DAYS * DAY_S / 3
+    return describe(directory).until - time.time() < RENEW_BEFORE_S
 
 
 async def renew(session: Session, directory: Path, *, now: bool = False) -> bool:
@@ -198,7 +228,9 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
     if not (now or is_behind or is_renewal_due(directory)):
         return False
     if security.authorities and (known is None or known.trusts != security.trusted):
-        replace(directory / AUTHORITY, "".join(security.authorities.values()).encode())
+        authorities = "".join(security.authorities.values()).encode()
+        verify_for(directory, read_pem(directory / CERTIFICATE), authorities)
+        replace(directory / AUTHORITY, authorities)
         if EtcdRestart.is_needed(directory):
             await EtcdRestart(session, me).do()
     new = await ask_for_certificate(session, key, known_at=me.addresses, trusts=security.trusted)
