@@ -88,6 +88,11 @@ def node_metrics(
         "sheepfs_cluster_counter_used_ratio", "gauge", "Used share of a counter; on the leader.",
         [(labels(counter=name), used) for name, used in status.get("counters_used", {}).items()],
     )  # fmt: skip
+    passes = status.get("scrub", {}).get("passes", {})
+    yield from family(
+        "sheepfs_node_scrub_late_seconds", "gauge", "How overdue a scrub pass is; 0: it is not.",
+        [(labels(kind=str(kind)), round(each["late_s"])) for kind, each in passes.items()],
+    )  # fmt: skip
     yield from packing_metrics(status.get("packing", {}))
     yield from cluster_metrics(cluster_map)
 

@@ -19,6 +19,7 @@ from sheepfs.core.clustermap import Node, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Op
+from sheepfs.units import format_duration
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
@@ -180,6 +181,11 @@ def scrub_state(status: Mapping[str, Any]) -> str:
         f"{kind} {int(done['progress'] * 100)} %"
         for kind, done in status["passes"].items()
         if done["running"]
+    ]
+    running += [
+        f"{kind} late by {format_duration(done['late_s'])}"
+        for kind, done in status["passes"].items()
+        if done.get("late_s")
     ]
     if not status["enabled"]:
         return "paused" + (f" ({', '.join(running)})" if running else "")

@@ -538,17 +538,27 @@ class RequestRecord(Record):
     """Written by the holder: `done`, or `error: ` and the reason."""
 
 
+SCRUB_RATE = 20 << 20
+
+
 @dataclass(frozen=True, slots=True)
 class ScrubRecord(Record):
     """`settings/scrub`: how storage daemons check what they have."""
 
     enabled: bool = True
-    rate: int = 20 << 20
-    """Bytes per second that each node checks at most."""
+    rate: int = SCRUB_RATE
+    """Bytes per second that each node checks at most, unless `is_automatic`."""
     deep_days: float = 14.0
     """Days in which all bytes of every replica are read once."""
     light_days: float = 1.0
     """Days in which the replicas of every object are compared once."""
+    fixed_rate: bool = field(default=False, metadata=LATER)
+    """An operator has asked for the very rate that is the default."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether nodes exceed the rate where the intervals need it."""
+        return self.rate == SCRUB_RATE and not self.fixed_rate
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,6 +67,7 @@ def encode(schedule: Schedule, findings: Findings, now: float, wall: float) -> b
                 "finished": wall - (now - done.finished),
                 "position": done.position,
                 "completed": done.completed,
+                **({} if done.began is None else {"began": wall - (now - done.began)}),
             }
             for kind, done in schedule.passes.items()
         },
@@ -101,6 +102,8 @@ def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
             age_s = max(0.0, wall - float(saved["finished"]))
             position = None if saved["position"] is None else _position(saved["position"])
             schedule.passes[kind] = Pass(now - age_s, position, int(saved["completed"]))
+            if "began" in saved:
+                schedule.passes[kind].began = now - max(0.0, wall - float(saved["began"]))
         findings = Findings(
             int(content["checked_objects"]),
             int(content["checked_bytes"]),

@@ -6,7 +6,8 @@ of checksums with the other members of the groups that this node is the first `s
 Always holds:
 - A pass goes through groups and objects in order; an interrupted one resumes after the last object
   that it finished. A light pass has priority over a deep one, which may take days.
-- The read rate stays within the limit, and drops while clients are busy, but never to zero.
+- The read rate stays within an operator's limit. It drops while clients are busy, but not below
+  what the interval needs.
 - A copy that fails its own checksums is never a source, and no copy is rolled back.
 - Copies that each pass their checksums, but differ at the same version and lineage, are left alone:
   nothing tells which is right.
@@ -31,6 +32,14 @@ BUSY_REQUESTS = 1000.0
 """Client requests per second: a pass runs at its full rate up to `QUIET_REQUESTS`, and at
 `BUSY_SHARE` of it from `BUSY_REQUESTS` on."""
 BUSY_SHARE = 0.1
+PLANNED = 0.5
+"""A pass is paced to take this share of its interval. The rest is for outages and recovery."""
+CATCH_UP = 4.0
+"""A pass that is behind runs at most so many times as fast as planned."""
+GRACE = 0.75
+"""Of the interval: how much longer it may be from the end of one pass to that of the next."""
+LEAST_LATE_S = 60.0
+"""Shorter intervals count as this long for lateness."""
 _GOLDEN = 0.6180339887498949
 
 
@@ -87,16 +96,18 @@ class Pass:
         position: how far the current one is; None if none is running.
         completed: how many there were.
         number: grows when one begins, so that work for a superseded pass can be ignored.
+        began: when the current or last one did; None if unknown.
     """
 
     finished: float
     position: Position | None = None
     completed: int = 0
     number: int = 0
+    began: float | None = None
 
-    def begin(self) -> None:
+    def begin(self, now: float | None = None) -> None:
         """Start a new pass, even if one is running."""
-        self.position = START
+        self.position, self.began = START, now
         self.number += 1
 
     def advance(self, number: int, position: Position) -> None:
@@ -121,6 +132,20 @@ class Pass:
         if self.position.oid >= END_OF_GROUP:
             return [group for group in groups if group > here]
         return [group for group in groups if group >= here]
+
+    def group_budget_s(self, now: float, interval_s: float, left: int, groups: int) -> float:
+        """Return the time for each of the groups that are `left`, to end as planned."""
+        due = self.finished + interval_s
+        began = due if self.began is None else min(self.began, due)
+        planned_s = PLANNED * interval_s
+        return max((began + planned_s - now) / left, planned_s / groups / CATCH_UP)
+
+    def late_s(self, now: float, interval_s: float) -> float:
+        """Return how overdue it is, if it outlasts its interval or none ends in time; else 0."""
+        interval_s, age_s = max(interval_s, LEAST_LATE_S), now - self.finished
+        running_s = 0.0 if self.position is None or self.began is None else now - self.began
+        is_late = running_s > interval_s or age_s > (1 + GRACE) * interval_s
+        return age_s - interval_s if is_late else 0.0
 
     def progress(self, groups: Groups) -> float:
         """Return the share of groups that are done, 0 to 1."""
@@ -147,9 +172,11 @@ class Schedule:
 
     def due_in_s(self, kind: Kind, now: float, policy: Policy) -> float:
         """Return the seconds until a pass is to be worked on; 0: now."""
-        if self.passes[kind].position is not None:
+        work = self.passes[kind]
+        if work.position is not None:
             return 0.0
-        return max(0.0, self.passes[kind].finished + policy.intervals_s[kind] - now)
+        last = work.finished if work.began is None else work.began
+        return max(0.0, last + policy.intervals_s[kind] - now)
 
     def next(self, now: float, policy: Policy) -> Kind | None:
         """Return what to work on now, begun if need be; None: nothing."""
@@ -158,7 +185,7 @@ class Schedule:
         for kind in (Kind.LIGHT, Kind.DEEP):
             if self.due_in_s(kind, now, policy) <= 0:
                 if self.passes[kind].position is None:
-                    self.passes[kind].begin()
+                    self.passes[kind].begin(now)
                 return kind
         return None
 

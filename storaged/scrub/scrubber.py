@@ -4,7 +4,7 @@ What it decides is in `storaged.scrub.schedule`; its two passes are `selfcheck` 
 node's copies) and `agreement` (all members of a group).
 
 Always holds:
-- One object at a time; clients come first (`allowed_rate`).
+- One object at a time; clients come first, as far as the interval allows (`Timetable`).
 - The position of a pass survives a restart, except for the last minute (`scrub.json`).
 - The record of damage is saved with it, within seconds of a change.
 """
@@ -40,10 +40,10 @@ from storaged.scrub.schedule import (
     Policy,
     Position,
     Schedule,
-    allowed_rate,
     policy_of,
 )
 from storaged.scrub.selfcheck import SelfCheck
+from storaged.scrub.timetable import Timetable
 from storaged.server import Client, json_object
 from storaged.settings import Setting
 
@@ -89,6 +89,7 @@ class Scrubber:
         )
         self._skipped = _Skipped(0)
         self._activity = ClientLoad()
+        self._timetable = Timetable()
         self._wanted = trio.Event()
         self._saving = trio.Lock()
         self._free_at = self._paced_at = self._saved_at = trio.current_time()
@@ -151,6 +152,7 @@ class Scrubber:
             await (self._compare if kind is Kind.LIGHT else self._check)(
                 self._schedule.passes[kind]
             )
+            self._timetable.clear()
             await self._save()
             return
         await self._save()
@@ -176,11 +178,13 @@ class Scrubber:
     async def _check(self, work: Pass) -> None:
         """Continue a deep pass."""
         number, splits = work.number, self._replica.gate.map.splits
-        for pool, pg in work.left_of(self._groups(self._selfcheck.is_mine)):
+        groups = self._groups(self._selfcheck.is_mine)
+        for pool, pg in work.left_of(groups):
             here = work.position
             done = here.oid if here is not None and here[:2] == (pool, pg) else -1
-            oids, check = await self._to_check(pool, pg, done + 1)
-            for oid in oids:
+            oids, check = await self._to_check(pool, pg)
+            self._plan(Kind.DEEP, groups, len(oids))
+            for oid in (oid for oid in oids if oid > done):
                 await self._pace(await check(oid))
                 work.advance(number, Position(pool, pg, oid))
                 await self._save_now_and_then()
@@ -194,12 +198,12 @@ class Scrubber:
         self._finish(Kind.DEEP, number)
 
     async def _to_check(
-        self, pool: int, pg: int, least: int
+        self, pool: int, pg: int
     ) -> tuple[list[int], Callable[[int], Awaitable[int]]]:
-        """Return a group's objects or packs from an id on, and what checks one of them."""
+        """Return a group's objects or packs, and what checks one of them."""
         if self._shards and pool in COLD_POOLS:
-            return await self._shards.packs(pool, pg, least), partial(self._shards.check, pg)
-        copies = await self._replica.local.list_group(pool, pg, least)
+            return await self._shards.packs(pool, pg, 0), partial(self._shards.check, pg)
+        copies = await self._replica.local.list_group(pool, pg, 0)
         return [copy.oid for copy in copies], self._selfcheck.check
 
     async def _compare(self, work: Pass) -> None:
@@ -212,11 +216,13 @@ class Scrubber:
         async def compare(group: tuple[int, int]) -> bool:
             if self._shards and group[0] in COLD_POOLS:
                 return await self._shards.settle(*group)
+            self._plan(Kind.LIGHT, groups, len((await self._to_check(*group))[0]))
             result = await self._agreement.compare(*group)
             left_to_holders.update(result.left_to_holders)
             return result.is_complete
 
-        for group in work.left_of(self._groups(self._agreement.is_mine)):
+        groups = self._groups(self._agreement.is_mine)
+        for group in work.left_of(groups):
             if not await compare(group):
                 left_out.append(group)
             work.advance(number, Position(*group, END_OF_GROUP))
@@ -228,6 +234,13 @@ class Scrubber:
         self._findings.left_out = len(left_out)
         self._findings.left_to_holders = len(left_to_holders)
         self._finish(Kind.LIGHT, number)
+
+    def _plan(self, kind: Kind, groups: Groups, objects: int) -> None:
+        """Give the next group its share of the time that a pass has left."""
+        work, now = self._schedule.passes[kind], trio.current_time()
+        left, interval_s = max(1, len(work.left_of(groups))), self._policy().intervals_s[kind]
+        budget_s = work.group_budget_s(now, interval_s, left, max(left, len(groups)))
+        self._timetable.plan(now, budget_s, objects)
 
     def _finish(self, kind: Kind, number: int) -> None:
         if self._schedule.passes[kind].finish(number, trio.current_time()):
@@ -242,8 +255,10 @@ class Scrubber:
         """Sleep to keep to the allowed rate; the time spent reading counts."""
         now = trio.current_time()
         self._activity.observe(self._replica.counters.client_requests, now)
-        rate = allowed_rate(self._policy().rate, self._activity.per_second)
-        self._free_at = max(self._free_at, self._paced_at) + read_bytes / rate
+        began, is_limit = max(self._free_at, self._paced_at), not self._setting.value.is_automatic
+        self._free_at = self._timetable.next_at(
+            began, read_bytes, self._policy().rate, is_limit, self._activity.per_second
+        )
         await trio.sleep_until(self._free_at)
         passed = max(1e-6, trio.current_time() - self._paced_at)
         weight = min(1.0, passed / 5)
@@ -312,7 +327,7 @@ class Scrubber:
     def start(self, kinds: Iterable[Kind]) -> None:
         """Start passes now; running ones start over."""
         for kind in kinds:
-            self._schedule.passes[kind].begin()
+            self._schedule.passes[kind].begin(trio.current_time())
             self.keeper.retry_now()
             self._wake()
 
@@ -328,6 +343,7 @@ class Scrubber:
         return {
             "enabled": policy.enabled,
             "limit": policy.rate,
+            "auto_rate": self._setting.value.is_automatic,
             "rate": self._rate if running and policy.enabled else 0.0,
             "passes": {
                 kind: {
@@ -337,6 +353,7 @@ class Scrubber:
                     "finished_s_ago": now - work.finished if work.completed else None,
                     "due_in_s": self._schedule.due_in_s(kind, now, policy),
                     "every_s": policy.intervals_s[kind],
+                    "late_s": work.late_s(now, policy.intervals_s[kind]),
                 }
                 for kind, work in self._schedule.passes.items()
             },

@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepfs.api.analysis.classes import class_advice, class_reasons
+from sheepfs.api.analysis.clocks import clock_advice, clock_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.exports import export_reasons
+from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
@@ -133,9 +135,9 @@ def assess(
     if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
         reasons.append(sentence(recovery))
     reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
-    reasons += _certificate_reasons(answers)
+    reasons += clock_reasons(statuses) + _certificate_reasons(answers)
     reasons += _authority_reasons(answers) + export_reasons(answers)
-    reasons += _damage_reasons(answers)
+    reasons += _damage_reasons(answers) + scrub_reasons(by_node)
     return Health(
         "down" if down else "degraded" if reasons else "ok",
         (*down, *reasons),
@@ -190,7 +192,7 @@ def _all_advice(
         a.get("unrepaired_blocks") or (a.get("scrub") or {}).get("unrepairable") for a in answers
     ):
         lines.append("see which disks and snapshots are damaged: sheepctl cluster damage")
-    lines += class_advice(cluster_map)
+    lines += class_advice(cluster_map) + clock_advice(statuses)
     return tuple(filter(None, (*lines, _rotation_advice(answers), zone_advice(cluster_map))))
 
 

@@ -61,9 +61,10 @@ AREA = Area(
 
           sheepctl scrub set                      show the settings
           sheepctl scrub set --rate 50M
+          sheepctl scrub set --rate auto          as fast as the intervals need
           sheepctl scrub set --deep-days 7 --light-days 0.5
         """,
-        Argument("--rate", metavar="SIZE", help="each node reads at most this per second (20M)"),
+        Argument("--rate", metavar="SIZE", help="each node reads at most this per second (auto)"),
         Argument("--deep-days", metavar="DAYS", help="days between deep passes (14)"),
         Argument("--light-days", metavar="DAYS", help="days between light passes (1)"),
     ),

@@ -15,6 +15,7 @@ from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
 from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.records import SCRUB_RATE
 from sheepfs.units import format_size, parse_duration, parse_rate
 
 
@@ -51,8 +52,11 @@ async def scrub_resume(arguments: Namespace) -> int:
 
 async def scrub_set(arguments: Namespace) -> int:
     changes: dict[str, Any] = {}
-    if arguments.rate is not None:
-        changes["rate"] = parse_rate(arguments.rate, "--rate", MIN_RATE)
+    if arguments.rate == "auto":
+        changes.update(rate=SCRUB_RATE, fixed_rate=False)
+    elif arguments.rate is not None:
+        rate = parse_rate(arguments.rate, "--rate", MIN_RATE)
+        changes.update(rate=rate, fixed_rate=rate == SCRUB_RATE)
     for name in ("deep_days", "light_days"):
         text = getattr(arguments, name)
         if text is not None:
@@ -73,12 +77,13 @@ async def _change(arguments: Namespace, **changes: Any) -> int:
     async with open_client(arguments) as client:
         new = await SCRUB.change(client, **changes)
     if arguments.json:
-        print_json(new.content())
+        print_json({k: v for k, v in new.content().items() if v or k != "fixed_rate"})
     else:
+        bound = "or what the intervals need" if new.is_automatic else "at most"
         print_facts(
             (
                 ("scrubbing", "goes on" if new.enabled else "is paused"),
-                ("rate", f"{format_size(new.rate)}/s at most, on each node"),
+                ("rate", f"{format_size(new.rate)}/s {bound}, on each node"),
                 ("deep", f"all bytes of every replica every {new.deep_days:g} days"),
                 ("light", f"replicas compared every {new.light_days:g} days"),
             )
