@@ -82,6 +82,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
     parser.add_argument("--converting", action="store_true", help="nodes restart on old files")
+    parser.add_argument("--splitting", action="store_true", help="groups split in every seed")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
@@ -118,6 +119,7 @@ def main() -> int:
         has_write_cache=not arguments.writethrough,
         converts=arguments.converting,
         packs=arguments.packing,
+        splits=arguments.splitting,
         runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
@@ -142,6 +144,7 @@ def main() -> int:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
         again = f"python -m sim {failed[0]}" + " --converting" * size.converts
+        again += " --splitting" * size.splits
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only

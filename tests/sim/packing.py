@@ -16,8 +16,10 @@ import trio
 from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
+from sheepfs.core.geometry import pg_of
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish
+from sheepfs.core.splitting import count_of_pack, groups_of_pack
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Op
@@ -26,7 +28,7 @@ from sim.stored_blocks import all_packs, packs_of_group
 from sim.world import DEADLINE_S, PORT
 from storaged import daemon
 from storaged.cold import galois, group_pass, tiering
-from storaged.cold.pack_format import CHUNKS, copies_of_pack, decode_shard, pool_of_pack
+from storaged.cold.pack_format import CHUNKS, decode_shard, pool_of_pack
 from storaged.cold.packing import rebuild, unpack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
@@ -42,7 +44,7 @@ EXPECTED = ("packs", "repacked", "unpacked", "degraded_reads", "partial_writes",
 
 
 class Packing:
-    """`adopted`: pack -> its group's number, for those that were adopted and not dropped."""
+    """`adopted`: pack -> its stripe's number, for those that were adopted and not dropped."""
 
     def __init__(self, world, seed, codes=()):
         self.world, self.rng = world, Random(f"packing {seed}")
@@ -142,8 +144,8 @@ class Packing:
     def _check_new_packs(self, entry):
         for pack in set(filter(is_pack, entry.bases)) - self._ever:
             self._ever.add(pack)
-            self.adopted[pack] = entry.pg
-            if missing := self._not_durable(entry.pg, pack):
+            self.adopted[pack] = pg = pg_of(entry.oid, count_of_pack(self.world.map(), pack))
+            if missing := self._not_durable(pg, pack):
                 self._fail(f"C2: pack {pack:x} is adopted without its shards {missing}")
 
     def _not_durable(self, pg, pack):
@@ -164,7 +166,8 @@ class Packing:
         dropped = defaultdict(set)
         for pg, pack, _ in names:
             self.adopted.pop(pack, None)
-            dropped[copies_of_pack(pack), pg].add(pack)
+            for group in groups_of_pack(self.world.map(), pg, pack):
+                dropped[group].add(pack)
         for (copies, pg), packs in dropped.items():
             groups = self.world.map().pools[copies]
             for node in filter(None, map(self.node_of, groups[pg].sync)):

@@ -23,6 +23,7 @@ from sim.planted_damage import IN_ENUMERATION
 from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
 from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
+from sim.planted_splits import IN_SPLITS
 from storaged.leader import decision as leader
 from storaged.leader import group_decision, liveness
 from storaged.leader.decision import Groups
@@ -251,7 +252,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
-ALL |= IN_ENUMERATION | IN_SEGMENTS
+ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS
 
 
 @contextmanager

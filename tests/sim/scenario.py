@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import converting, hangs, segment_stores
+from sim import converting, hangs, segment_stores, splits
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -98,6 +98,8 @@ class Size:
     draws_sizes: bool = False
     """Segment stores may be too small for a full object."""
     packs: bool = False
+    splits: bool = False
+    """Groups split in every seed, not only in half of them."""
     watches_scrubs: bool = True
     """Whether it fails if scrubbing finds what it should not."""
     runs: int = 100
@@ -158,6 +160,9 @@ def run(
             await scenario(world, size, outcome)
             if world.problem is not None:
                 raise world.problem
+        if (last := world.map()) and last.splits:
+            counts = {pool: len(groups) for pool, groups in last.pools.items()}
+            outcome.report.append(f"  {world.pg_count} groups were split into {counts}")
         outcome.simulated_s = trio.current_time() - start
 
     def too_slow(*_: object) -> None:
@@ -241,7 +246,8 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
                     client.pause_s = PAUSE_S
                     nursery.start_soon(client.run)
                     watching.start_soon(client.watch)
-                await faults.run(size.faults)
+                async with splits.beside(faults, size, outcome.seed):
+                    await faults.run(size.faults)
                 for client in clients:
                     client.stop()
             watching.cancel_scope.cancel()
@@ -268,7 +274,8 @@ async def harsh(world: World, size: Size, outcome: Outcome) -> None:
             async with trio.open_nursery() as nursery:
                 for client in clients:
                     nursery.start_soon(client.run)
-                await faults.run(size.faults)
+                async with splits.beside(faults, size, outcome.seed):
+                    await faults.run(size.faults)
                 world.network.mend_unsound_ways()
             watching.cancel_scope.cancel()
         outcome.operations = sum(client.done for client in clients)

@@ -478,6 +478,7 @@ class World:
             node.kept_down += 1
             await node.kill(power=False)
             store = open_store(Path("/sim"), "", self.pg_count, disk=node.disk)
+            store.set_counts({pool: len(groups) for pool, groups in found.pools.items()})
             assert store.directory.superblock.node is not None
             stores[store.directory.superblock.node] = store
             if node is self.spoiled or node.name in self.salvaged:
