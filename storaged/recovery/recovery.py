@@ -426,7 +426,7 @@ class Recovery:
             for oid in wave:
                 if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
                     return
-                self._slots.total_tokens = pacer.setting.parallel
+                self._slots.total_tokens = pacer.parallel
                 await self._slots.acquire_on_behalf_of((join.group, oid))
                 nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join)
 

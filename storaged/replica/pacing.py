@@ -66,6 +66,12 @@ class Pacer:
         """How much data to move at once."""
         return PIECE if self._has_clients() else OBJECT_SIZE
 
+    @property
+    def parallel(self) -> int:
+        """How many objects to copy at once: a client's request may queue behind a piece of each."""
+        most = self.setting.parallel
+        return (most + 1) // 2 if self._has_clients() else most
+
     @asynccontextmanager
     async def piece(self, work: Work) -> AsyncIterator[None]:
         """Wait for the turn of a piece of work, and charge the time that it takes."""

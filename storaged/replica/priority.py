@@ -9,16 +9,17 @@ from storaged.replica.pacing import Work
 
 def is_repairing(cluster_map: ClusterMap, node: int) -> bool:
     """Return whether a node joins a group that lacks copies, or fills a slot that nobody has."""
-    for copies, groups in cluster_map.pools.items():
-        if any(node in group.joining and len(group.sync) < copies for group in groups):
+    for copies, pg in cluster_map.groups_of(node):
+        group = cluster_map.pools[copies][pg]
+        if node in group.joining and len(group.sync) < copies:
             return True
-    up = {n for n, each in cluster_map.nodes.items() if each.state is not NodeState.DOWN}
-    return any(
-        slot.node == node and slot.holder not in up
-        for pool in cluster_map.cold.values()
-        for stripe in pool.stripes
-        for slot in stripe.slots
+    holders = (
+        cluster_map.nodes.get(slot.holder or 0)
+        for pool, pg in cluster_map.stripes_of(node)
+        for slot in cluster_map.cold[pool].stripes[pg].slots
+        if slot.node == node
     )
+    return any(holder is None or holder.state is NodeState.DOWN for holder in holders)
 
 
 class Priority:
