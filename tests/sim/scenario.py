@@ -211,6 +211,8 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
     """Have a cluster with so many volumes; after the block all that was written is there."""
     async with world.running():
         await world.wait_nodes()
+        while len(world.nodes) > heartbeat.MOST_FOR_OLDER and not world.map().requires:
+            await trio.sleep(0.1)
         shelf = Shelf(await _make_volumes(world, count), weights)
         yield shelf
         world.history.say("-", "all operations are done")
