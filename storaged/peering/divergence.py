@@ -30,6 +30,7 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
+from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
 from sheepfs.monitoring.logs import fields
@@ -356,7 +357,10 @@ class Divergence:
         peers = self._replica.peers
         if self._notes.diverged:
             raise RecoveringError("this node has diverged copies: sheepctl cluster check")
-        for node in list(self._gate.map.nodes):
+        known = self._gate.map
+        if not (known.last_outage or known.restore or is_full_mesh(known, self._gate.node)):
+            return  # Only a total outage parts histories, and each node would dial all others.
+        for node in list(known.nodes):
             if peers.can_reach(node):
                 status = await peers.link(node).call_json(Op.STATUS, timeout_s=TIMEOUT_S)
                 if status.get("diverged"):
