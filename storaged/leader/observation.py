@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
+from functools import lru_cache
+from typing import TypeVar, cast
 
 from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
@@ -23,6 +24,7 @@ from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import StoredMap, last_known, resolve
 from storaged.leader.decision import DEFAULT_PATIENCE
+from storaged.leader.mirror import Mirror
 from storaged.leader.reachability import Run
 
 Complain = Callable[[str, SheepError], None]
@@ -63,6 +65,7 @@ class EtcdState:
     groups: GroupsRecord = field(default_factory=GroupsRecord)
     counters: Mapping[str, int] = field(default_factory=dict, compare=False)
     """Each snapshot changes them, which is no reason to decide again."""
+    mirror: Mirror = field(default_factory=Mirror, compare=False)
 
     @property
     def map_revision(self) -> int:
@@ -75,7 +78,8 @@ async def look(
 ) -> EtcdState | None:
     """Read the inputs of a decision; None if the leader key is no longer at `revision`.
 
-    Without a `revision` that key is not checked. An unchanged map is not sent again.
+    Without a `revision` that key is not checked. An unchanged map is not sent again, nor are
+    the records of nodes.
 
     Raises:
         UnreachableError: etcd does not answer.
@@ -94,9 +98,8 @@ async def look(
     )
     head = last.head if (last := last_known(store, keys)) else None
     # One call for everything: an idle cluster is polled as often as a busy one.
-    reading = await store.read(
-        (*single, keys.setting("classes"), keys.setting(SETTING)), groups, 0, head
-    )
+    wanted = (*single, keys.setting("classes"), keys.setting(SETTING), keys.fencing)
+    reading = await known.mirror.read(lambda at: store.read(wanted, groups, at, head), keys.fencing)
     there = {kv.key: kv for kv in reading.found}
 
     def below(prefix: str) -> list[KeyValue]:
@@ -121,6 +124,7 @@ async def look(
     return EtcdState(
         map=stored.map if stored else ClusterMap(0, known.map.cluster),
         stored=stored,
+        mirror=known.mirror,
         alive=alive,
         pools=frozenset(int(copies) for copies in pools if copies in _POOLS),
         wishes=wishes,
@@ -207,13 +211,18 @@ def _runs(prefix: str, found: list[KeyValue]) -> frozenset[Run]:
     )
 
 
+@lru_cache(maxsize=8192)
+def _decoded(decode: Callable[[bytes], object], value: bytes) -> object:
+    return decode(value)
+
+
 def _records(
     kind: type[_NodeRecord], found: list[KeyValue], complain: Complain
 ) -> dict[int, _NodeRecord]:
     records = {}
     for kv in found:
         try:
-            record = kind.decode(kv.value)
+            record = cast(_NodeRecord, _decoded(kind.decode, kv.value))
         except ProtocolError as error:
             complain(_UNREADABLE[kind], error)
         else:
