@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -19,6 +22,7 @@ from e2e.test_failing_disk import until_fsyncs
 from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
+from sheepfs.core.features import UPGRADE
 
 pytestmark = slow
 
@@ -118,6 +122,42 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     path = mounted.create("vm", "32M")
     writer = Writer(path, tmp_path / "writer", 1, 0)
     go_there_and_back(mounted, former, soak, partial(until_fsyncs, writer, 20))
+    written, _ = writer.end()
+    assert not writer.errors()
+    check(path, written)
+    mounted.assert_replicas_agree("vm")
+
+
+@pytest.mark.parametrize("former", always_or_at_full_length([LATEST], ["b71d4b1"]), indirect=True)
+def test_groups_split_only_after_the_upgrade_and_then_older_programs_are_refused(
+    mounted, former, tmp_path
+):
+    cluster, path = mounted.cluster, mounted.create("vm", "32M")
+    writer = Writer(path, tmp_path / "writer", 1, 0)
+
+    def groups():
+        return mounted.status()["pools"][0]["groups"]
+
+    before = groups()
+    for number in 1, 2, 3:
+        replace_node(mounted, number, OURS)
+    cluster.sheepctl("cluster", "groups", str(2 * before))
+    blocked = "waits for the upgrade of a mount or service at 127.0.0.1"
+    wait_for(lambda: blocked in str(mounted.status()["reasons"]), 60, "health to name the mount")
+    until_fsyncs(writer, 20)
+    assert groups() == before
+    replace_mount(mounted, OURS)
+    wait_for(lambda: groups() == 2 * before, 60, "the split")
+    until_fsyncs(writer, 20)
+    (tmp_path / "other").mkdir()
+    for program in (
+        ["sheepfs.mount", tmp_path / "other", "-f"],
+        ["storaged", tmp_path / "node", "--listen", "127.0.0.1:0"],
+    ):
+        line, environment = [sys.executable, "-m", *program, *cluster.options], os.environ | former
+        done = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, timeout=120)
+        assert done.returncode
+        assert UPGRADE in done.stderr.decode()
     written, _ = writer.end()
     assert not writer.errors()
     check(path, written)
