@@ -11,9 +11,10 @@ import trio
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, NotLeaderError, ProtocolError, UsageError
 from sheepfs.core.outliers import Observation
-from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.core.wire import Buffer, Header, MapRequest, Op
 from sheepfs.identity.roles import Role
 from storaged.leader.leader import Leader
+from storaged.map_serving import answer_map_request
 from storaged.recovery.recovery import parse_joined
 from storaged.replica.joining import JoinedGroup
 from storaged.reports import MountReports
@@ -67,11 +68,13 @@ class Control:
 
     def _map(self, client: Client, header: Header, payload: Buffer) -> None:
         """Take a hint that there is a newer map, or reply with this node's map."""
-        if payload:
+        if header.flags == MapRequest.HINT:
+            self._tell_epoch(client, header, header.epoch)
+        elif payload:
             # Its content is not trusted: anybody could have forged it.
             self._tell_epoch(client, header, ClusterMap.decode(payload).epoch)
         else:
-            client.reply(header, self._current_map().encoded)
+            answer_map_request(client, header, self._current_map())
 
     def _report(self, client: Client, header: Header, payload: Buffer) -> None:
         content = json_object(payload)

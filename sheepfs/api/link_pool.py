@@ -2,8 +2,8 @@
 
 Always holds:
 - A connection is closed when a request on it goes unanswered; the next request reconnects.
-- Daemons push new cluster maps, and a connection ends with its daemon. So changes are noticed at
-  once, without frequent polling.
+- Two daemons push new cluster maps, and a connection ends with its daemon. So changes are noticed
+  at once, without frequent polling.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from contextlib import asynccontextmanager
 import trio
 
 from sheepfs.core.errors import SheepError
-from sheepfs.net.link import Link, connect_node
+from sheepfs.core.wire import MapRequest, Op
+from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
+from sheepfs.net.map_feed import SOURCES
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
@@ -34,6 +36,7 @@ class OpenLinks:
     def __init__(self, on_news: Callable[[], None]) -> None:
         self._on_news = on_news
         self._links: dict[str, tuple[Link, trio.CancelScope]] = {}
+        self._sources: list[Link] = []
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -49,6 +52,7 @@ class OpenLinks:
         if link is None or use is None or link.lost:
             assert self._nursery is not None
             link, use = await self._nursery.start(self._keep, address, cluster)
+        self._subscribe(link)
         use.deadline = trio.current_time() + UNUSED_S
         is_answered = False
         try:
@@ -57,6 +61,13 @@ class OpenLinks:
         finally:
             if not is_answered:
                 link.close()
+
+    def _subscribe(self, link: Link) -> None:
+        self._sources = [source for source in self._sources if not source.lost]
+        if len(self._sources) < SOURCES and link not in self._sources:
+            self._sources.append(link)
+            link.on_map = lambda _: self._on_news()
+            link.request(Op.MAP, next_request(), ignore_answer, flags=MapRequest.SUBSCRIBE)
 
     async def _keep(
         self,
@@ -68,7 +79,7 @@ class OpenLinks:
         is_open = False
         try:
             with plain_errors(), trio.CancelScope() as use:
-                async with connect_node(address, cluster, on_map=lambda _: self._on_news()) as link:
+                async with connect_node(address, cluster) as link:
                     is_open = True
                     self._links[address] = link, use
                     task_status.started((link, use))

@@ -134,13 +134,13 @@ async def ask_group(
     known = router.map.pools[pool][pg]
     links = [link for node in known.sync if (link := router.link(node))]
     statuses: list[int] = []
-    newer: list[bytes] = []
+    newer: list[tuple[Link, bytes, int]] = []
     answered = trio.Event()
 
     def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
         statuses.append(Status.BUSY if header is None else header.status)
-        if statuses[-1] == Status.STALE_EPOCH and payload:
-            newer.append(bytes(payload))
+        if header is not None and header.status == Status.STALE_EPOCH:
+            newer.append((link, bytes(payload or b""), header.epoch))
         if len(statuses) == len(links) or newer or Status.FENCED in statuses:
             answered.set()
 
@@ -154,7 +154,7 @@ async def ask_group(
     with trio.move_on_after(CALL_TIMEOUT_S):
         await answered.wait()
     if newer:
-        router.take_encoded(newer[0])
+        router.feed.take(*newer[0])
     if Status.FENCED in statuses:
         raise FencedError("another mount took it over")
     return statuses.count(Status.NOT_FOUND) == len(known.sync)

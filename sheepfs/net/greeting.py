@@ -52,7 +52,7 @@ async def connect(
     client: str,
     *,
     timeout_s: float = 2.0,
-    maps: bool = False,
+    maps: bool | str = False,
     network: Network = TCP,
 ) -> tuple[Connection, Greeting]:
     """Connect to a daemon and greet it.
@@ -62,7 +62,7 @@ async def connect(
             attacker on the path cannot force cleartext.
         cluster: unique id of the cluster; another cluster's daemon refuses.
         client: unique id of this client; a daemon ends an older connection of the same client.
-        maps: ask the daemon to send every new cluster map unasked.
+        maps: ask the daemon to send every new cluster map unasked and whole; or `FROM_LEADER`.
 
     Raises:
         UnreachableError: nobody there, or no answer in time.

@@ -17,6 +17,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from uuid import uuid4
 
@@ -25,12 +26,14 @@ import trio
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
+from sheepfs.core.map_delta import advance
 from sheepfs.core.wire import Buffer, Op
 from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
 from sheepfs.net.epoch_checks import EpochChecks, take_mark
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
+from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.transport import TCP, Network
 from sheepfs.service import raise_open_files
 from sheepfs.tasks import plain_errors, sleep_about
@@ -99,6 +102,7 @@ class Router:
         """Called when a link has ended."""
         self.on_end: list[Callable[[], None]] = []
         """Called when the router stops, so that nothing waits for a node forever."""
+        self.feed = MapFeed(self, is_daemon=bool(skip_node))
         self._fetch_map = fetch_map
         self._skip_node = skip_node
         self._network = network
@@ -163,6 +167,7 @@ class Router:
                 try:
                     self._keep_links()
                     self._nursery.start_soon(self._poll_map)
+                    self._nursery.start_soon(self.feed.run)
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
@@ -199,9 +204,9 @@ class Router:
                 contact.link.give_up()
 
     def take_encoded(self, data: Buffer) -> None:
-        """Take a map as it came in a frame."""
+        """Take a map or deltas as they came in a frame."""
         try:
-            self.take_map(ClusterMap.decode(data))
+            self.take_map(advance(self.map, bytes(data)))
         except ProtocolError as error:
             log.warning("dropped a cluster map: %s", error)
 
@@ -355,7 +360,7 @@ class Router:
                 self.map.cluster,
                 self.client,
                 timeout_s=CONNECT_TIMEOUT_S,
-                maps=True,
+                maps=self.feed.greeting_for(node),
                 network=self._network,
             )
         except SheepError as error:
@@ -366,7 +371,7 @@ class Router:
             return False
         connection.on_resize = self._buffers.resized
         link.establish(connection, greeting)
-        link.on_map = self.take_encoded
+        link.on_map = partial(self.feed.take, link)
         return True
 
     async def _serve(self, contact: _Contact) -> None:
@@ -411,7 +416,8 @@ class Router:
         """Notice a node that went silent while its connection still looks alive."""
         answered_bytes = link.answered_bytes
         try:
-            await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
+            reply, _ = await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
+            self.feed.ping_answered(link, reply)
             if link.node in self.watched:
                 self.heard[link.node, link.incarnation] = trio.current_time()
         except SheepError:

@@ -32,6 +32,7 @@ from sheepfs.core.room import Room
 from sheepfs.metadata.restore_hold import awaited
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, Store
+from sheepfs.metadata.stored_map import write_map
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import wall_clock
 from storaged.leader.complaints import Complaints
@@ -371,22 +372,22 @@ class Leader:
         """Commit the next map, if any, provided etcd is unchanged; return whether it was."""
         if following is not None and following.epoch > COUNTERS["epoch"].last:
             raise ProtocolError("the epochs of the cluster map are used up")
-        conditions = [
-            Unchanged(self._keys.leader, self._election.revision),
-            Unchanged(self._keys.map, seen.map_revision),
-        ]
+        conditions = [Unchanged(self._keys.leader, self._election.revision)]
         # Whoever creates a layer puts its pool's key, if that is missing.
         conditions += [Unchanged(self._keys.pool(n), 0) for n in seen.map.retired - seen.pools]
         changes: list[Put | Delete] = []
         if empty is not None:
             conditions.append(empty.condition)
             changes += [empty.fence, *(Delete(self._keys.pool(n)) for n in empty.pools)]
-        if following is not None:
-            changes.append(Put(self._keys.map, following.encoded))
         if seen.accepted_revision:
             # The accepted loss was applied or came too late: it must not apply to a later map.
             conditions.append(Unchanged(self._keys.accepted_loss, seen.accepted_revision))
             changes.append(Delete(self._keys.accepted_loss))
+        if following is not None:
+            return await write_map(
+                self._store, self._keys, seen.stored, following, conditions, changes
+            )
+        conditions.append(Unchanged(self._keys.map, seen.map_revision))
         return await self._store.commit(Transaction(conditions, changes)) is not None
 
     def _publish(self, cluster_map: ClusterMap) -> None:

@@ -24,7 +24,6 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, Usa
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import FencingRecord
-from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
@@ -122,7 +121,9 @@ class Hearsay:
         self._others_fences = Lookout(
             partial(self._ask_nodes, self._learn_fences), NODES_PATIENCE_S
         )
-        self._others_maps = Lookout(partial(self._ask_nodes, self._learn_map), NODES_PATIENCE_S)
+        self._others_maps = Lookout(
+            partial(self._ask_nodes, router.feed.catch_up), NODES_PATIENCE_S
+        )
 
     async def run(self) -> None:
         """Ask others when it is needed, until cancelled."""
@@ -222,7 +223,3 @@ class Hearsay:
 
     async def _learn_fences(self, link: Link) -> None:
         await learn_fences(link, 0, self._fences, self._fences.learn)
-
-    async def _learn_map(self, link: Link) -> None:
-        _, found = await link.call(Op.MAP)
-        self._router.take_encoded(found)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError, UnreachableError
@@ -31,12 +32,12 @@ LOOK_EVERY_S = 5.0
 
 def is_whole(cluster_map: ClusterMap, copies: int, group: PlacementGroup) -> bool:
     """Return whether a group has all its copies, on nodes that are up."""
-    up = {n.id for n in cluster_map.nodes.values() if n.state is not NodeState.DOWN}
-    places = sum(1 for n in cluster_map.nodes.values() if n.id in up and n.weight > 0)
+    nodes = cluster_map.nodes
+    places = (n for n in nodes.values() if n.state is not NodeState.DOWN and n.weight > 0)
     return (
         not (group.joining or group.away)
-        and up.issuperset(group.sync)
-        and len(group.sync) >= max(1, min(copies, places))
+        and all(n in nodes and nodes[n].state is not NodeState.DOWN for n in group.sync)
+        and len(group.sync) >= max(1, len(list(islice(places, copies))))
     )
 
 
@@ -82,10 +83,9 @@ class Leftovers:
         if not self._gate.is_known:
             return  # The map describes an earlier run.
         catalog = self._replica.store.directory.catalog
-        for copies, groups in cluster_map.pools.items():
-            for pg in range(len(groups)):
-                if catalog.may_have_group(copies, pg) and self._has_left(copies, pg):
-                    yield copies, pg
+        for copies, pg in catalog.possible_groups():
+            if pg < len(cluster_map.pools.get(copies, ())) and self._has_left(copies, pg):
+                yield copies, pg
 
     def _has_left(self, copies: int, pg: int) -> bool:
         group = self._gate.map.pools[copies][pg]

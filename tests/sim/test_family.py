@@ -6,6 +6,7 @@ import pytest
 
 from e2e.soak import SOAK, in_soak, slow
 from sheepfs.callbacks import read_bytes
+from sheepfs.net.map_feed import MapFeed
 from sim.family import is_mixture
 from sim.operations import overlay
 from sim.planted import IN_FAMILIES
@@ -47,6 +48,7 @@ def test_a_holder_that_does_not_know_a_new_pool_yet_does_what_it_is_asked_for(
     async def story(two: Two) -> None:
         # That a new map is there is told to nobody; who asks has read it.
         monkeypatch.setattr(server.Server, "publish", lambda self, cluster_map: None)
+        monkeypatch.setattr(MapFeed, "ping_answered", lambda *_: None)
         await two.other.change_copies(two.vdi, 2)
         assert two.volume.record.copies == 2
         assert await read_bytes(two.volume, 0, 1) == b"a"

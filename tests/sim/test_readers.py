@@ -14,6 +14,7 @@ from e2e.soak import in_soak, slow
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.clustermap import NodeState
 from sheepfs.net import epoch_checks, fencing
+from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.router import Router
 from sheepfs.tasks import gather
 from sheepfs.volume.reading import MapReader
@@ -68,6 +69,7 @@ async def expecting(world, read, letter):
 def unnoticed(monkeypatch):
     """No mount hears of a new map unless it asks."""
     monkeypatch.setattr(Server, "publish", lambda self, cluster_map: None)
+    monkeypatch.setattr(MapFeed, "ping_answered", lambda *_: None)
     monkeypatch.setattr(Router, "_poll_map", lambda self: trio.sleep_forever())
 
 

@@ -22,6 +22,7 @@ from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import FLAG_CREATE, Op, encode, prepare_writes
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, next_request
+from sheepfs.net.map_feed import MapFeed
 from sim.machine import HOST
 from sim.test_stories import MIB, change, tell
 from sim.world import CLUSTER, PORT, World
@@ -144,6 +145,7 @@ def test_a_node_that_has_lost_etcd_takes_a_newer_map_from_others_when_a_mount_sh
 ) -> None:
     async def story(world: World, cluster: Cluster) -> None:
         monkeypatch.setattr(Server, "publish", lambda self, cluster_map: None)
+        monkeypatch.setattr(MapFeed, "ping_answered", lambda *_: None)
         world.clients["n1"].partition()
         async with stranger(world, cluster, "n1") as link:
             before = cluster.router.map.epoch

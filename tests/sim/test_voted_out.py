@@ -16,6 +16,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import Patience, RecoveryRecord
+from sheepfs.net.map_feed import MapFeed
 from sim.test_sick_nodes import change_setting
 from sim.test_stories import (
     LONGEST_WAIT_S,
@@ -141,7 +142,7 @@ def test_a_vm_that_has_not_heard_who_is_back_writes_to_that_one_too() -> None:
             with down(last):
                 await last.kill(power=False)
                 await write(volume, 0, b"a" * 4096)
-            with patch.object(server.Server, "publish"):
+            with patch.object(server.Server, "publish"), patch.object(MapFeed, "ping_answered"):
                 world.clients["mount"].partition(silent=True)
                 await world.wait_whole()
                 await write(volume, 0, b"b" * 4096)

@@ -37,6 +37,7 @@ from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, Patience, RecoveryRecord, ScrubRecord
 from sheepfs.mount import file_requests
 from sheepfs.net import connection, link, router
+from sheepfs.net.map_feed import MapFeed
 from sheepfs.replication import sending
 from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
 from sim.directories import copy_of
@@ -595,6 +596,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
         put(module, name, value)
     if not world.hints:
         put(server.Server, "publish", lambda self, cluster_map: None)
+        put(MapFeed, "ping_answered", lambda *_: None)
     put(secrets, "token_hex", lambda size=16: rng.randbytes(size).hex())
     put(Sizes, "of_drive", lambda _: world.sizes)
     put(secrets, "randbits", rng.getrandbits)

@@ -18,6 +18,7 @@ from sheepfs.api.session import ask_node
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import Op
 from sheepfs.net.transport import TCP
+from storaged.map_serving import answer_map_request
 from storaged.server import Server
 
 CLUSTER = "c" * 32
@@ -77,8 +78,9 @@ async def test_while_all_is_well_nodes_are_asked_seldom(
 
 @asynccontextmanager
 async def daemon() -> AsyncIterator[tuple[str, Server, trio.Nursery]]:
-    """A daemon that only greets; it ends with the nursery."""
-    server = Server(CLUSTER, {}, lambda: {"node": 1, "incarnation": 100})
+    """A daemon that only greets and pushes maps; it ends with the nursery."""
+    handlers = {Op.MAP: lambda c, header, _: answer_map_request(c, header, ClusterMap(1, CLUSTER))}
+    server = Server(CLUSTER, handlers, lambda: {"node": 1, "incarnation": 100})
     listener = await TCP.listen("127.0.0.1:0")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.serve, listener)
@@ -101,6 +103,7 @@ async def test_a_link_stays_open_and_tells_of_maps_and_of_its_end() -> None:
         async with daemon() as (address, server, its_nursery):
             first = await number_of_link(address)
             assert await number_of_link(address) == first
+            await wait_until(lambda: any(client.wants_deltas for client in server.clients))
             server.publish(ClusterMap(2, CLUSTER))
             await wait_until(lambda: news)
             news.clear()

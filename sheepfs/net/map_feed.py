@@ -1,0 +1,146 @@
+"""How new cluster maps reach a router from storage daemons.
+
+Always holds:
+- A client subscribes to two nodes. A daemon follows etcd, and only the leader pushes to it.
+- Pushes are hints. What they miss is fetched, from one node at a time, when a ping or a refusal
+  shows a newer epoch. That needs no etcd (I10).
+- Maps are taken only from nodes that the router has dialled itself.
+Source: docs/internals/maps.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+import trio
+
+from sheepfs.core.clustermap import Node, NodeState
+from sheepfs.core.errors import SheepError
+from sheepfs.core.features import SCALE
+from sheepfs.core.map_delta import digest_of, last_epoch
+from sheepfs.core.wire import FROM_LEADER, Buffer, Header, MapRequest, Op
+from sheepfs.net.link import Link, ignore_answer, next_request
+
+if TYPE_CHECKING:
+    from sheepfs.net.router import Router
+
+log = logging.getLogger(__name__)
+
+SOURCES = 2
+"""One of them may be the node whose failure the next map tells of."""
+CLIENT_GRACE_S = 0.05
+DAEMON_GRACE_S = 0.25
+"""How long a map that others have may take to come by itself."""
+PAGE_TIMEOUT_S = 1.0
+
+
+class MapFeed:
+    """Keeps a router's subscriptions, and fills its gaps."""
+
+    def __init__(self, router: Router, *, is_daemon: bool) -> None:
+        self.sources: list[Link] = []
+        self._router = router
+        self._is_daemon = is_daemon
+        self._ahead: tuple[Link, int] | None = None
+        """The node that last showed a newer epoch, and that epoch."""
+        self._is_behind = trio.Event()
+        self._fetching = trio.Lock()
+        if not is_daemon:
+            router.on_link.append(lambda link: self._choose_sources())
+            router.on_lost.append(lambda link: self._choose_sources())
+            router.on_map.append(lambda old, new: self._choose_sources())
+
+    def greeting_for(self, node: Node) -> bool | str:
+        """Return `maps` of the greeting. An older daemon sends whole maps, or none."""
+        return not node.supports(SCALE) or (self._is_daemon and FROM_LEADER)
+
+    def take(self, link: Link, payload: Buffer, epoch: int = 0) -> None:
+        """Take a push, or the payload and epoch of STALE_EPOCH. An empty one only tells of news."""
+        lines = bytes(payload)
+        epoch = epoch or (last_epoch(lines) if lines else self._router.map.epoch + 1)
+        self._router.take_encoded(lines)
+        self._heard_of(link, epoch)
+
+    def ping_answered(self, link: Link, reply: Header) -> None:
+        """Note the epoch of a node's map."""
+        self._heard_of(link, reply.epoch)
+
+    def _heard_of(self, link: Link, epoch: int) -> None:
+        if epoch > self._router.map.epoch:
+            self._ahead = link, epoch
+            self._is_behind.set()
+
+    def hint(self, link: Link) -> None:
+        """Tell a node that it lacks this router's map."""
+        current = self._router.map
+        node = current.nodes.get(link.node)
+        if node is None:
+            return
+        # The oldest daemons take the payload for the map, so it must be the real one.
+        payload = b"" if node.supports(SCALE) else current.encoded
+        fields = {"flags": MapRequest.HINT, "epoch": current.epoch}
+        link.request(Op.MAP, next_request(), ignore_answer, payload, **fields)
+
+    async def catch_up(self, link: Link) -> None:
+        """Take a node's map if it is newer. Raises SheepError."""
+        reply, _ = await link.call(Op.PING)
+        await self._fetch(link, reply.epoch)
+
+    async def run(self) -> None:
+        """Fill gaps until cancelled."""
+        while True:
+            await self._is_behind.wait()
+            self._is_behind = trio.Event()
+            assert self._ahead is not None
+            link, epoch = self._ahead
+            await trio.sleep(DAEMON_GRACE_S if self._is_daemon else CLIENT_GRACE_S)
+            try:
+                await self._fetch(link, epoch)
+            except SheepError as error:
+                log.debug("no map from node %d: %s", link.node, error)
+
+    async def _fetch(self, link: Link, epoch: int) -> None:
+        async with self._fetching:
+            known = self._router.map
+            if epoch <= known.epoch:
+                return
+            asked = {"flags": MapRequest.CHANGES, "epoch": known.epoch, "version": digest_of(known)}
+            reply, lines = await link.call(Op.MAP, timeout_s=PAGE_TIMEOUT_S, **asked)
+            page = lines
+            while page and len(lines) < reply.span:
+                _, page = await link.call(
+                    Op.MAP, timeout_s=PAGE_TIMEOUT_S, offset=len(lines), **asked
+                )
+                lines += page
+            self._router.take_encoded(lines)
+
+    def _choose_sources(self) -> None:
+        """Keep two healthy sources, as far apart as the watched nodes allow."""
+        router, before = self._router, self.sources
+        nodes = router.map.nodes
+        fit = list(filter(self._is_fit, dict.fromkeys((*before, *router.watched_links()))))
+
+        def nearness(link: Link) -> tuple[bool, bool]:
+            first, other = nodes[fit[0].node], nodes[link.node]
+            return first.rack == other.rack, first.zone == other.zone
+
+        self.sources = (fit[:1] + sorted(fit[1:], key=nearness))[:SOURCES]
+        for link in before:
+            if link not in self.sources:
+                link.request(Op.MAP, next_request(), ignore_answer, flags=MapRequest.UNSUBSCRIBE)
+        for link in self.sources:
+            if link not in before:
+                link.request(Op.MAP, next_request(), self._subscribed, flags=MapRequest.SUBSCRIBE)
+
+    def _is_fit(self, link: Link) -> bool:
+        router = self._router
+        node = router.map.nodes.get(link.node)
+        if node is None or link.lost or node.id not in router.watched:
+            return False
+        is_out = node.state is NodeState.DOWN or router.map.sickness(node.id)
+        return node.supports(SCALE) and not is_out
+
+    def _subscribed(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
+        if header is not None:
+            self._heard_of(link, header.epoch)
