@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from fakes.changing_maps import map_in
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import UnreachableError
@@ -130,7 +131,7 @@ class Cluster:
     @property
     def map(self) -> ClusterMap:
         found = self.server.keys.get(KEYS.map)
-        return ClusterMap.decode(found.value) if found else ClusterMap(0, CONFIG.cluster)
+        return map_in(self.server, KEYS) if found else ClusterMap(0, CONFIG.cluster)
 
     def leaders(self) -> list[Daemon]:
         return [d for d in self.running.values() if d.leader.is_leader]
