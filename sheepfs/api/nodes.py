@@ -99,6 +99,7 @@ class NodeStatus:
     disk_hangs_s: float | None
     device_class: str = SSD
     conversion: Mapping[str, Any] | None = None
+    rack: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +176,7 @@ def node_statuses(cluster_map: ClusterMap, statuses: Answers) -> list[NodeStatus
                 state=str(node.state),
                 address=node.address,
                 zone=node.zone,
+                rack=node.rack,
                 weight=node.weight,
                 device_class=node.device_class,
                 returns=node.returns,

@@ -395,8 +395,10 @@ def _node(row: list[Any]) -> Node:
     # Maps from older versions lack these three fields.
     returns, up_since, held_until = row[7:10] if len(row) > 7 else (0, 0.0, 0.0)
     rest = row[15:]
-    has_rack = rest and isinstance(rest[0], dict) and rest[0].keys() == {"rack"}
-    rack = (str(rest.pop(0)["rack"]),) if has_rack else ()
+    rack: tuple[str, ...] = ()
+    match rest:
+        case [{"rack": str(name)}, *_]:
+            rack, rest = (name,), rest[1:]
     return Node(
         int(row[0]),
         NodeState(row[1]),

@@ -28,7 +28,7 @@ class Decision(NamedTuple):
     inputs: Inputs
     facts: object
     """The inputs without the reports, and with the effects of the time instead of the time."""
-    map_revision: int
+    basis: ClusterMap
 
 
 class Decider:
@@ -52,10 +52,10 @@ class Decider:
         facts = replace(inputs, now=0.0), held, seen.accepted_revision, self.planner.made
         if last is None or facts != last.facts or inputs.empty or promotions.is_due(now):
             inputs = replace(inputs, joined=promotions.reports, speed=promotions.speed(now))
-        elif last.map_revision == seen.map_revision:
+        elif last.basis is current or last.basis == current:
             return None
         following = next_map(current, inputs, self.planner) or self._split(current, inputs.groups)
-        return Decision(following, inputs, facts, seen.map_revision)
+        return Decision(following, inputs, facts, current)
 
     def done(self, decision: Decision, now: float) -> None:
         """Note that a decision is committed, or changed nothing."""

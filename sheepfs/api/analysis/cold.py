@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
+from sheepfs.api.analysis.placement import vital_racks
 from sheepfs.api.records import Protection
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Candidate
+from sheepfs.core.placement import Candidate, place
+from sheepfs.core.racks import racks_of_zones
 from sheepfs.core.stripe_layouts import tolerance
 from sheepfs.core.stripes import Code
 
@@ -51,6 +53,10 @@ def weaknesses(code: Code, nodes: Mapping[int, Candidate]) -> list[str]:
     if found.zones < 2:
         text = f"{code} survives the loss of only {Protection(found.zones, found.nodes)}"
         warnings.append(text + (", and then not one bad block" if code.parity == 1 else ""))
+    of_zone = racks_of_zones((node.zone, node.rack) for node in nodes.values())
+    racks = {n: of_zone.get(node.zone, "") for n, node in nodes.items()}
+    if len({*of_zone.values()}) > 1 and vital_racks(place(nodes, code.shards, 1), racks, code.data):
+        warnings.append(f"{code} does not survive the loss of a rack")
     if not found.has_spare:
         warnings.append(
             f"there is no spare host to rebuild {code} on: after the loss of a host, cold data"

@@ -14,6 +14,7 @@ from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.node_groups import groups_of, waits
+from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
@@ -192,7 +193,7 @@ def _all_advice(
         a.get("unrepaired_blocks") or (a.get("scrub") or {}).get("unrepairable") for a in answers
     ):
         lines.append("see which disks and snapshots are damaged: sheepctl cluster damage")
-    lines += class_advice(cluster_map) + clock_advice(statuses)
+    lines += class_advice(cluster_map) + placement_advice(cluster_map) + clock_advice(statuses)
     return tuple(filter(None, (*lines, _rotation_advice(answers), zone_advice(cluster_map))))
 
 

@@ -147,6 +147,23 @@ AREA = Area(
         Argument("copies", metavar="N", nargs="?", type=int, help="1 to 5"),
     ),
     Command(
+        "groups",
+        """
+        Show or raise the number of placement groups.
+
+          sheepctl cluster groups
+          sheepctl cluster groups 1024          double them until there are so many
+          sheepctl cluster groups --auto off    do not split them as the cluster grows
+
+        More groups fill the nodes more evenly. Groups never merge, and after the
+        first split older versions of sheepfs are refused.
+        """,
+        Argument("count", metavar="N", nargs="?", type=int, help="at least so many in each pool"),
+        Argument("--copies", metavar="N", type=int, help="only in the pool of so many copies"),
+        Argument("--auto", choices=("on", "off"), help="split as the cluster grows (initially on)"),
+        module="placement",
+    ),
+    Command(
         "hot-class",
         """
         Show or set the class of nodes that hold replicated data.

@@ -5,6 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 from sheepctl.commandline.command import Argument, Command, files, flag
+from sheepfs.service import argument_type
+
+
+@argument_type
+def _rack(text: str) -> str:
+    from sheepfs.core.racks import check_rack
+
+    return check_rack(text)
+
 
 HOST = (
     Argument(
@@ -20,6 +29,13 @@ HOST = (
         type=Path,
         default=Path("/mnt/vdis"),
         help="where disks are shown as files (default /mnt/vdis)",
+    ),
+    Argument(
+        "--rack",
+        metavar="NAME",
+        type=_rack,
+        generation=1,
+        help="this host's rack: copies spread over racks, then hosts (default: none)",
     ),
     flag("--dry-run", "show the steps, and change nothing"),
 )

@@ -103,6 +103,21 @@ AREA = Area(
         Argument("weight", metavar="WEIGHT|auto", help="relative to other nodes"),
     ),
     Command(
+        "rack",
+        """
+        Set the rack of nodes, and of the others in their zones.
+
+          sheepctl node rack 1 4 7 rack1
+          sheepctl node rack 7 auto        as its daemon says again
+
+        Copies and shards spread over racks, then over zones, which are hosts by
+        default. Data moves as in any rebalancing; no daemon has to restart.
+        """,
+        SEVERAL,
+        Argument("rack", metavar="RACK|auto"),
+        module="placement",
+    ),
+    Command(
         "class",
         """
         Set whether a node counts as an SSD or a hard disk.

@@ -45,7 +45,9 @@ async def cluster_init(arguments: Namespace) -> int:
     if address is None:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
     ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
-    plan = HostPlan(arguments.name, hosts, arguments.disk, arguments.mount, ports=ports)
+    plan = HostPlan(
+        arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack
+    )
     get_identity = None if has_identity() else partial(make_authority, arguments.name, address)
     carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)
     if not arguments.dry_run:

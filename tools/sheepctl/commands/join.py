@@ -70,7 +70,7 @@ async def join(arguments: Namespace) -> int:
             get_identity = share_identity
     plan = HostPlan(
         token.cluster, hosts, arguments.disk, arguments.mount, keeps_data and not arguments.witness,
-        arguments.replaces, Ports(known[0].port), arguments.witness,
+        arguments.replaces, Ports(known[0].port), arguments.witness, arguments.rack,
     )  # fmt: skip
     others = [host for host in hosts if host != address]
     carry_out(list(steps(plan, address, get_identity, others)), dry_run=arguments.dry_run)

@@ -38,12 +38,14 @@ def print_nodes(rows: list[dict[str, Any]]) -> None:
     """Print nodes, given as JSON, as a table."""
     # The table fills 80 columns without the class, so it has one only where that tells nodes apart.
     mixed = len({row.get("device_class") for row in rows}) > 1
-    where = ("ADDRESS", "ZONE", "CLASS") if mixed else ("ADDRESS", "ZONE")
+    has_racks = any(row.get("rack") for row in rows)
+    where = ("ADDRESS", "ZONE", *["RACK"] * has_racks, *["CLASS"] * mixed)
     print_table(
         ("NODE", "STATE", *where, ">OBJECTS", ">USED", ">FREE", ">JOINING", ""),
         (
             (
                 *(row["node"], row["state"], row["address"], row["zone"]),
+                *([row["rack"] or "-"] if has_racks else []),
                 *([row["device_class"]] if mixed else []),
                 or_dash(row["objects"]),
                 *(size_or_dash(row["used"]), size_or_dash(row["free"]), or_dash(row["joining"])),
@@ -110,6 +112,7 @@ async def node_info(arguments: Namespace) -> int:
         ("state", state),
         ("address", f"{node.address}, incarnation {node.incarnation}"),
         ("zone", node.zone),
+        *([("rack", node.rack)] if node.rack else []),
         ("class", node.device_class + (" (set)" if wanted.device_class else "")),
         ("weight", f"{node.weight:g}" + (" (set)" if wanted.has_weight else "")),
         ("groups", f"{held.sync} whole, {held.joining} resyncing, {held.away} expected back"),

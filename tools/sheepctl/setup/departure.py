@@ -88,7 +88,7 @@ def _end_mounts() -> None:
 def _forget() -> None:
     path = Path(SETTINGS_FILE)
     if path.exists():
-        ours = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
+        ours = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY", "SHEEPFS_RACK")
         write(path, without_settings(path.read_text(), ours))
     # Last, because these directories show that `sheepctl leave` still has work to do.
     for directory in filter(Path.exists, (NEW, IDENTITY)):

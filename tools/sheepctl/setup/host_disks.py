@@ -19,7 +19,7 @@ ENABLED = Path("/etc/systemd/system")
 FIRST_PORT = 7000
 _PREFIX = "sheepfs-storaged-"
 _OPTIONS = "STORAGED_OPTIONS"
-_PLACING = ("--listen", "--advertise", "--zone")
+_PLACING = ("--listen", "--advertise", "--zone", "--rack")
 
 
 def add_disk(disk: Path, *, dry_run: bool) -> None:
@@ -97,8 +97,7 @@ def _give_port(settings: Path) -> None:
         if name in addresses
     }
     # Disks of one host fail together: in two zones, they could get all copies of a group.
-    if zone := others.get("--zone"):
-        new["--zone"] = shlex.quote(zone)
+    new |= {name: shlex.quote(others[name]) for name in ("--zone", "--rack") if others.get(name)}
     mine = _options(settings)
     words = [f"{name} {value}" for name, value in new.items() if name not in mine]
     line = f"{' '.join(words)} {_setting(settings, _OPTIONS)}".strip()

@@ -55,6 +55,7 @@ class HostPlan:
         keeps_data: it has a storage daemon; else it only uses disks.
         replaced: address of a host that is gone for good; this one keeps metadata in its place.
         is_witness: it keeps metadata alone, without a storage daemon or a mount.
+        rack: of all its storage daemons; None leaves the setting as it is.
     """
 
     cluster: str
@@ -65,6 +66,7 @@ class HostPlan:
     replaced: str = ""
     ports: Ports = DEFAULT_PORTS
     is_witness: bool = False
+    rack: str | None = None
 
     @property
     def etcd(self) -> str:
@@ -217,6 +219,7 @@ def _settings(plan: HostPlan) -> dict[str, str]:
         "SHEEPFS_ETCD": plan.etcd,
         "SHEEPFS_CLUSTER": plan.cluster,
         "SHEEPFS_IDENTITY": str(IDENTITY),
+        **({"SHEEPFS_RACK": plan.rack} if plan.rack else {}),
     }
 
 

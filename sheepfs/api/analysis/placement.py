@@ -1,0 +1,88 @@
+"""What is weak about racks, and about the numbers of placement groups. Pure.
+
+All of it is advice, and no reason for a verdict: nothing has failed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.device_classes import candidates
+from sheepfs.core.group_counts import ON_LIGHTEST, advised
+from sheepfs.core.racks import racks_of_zones
+
+OVERLOADED = 1.25
+NAMED = 5
+
+
+def placement_advice(cluster_map: ClusterMap) -> list[str]:
+    """Return what would spread data more safely or more evenly."""
+    lines = [
+        f"the pool of {copies} copies has too few placement groups ({len(groups)}) to fill its"
+        f" nodes evenly: sheepctl cluster groups {advised(cluster_map, copies, len(groups))}"
+        f" --copies {copies}"
+        for copies, groups in cluster_map.used_pools.items()
+        if advised(cluster_map, copies, len(groups), ON_LIGHTEST) > len(groups)
+    ]
+    nodes = cluster_map.nodes.values()
+    if not (of_zone := racks_of_zones((node.zone, node.rack) for node in nodes)):
+        return lines
+    zones = {node.zone for node in nodes}
+    if bare := zones - of_zone.keys():
+        lines.append(f"no rack is known for {_some(bare)}: sheepctl node rack")
+    if len(zones) > 1 and (torn := {n.zone for n in nodes if n.rack and n.rack != of_zone[n.zone]}):
+        lines.append(f"the nodes of {_some(torn)} name different racks: sheepctl node rack")
+    racks = {n.id: n.rack or of_zone[n.zone] for n in nodes if n.zone in of_zone}
+    if len(set(racks.values())) > 1:
+        lines += [*_losses(cluster_map, racks), *_overloads(cluster_map, racks)]
+    return lines
+
+
+def vital_racks(rows: Iterable[Collection[int]], racks: Mapping[int, str], needed: int) -> set[str]:
+    """Return the racks without which some row has fewer than `needed` nodes."""
+    kinds = {tuple(racks.get(node, "") for node in row) for row in rows}
+    return {rack for row in kinds for rack in row if rack and len(row) - row.count(rack) < needed}
+
+
+def _losses(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[str]:
+    """Groups and stripes that lack a member are left out: they are reported as such."""
+    for copies, groups in cluster_map.used_pools.items():
+        whole = (group.sync for group in groups if len(group.sync) >= copies > 1)
+        if vital := vital_racks(whole, racks, cluster_map.needed(copies)):
+            yield (
+                f"losing one rack ({_some(vital)}) would stop writes to the pool of {copies}"
+                f" copies: it needs hosts in {2 + copies % 2} racks"
+            )
+    for pool in cluster_map.cold.values():
+        code = pool.code
+        rows = ([s.holder for s in stripe.slots if s.holder is not None] for stripe in pool.stripes)
+        if vital := vital_racks((row for row in rows if len(row) == code.shards), racks, code.data):
+            yield (
+                f"losing one rack ({_some(vital)}) would make cold data unreadable: {code} needs"
+                f" hosts in {-(-code.shards // code.parity)} racks"
+            )
+
+
+def _overloads(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[str]:
+    weights: dict[str, float] = {}
+    for n, node in candidates(cluster_map, cluster_map.hot_class).items():
+        weights[racks.get(n, "")] = weights.get(racks.get(n, ""), 0.0) + node.weight
+    small: set[str] = set()
+    for groups in cluster_map.used_pools.values():
+        # While copies move or nodes are away, the counts say nothing about the racks' sizes.
+        if weights and not any(group.joining or group.away for group in groups):
+            held = Counter(racks.get(n, "") for group in groups for n in group.sync)
+            most = OVERLOADED * held.total() / sum(weights.values())
+            small |= {r for r, weight in weights.items() if r and held[r] > most * weight + 1}
+    if small:
+        yield (
+            f"rack {_some(small)} will fill up first, as keeping copies apart gives it more than"
+            " its share: add disks there"
+        )
+
+
+def _some(names: Collection[str]) -> str:
+    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
+    return ", ".join(sorted(names)[:NAMED]) + more
