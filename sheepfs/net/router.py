@@ -239,9 +239,10 @@ class Router:
         """Wait until the map has the pool with this many copies; required before using it.
 
         Raises:
-            UnreachableError: nobody has made them within 10 s.
+            UnreachableError: nobody has made them in time.
         """
-        with trio.move_on_after(POOL_TIMEOUT_S):
+        # Placing a new pool takes the leader about a second for 100 nodes.
+        with trio.move_on_after(POOL_TIMEOUT_S * max(1, len(self.map.nodes) / 100)):
             if copies in self.map.retired:
                 # Until its first layer, the leader may have given it other nodes at any time.
                 with suppress(UnreachableError):

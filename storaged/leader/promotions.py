@@ -32,6 +32,7 @@ class Promotions:
         """Report -> when it first came, the oldest first."""
         self._expected: set[Joined] = set()
         self._arrived = 0
+        self._most_since = math.inf
         self._is_urgent = False
         self._began = -math.inf
         """When a resync began last."""
@@ -90,15 +91,17 @@ class Promotions:
         first = next(iter(self._reports.values()), math.inf)
         if self._is_urgent or self._arrived == len(self._expected):
             return first
-        return first + (STRAGGLERS_S if self._has_most else LONGEST_S)
+        return min(first + LONGEST_S, self._most_since + STRAGGLERS_S)
 
     def _count(self) -> None:
-        self._arrived, self._is_urgent = 0, False
+        self._arrived, self._most_since, self._is_urgent = 0, math.inf, False
         for report in self._reports:
             self._note(report)
 
     def _note(self, report: Joined) -> None:
         self._arrived += report in self._expected
+        if self._has_most:
+            self._most_since = min(self._most_since, self._reports[report])
         self._is_urgent |= _is_urgent(self._map, report)
 
 

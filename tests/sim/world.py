@@ -48,6 +48,7 @@ from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store, segment_engine
+from storaged.leader import planner
 from storaged.membership import membership
 from storaged.recovery import recovery
 from storaged.replica import batched_reads, diskwork
@@ -71,6 +72,7 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (files, "_SYNC_ALL"): (0, 16),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
+    (planner, "AT_ONCE"): (0, planner.AT_ONCE),
     (turns, "TURN_S"): (-1.0, 0.002),
     (crash_resync, "PARALLEL_OPENS"): (1, 8),
     (vdimap, "PAGES_PER_LOAD"): (1, 16),
