@@ -87,6 +87,10 @@ class Faults:
                 self.brought += 1
                 nursery.start_soon(kind)
 
+    def allows_splits(self, count: int) -> bool:
+        """Return whether the map may change by itself during so many faults."""
+        return True
+
     def say(self, what: str) -> None:
         """Add to the history."""
         self.world.history.say("FAULT", what)

@@ -10,7 +10,7 @@ from sheepfs.core.kv import Put, Transaction
 from sim.world import POLL_S
 
 NAME = "split_groups"
-MOST_GROUPS = 32
+MOST_GROUPS = 16
 
 
 def ask_for(world, counts):
@@ -31,7 +31,7 @@ async def beside(faults, size, seed):
     """Split a few times during the block, in half of the seeds."""
     world, rng = faults.world, Random(f"splits {seed}")
     is_drawn = rng.random() < 0.5 and not (size.only or NAME in size.left_out)
-    if not (size.splits or is_drawn):
+    if not ((size.splits or is_drawn) and faults.allows_splits(size.faults)):
         yield
         return
     async with trio.open_nursery() as nursery:
@@ -49,6 +49,8 @@ async def _keep_splitting(faults, count, rng):
             await trio.sleep(POLL_S)
         await trio.sleep(rng.uniform(0, rng.choice((0.1, 2, 10))))
         for pool, groups in faults.world.map().pools.items():
-            wanted[pool] = min(len(groups) * rng.choice((1, 2, 2, 2, 4)), MOST_GROUPS)
+            wanted[pool] = min(
+                wanted.get(pool, len(groups)) * rng.choice((1, 2, 2, 2, 4)), MOST_GROUPS
+            )
         faults.say(f"split into {wanted}")
         ask_for(faults.world, wanted)

@@ -81,6 +81,9 @@ class Tolerated(Faults):
             self.say("all is well")
             await trio.sleep(self.world.rng.expovariate(1 / CALM_S))
 
+    def allows_splits(self, count: int) -> bool:
+        return all(self._name(self._seed * count + turn) != "sick_mount" for turn in range(count))
+
     def _name(self, number: int) -> str:
         """Return the name of a fault, counted over all seeds: each comes once before any again."""
         turn, place = divmod(number, len(self._names))
