@@ -7,7 +7,6 @@ it understands.
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
@@ -17,11 +16,13 @@ from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.records import Record
 from sheepfs.metadata.store import Store
 from sheepfs.monitoring.logs import Complaint
+from sheepfs.tasks import tick_after
 
 log = logging.getLogger(__name__)
 
 POLL_S = 30.0
 """Watches report changes at once. Polling covers a watch that died unnoticed."""
+LONGEST_POLL_S = 3600.0
 RETRY_S = 5.0
 
 RecordType = TypeVar("RecordType", bound=Record)
@@ -58,17 +59,23 @@ class Setting(Generic[RecordType]):
             self.changed = trio.Event()
 
 
-async def follow(store: Store, key: str, read: Callable[[], Awaitable[None]], *more: str) -> None:
+async def follow(
+    store: Store,
+    key: str,
+    read: Callable[[], Awaitable[None]],
+    *more: str,
+    poll_s: Callable[[], float] = lambda: POLL_S,
+) -> None:
     """Call `read` now and whenever a key of etcd, or `more`, may have changed, until cancelled."""
     complaint = Complaint()
-    async with store.watch(key, *more, poll_s=POLL_S) as hints:
-        retry_s = math.inf
+    async with store.watch(key, *more, poll_s=LONGEST_POLL_S) as hints:
+        retry_s = POLL_S
         while True:
-            with trio.move_on_after(retry_s):
+            with trio.move_on_at(tick_after(retry_s)):
                 await hints.receive()
             try:
                 await read()
-                retry_s = math.inf
+                retry_s = poll_s()
             except (UnreachableError, ProtocolError) as error:
                 retry_s = RETRY_S
                 if complaint.due():

@@ -77,9 +77,8 @@ async def find_snapshot(catalog: Catalog, text: str) -> Snapshot:
     """
     if is_id(text, SNAPSHOT):
         item = Ids((await catalog.config()).cluster).parse(text, SNAPSHOT)
-        for snapshot in await catalog.snapshots.all():
-            if snapshot.record.id == item:
-                return snapshot
+        if snapshot := await catalog.snapshots.find(item):
+            return snapshot
         raise SnapshotNotFoundError(
             f"there is no snapshot {text}: sheepctl snapshot list shows all"
         )

@@ -59,6 +59,7 @@ async def open_vdi(client: Client, item: Ref, *, writable: bool = False) -> Asyn
     found = await snapshots.get_either(client, item)
     async with client.connect() as cluster:
         cluster.names_changed()  # It may be too new for the cached listing.
+        cluster.catalog.snapshots.remember(found.record)
         async with cluster.opened(found.id) as volume:
             if not writable:
                 yield OpenVdi(volume, writable=False)

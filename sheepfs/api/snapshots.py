@@ -32,6 +32,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 from sheepfs.feedback import note
+from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.units import MAX_DURATION_S
@@ -49,9 +50,8 @@ async def get(client: Client, snapshot: Ref) -> SnapshotInfo:
     vdis.check_ref(snapshot)
     if isinstance(snapshot, str):
         return await _described(client, await client.catalog.snapshots.get(*_parts(snapshot)))
-    for found in await client.catalog.snapshots.all():
-        if found.record.id == snapshot:
-            return await _described(client, found)
+    if found := await client.catalog.snapshots.find(snapshot):
+        return await _described(client, found)
     raise SnapshotNotFoundError(f"there is no snapshot with id {snapshot}")
 
 
@@ -73,6 +73,14 @@ async def _described(client: Client, found: Snapshot) -> SnapshotInfo:
     except VdiNotFoundError:
         return SnapshotInfo.of(found, vdi_deleted=True)
     return SnapshotInfo.of(found)
+
+
+async def parent_name(client: Client, snapshot: SnapshotInfo) -> str:
+    """Return the name of the snapshot that another was made after; empty if there is none."""
+    records, parent = client.catalog.snapshots, snapshot.record.parent
+    await records.of(snapshot.vdi_id)  # Mostly it is among these, which spares the search.
+    found = await records.find(parent) if parent else None
+    return found.file if found else ""
 
 
 async def get_either(client: Client, item: Ref) -> VdiInfo | SnapshotInfo:
@@ -104,10 +112,12 @@ async def list_all(
     catalog = client.catalog
     if vdi is None:
         found = await catalog.snapshots.all()
+        living = {record.id for _, record, _ in await catalog.vdis.all()}
+        listed = [SnapshotInfo.of(each, each.record.vdi not in living) for each in found]
     else:
         found = await catalog.snapshots.of(await _id_of(client, vdi))
-    living = {record.id for _, record, _ in await catalog.vdis.all()}
-    listed = [SnapshotInfo.of(each, each.record.vdi not in living) for each in found]
+        is_deleted = bool(found) and (await _described(client, found[0])).vdi_deleted
+        listed = [SnapshotInfo.of(each, is_deleted) for each in found]
     listed = [each for each in listed if vdis.has_attributes(each.attributes, attributes)]
     return await _measured(client, listed) if space and listed else listed
 
@@ -120,10 +130,14 @@ async def _measured(client: Client, listed: list[SnapshotInfo]) -> list[Snapshot
     for each in listed:
         families[each.record.family].append(each)
     exclusive: dict[int, int] = {}
+    is_one_disk = len({each.vdi_id for each in listed}) == 1
     async with client.connect() as cluster:
         for family, members in families.items():
             try:
-                roots = await cluster.catalog.roots.of(family)
+                if is_one_disk:
+                    roots = await roots_for_report(cluster.catalog, family, members[0].vdi_id)
+                else:
+                    roots = await cluster.catalog.roots.of(family)
                 found = await spaces_of(cluster.router, roots, [m.record.map for m in members])
             except SheepError as error:
                 note(f"the snapshots of {members[0].vdi_name} cannot be measured: {error}")
@@ -301,6 +315,7 @@ async def clone(
         larger = size if size is not None and size > origin.size else 0
         async with client.connect() as cluster:
             cluster.names_changed()  # The source may be too new for its cached listing.
+            cluster.catalog.snapshots.remember(origin.record)
             wanted = birth._replace(size=larger, origin=origin.id)
             made = await disks.clone(cluster, origin.id, name, wanted)
         return await vdis.get(client, made.id)

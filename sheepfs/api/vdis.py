@@ -39,6 +39,7 @@ from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.feedback import note, steps
 from sheepfs.metadata.catalog import with_texts
+from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import check_deletable
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
@@ -173,7 +174,7 @@ async def _space(client: Client, record: VdiRecord) -> SpaceUsed | None:
 
     try:
         async with client.connect() as cluster:
-            roots = await cluster.catalog.roots.of(record.family)
+            roots = await roots_for_report(cluster.catalog, record.family, record.id)
             space = await space_of(cluster.router, roots, record.map)
     except SheepError:
         return None

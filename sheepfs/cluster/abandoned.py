@@ -11,6 +11,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import random
 
 import trio
 
@@ -23,6 +24,8 @@ log = logging.getLogger(__name__)
 
 PAUSE_S = 2.0
 """Delay before each scan: it lets a restarting VM go first, and coalesces changes."""
+SCANNED_PER_S = 50
+"""VDIs. Every mount scans, and among thousands some lock changes all the time."""
 POLL_S = 30.0
 PARALLEL = 4
 
@@ -57,7 +60,7 @@ async def resync_abandoned(cluster: Cluster) -> None:
         async for _ in hints:
             await trio.sleep(PAUSE_S)
             try:
-                found = await abandoned(cluster)
+                found, scanned = await _scan(cluster)
             except SheepError as error:
                 log.debug("VDIs cannot be listed: %s", error)
                 continue
@@ -67,6 +70,8 @@ async def resync_abandoned(cluster: Cluster) -> None:
                 if vdi not in busy and vdi not in not_before:
                     busy.add(vdi)
                     nursery.start_soon(work, vdi)
+            if (rest_s := scanned / SCANNED_PER_S - PAUSE_S) > 0:
+                await trio.sleep(random.uniform(0, 2 * rest_s))
 
 
 async def abandoned(cluster: Cluster) -> list[int]:
@@ -74,14 +79,21 @@ async def abandoned(cluster: Cluster) -> list[int]:
 
     Raises: SheepError.
     """
+    return (await _scan(cluster))[0]
+
+
+async def _scan(cluster: Cluster) -> tuple[list[int], int]:
+    """Also return the number of all VDIs."""
     held, _ = await cluster.store.list(cluster.keys.locks)
     locks = {kv.key for kv in held}
-    return [
+    vdis = await cluster.catalog.vdis.all_alive()
+    found = [
         record.id
-        for name, record, _ in await cluster.catalog.vdis.all_alive()
+        for name, record, _ in vdis
         if (not record.clean or name.startswith(DELETED))
         and cluster.keys.lock(record.id) not in locks
     ]
+    return found, len(vdis)
 
 
 async def resync(cluster: Cluster, vdi: int) -> None:

@@ -29,7 +29,8 @@ from sheepfs.cluster.holder_operations import HolderOperations
 from sheepfs.cluster.holder_requests import OnProgress, ignore_progress
 from sheepfs.cluster.host_sharing import HostSharing
 from sheepfs.cluster.layer_transactions import LayerTransactions
-from sheepfs.cluster.listing import Entry, Item, ListedFile, NameCache
+from sheepfs.cluster.listing import Entry, Item, ListedFile
+from sheepfs.cluster.lookups import Lookups
 from sheepfs.cluster.mount_metrics import mount_metrics
 from sheepfs.cluster.open_volumes import AnyVolume, OpenVolumes
 from sheepfs.cluster.range_copy import RangeCopies
@@ -74,7 +75,7 @@ class Cluster:
         self._tending = trio.CancelScope()
         self._tended = trio.Event()
         self._tended.set()
-        self._listing = NameCache(catalog, lambda found: self.volumes.refresh(found))
+        self._listing = Lookups(catalog, lambda found: self.volumes.refresh(found))
         self.volumes = OpenVolumes(catalog, router, owner, nursery, journal, self._listing.forget)
         self.attachments = self.volumes.attachments
         self.on_change = self.volumes.on_change
@@ -154,8 +155,8 @@ class Cluster:
         """Rename anything; see `sheepfs.core.backend.Namespace`."""
         vdi, tag = split_name(old)
         new_vdi, new_tag = split_name(new)
-        names = await self._listing.names()
-        is_entry, there = isinstance(names.get(old), Entry), names.get(new)
+        moved, there = await self._listing.get(old), await self._listing.get(new)
+        is_entry = isinstance(moved, Entry)
         if replace and there and isinstance(there, Entry) != is_entry:
             await self.delete(new)  # a link replaces a VDI, or vice versa
         if is_entry:
@@ -165,15 +166,20 @@ class Cluster:
         elif not tag or not new_tag or vdi != new_vdi:
             raise UsageError(f"{old} to {new}: only the tag of a snapshot can be changed")
         elif tag != new_tag:
-            if replace and new in await self._listing.names():
+            if replace and await self._listing.get(new):
                 await self.catalog.snapshots.delete(vdi, new_tag)
             await self.catalog.snapshots.rename(vdi, tag, new_tag)
         self._listing.forget()
+        for item in self.volumes.ids():
+            volume = self.volumes.get(item)
+            if volume and f"{split_name(volume.name)[0]}/".startswith(f"{vdi}/"):
+                with suppress(SheepError):
+                    await self._listing.by_id(item)  # Tells the volume its new name.
 
     async def delete(self, name: str) -> None:
         """Delete anything; a VDI in use lives on until it is released."""
         vdi, tag = split_name(name)
-        if isinstance((await self._listing.names()).get(name), Entry):
+        if isinstance(await self._listing.get(name), Entry):
             await self.catalog.entries.delete(name)
         elif tag:
             await self.catalog.snapshots.delete(vdi, tag)
@@ -300,9 +306,7 @@ class Cluster:
         while True:
             await sleep_about(KEEP_S)
             try:
-                alive = {record.id for _, record, _ in await self.catalog.vdis.all_alive()}
-                alive.update(found.record.id for found in await self.catalog.snapshots.all())
-                for item in self.volumes.ids() - alive:
+                for item in self.volumes.ids():
                     await self.catalog.trash.keep(item)
             except SheepError as error:
                 log.info("deleted files that are open are not pinned yet: %s", error)
@@ -345,9 +349,10 @@ class Cluster:
     async def snapshot_group(self, group: Mapping[int, Wanted]) -> Sequence[Attributes]:
         """Snapshot several VDIs at one instant; those in use must have the same holder."""
         names = [await self._name_of_vdi(vdi) for vdi in group]
-        locks = await self.catalog.vdis.locks()
+        reading = await self.store.read([self.keys.lock(vdi) for vdi in group], (), 0)
+        locks = {kv.key for kv in reading.found}
         # The holder of one of them also attaches those that are free.
-        first = next((vdi for vdi in group if vdi in locks), next(iter(group)))
+        first = next((vdi for vdi in group if self.keys.lock(vdi) in locks), next(iter(group)))
         await self._at_holder(first, "snapshot group", encode_group(group))
         made = [
             await self.catalog.snapshots.get(name, wanted.tag)

@@ -178,9 +178,13 @@ class NameCache:
         await self.names()
         return self._index.by_folder.get(folder, [])
 
+    async def get(self, name: str) -> Item | None:
+        """Find a file, folder or link."""
+        return (await self.names()).get(name)
+
     async def by_name(self, name: str) -> Item:
         """Find a file, folder or link. Raises VdiNotFoundError."""
-        found = (await self.names()).get(name)
+        found = await self.get(name)
         if found is None:
             raise VdiNotFoundError(f"there is no VDI {name!r}")
         return found

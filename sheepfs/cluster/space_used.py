@@ -7,6 +7,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Collection
 from typing import NamedTuple
@@ -35,7 +36,7 @@ from sheepfs.net.router import Router
 from sheepfs.replication.inventory import Inventory, take_inventory
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.turns import Turn, in_turns
 
 log = logging.getLogger(__name__)
 
@@ -147,8 +148,7 @@ async def spaces_of(router: Router, roots: Roots, maps: Collection[int]) -> dict
         SheepError: a map or a checksum table of the family cannot be read.
     """
     await router.wait_links(LINKS_TIMEOUT_S)  # A new connection has only its first link.
-    found = await take_inventory(router, roots.layers, FLAG_UNCHARGED)
-    count = _FamilyCount(router, roots, set(maps), found)
+    count = _FamilyCount(router, roots, set(maps))
     await for_each(count.compare, await count.read_maps(), TABLES_AT_ONCE)
     return {
         each: Space(count.allocated[each], min(count.exclusive[each], count.allocated[each]))
@@ -159,17 +159,19 @@ async def spaces_of(router: Router, roots: Roots, maps: Collection[int]) -> dict
 class _FamilyCount:
     """Bytes by map. Tables are fetched only where maps and inventory leave the answer open."""
 
-    def __init__(self, router: Router, roots: Roots, maps: set[int], found: Inventory) -> None:
+    def __init__(self, router: Router, roots: Roots, maps: set[int]) -> None:
         self.allocated: Counter[int] = Counter()
         self.exclusive: Counter[int] = Counter()
         self._router, self._roots, self._maps = router, roots, maps
-        self._replicas = found.replicas
+        self._replicas = Inventory().replicas
         self._reader = ObjectReader(router, 0)
         self._turn = Turn()
 
     async def read_maps(self) -> Collection[dict[int, int]]:
         """Return the sets of objects that can share blocks, as object -> the map that names it."""
         related: dict[tuple[int, int], dict[int, int]] = defaultdict(dict)
+        counted: dict[int, array[int]] = {each: array("Q") for each in self._maps}
+        layers: set[int] = set()
         for root in self._roots.maps:
             for number in set_bits(root.maps):
                 self._check_reachable(map_object(root.map, number))
@@ -177,7 +179,12 @@ class _FamilyCount:
                 oid, named = data_object(layer, index), related[copies_of(layer), index]
                 named[oid] = _SEVERAL if oid in named else root.map
                 if root.map in self._maps:
-                    self.allocated[root.map] += self._data(oid)
+                    counted[root.map].append(oid)
+                    layers.add(layer)
+        if layers:
+            self._replicas = (await take_inventory(self._router, layers, FLAG_UNCHARGED)).replicas
+        for each, oids in counted.items():
+            self.allocated[each] = sum(await in_turns(self._data, oids))
         return related.values()
 
     async def compare(self, named: dict[int, int]) -> None:

@@ -119,10 +119,10 @@ class Catalog:
         """
 
         async def decide(draft: Draft) -> None:
-            snapshots = {found.record.id: found for found in await self.snapshots.all()}
             for item in set(items):
                 record: VdiRecord | SnapshotRecord
-                if found := snapshots.get(item):
+                is_vdi = await self.names.name_of(item) is not None
+                if not is_vdi and (found := await self.snapshots.find(item)):
                     record, revision = found.record, found.mod_revision
                     key = self.keys.snapshot(record.vdi, found.tag)
                 else:

@@ -43,7 +43,7 @@ class Pages:
         """Take a page's first and last key, empty if it has none; return whether one follows."""
         if has_more:
             self.start = last + b"\0"
-            self._stem = commonprefix([first, last])  # noqa: RUF071 - keys, not paths
+            self._stem = commonprefix([first, last]) or b""  # noqa: RUF071 - keys, not paths
         elif self.end == end_of(self._prefix):
             return False
         else:

@@ -21,13 +21,16 @@ from sheepfs.core.errors import (
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_tag, snapshot_file
 from sheepfs.core.quoting import command
-from sheepfs.core.records import NameRecord, SnapshotRecord
+from sheepfs.core.records import NameRecord, SnapshotRecord, VdiRecord
 from sheepfs.core.snapshot_lock import SnapshotLock
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
 from sheepfs.turns import in_turns
+
+REMEMBERED = 250_000
+"""Snapshots whose VDI is remembered."""
 
 
 def _day(seconds: float) -> str:
@@ -69,6 +72,8 @@ class SnapshotRecords:
         self._names = names
         self._trash = trash
         self._followed = Followed(records, self._keys.snapshots, self._parse)
+        self._vdi_of: dict[int, int] = {}
+        """By a snapshot's id; it never changes."""
 
     async def all(self) -> list[Snapshot]:
         """All snapshots by the VDI's name and the tag; those of deleted VDIs, too.
@@ -85,6 +90,22 @@ class SnapshotRecords:
         name = await self._names.name_of(vdi) if found else None
         return await self._named(found, {} if name is None else {vdi: name.shown})
 
+    async def find(self, item: int) -> Snapshot | None:
+        """Find a snapshot by its id. Unless this object `knows` it, all are searched."""
+        found = await (self.of(self._vdi_of[item]) if self.knows(item) else self.all())
+        return next((each for each in found if each.record.id == item), None)
+
+    def knows(self, item: int) -> bool:
+        """Return whether an id was seen as that of a snapshot, which may be gone."""
+        return item in self._vdi_of
+
+    def remember(self, record: VdiRecord | SnapshotRecord) -> None:
+        """Spare `find` the search for a snapshot."""
+        if isinstance(record, SnapshotRecord):
+            if len(self._vdi_of) >= REMEMBERED:
+                self._vdi_of.clear()
+            self._vdi_of[record.id] = record.vdi
+
     def _parse(self, kv: KeyValue) -> Snapshot:
         """Return a snapshot whose VDI's name is not known yet."""
         owner, _, tag = kv.key.removeprefix(self._keys.snapshots).partition("/")
@@ -92,6 +113,7 @@ class SnapshotRecords:
         record = SnapshotRecord.decode(kv.value)
         if str(record.vdi) != owner:
             raise ProtocolError(f"a snapshot of VDI {record.vdi} is kept as one of {owner}")
+        self.remember(record)
         return Snapshot("", tag, record, kv.mod_revision)
 
     async def _named(self, found: list[Snapshot], names: dict[int, str]) -> list[Snapshot]:
@@ -122,7 +144,8 @@ class SnapshotRecords:
         )
         if found is None:
             raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(vdi_name, tag)!r}")
-        return Snapshot(vdi_name, tag, SnapshotRecord.decode(found.value), found.mod_revision)
+        self.remember(record := SnapshotRecord.decode(found.value))
+        return Snapshot(vdi_name, tag, record, found.mod_revision)
 
     async def update(self, vdi: int, tag: str, edit: SnapshotChange) -> SnapshotRecord:
         """Change a snapshot's record; `edit` may be called more than once. Returns the new record.

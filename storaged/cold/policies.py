@@ -6,17 +6,23 @@ read, and where one is unreadable, data stays as it is.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from math import inf
+
+import trio
 
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.records import LayerRecord
 from sheepfs.metadata.catalog import Catalog
-from storaged.settings import follow
+from storaged.settings import POLL_S, follow
 
 REMEMBERED = 100_000
 """Layers whose VDI is remembered."""
+POLLED_PER_S = 2
+READ_PER_S = 100
+"""Policies, without and after a change. Every daemon reads them all, so they take turns."""
 
 
 class Policies:
@@ -37,9 +43,16 @@ class Policies:
         """Follow the records until cancelled."""
         keys = self._records.keys
         others = keys.cold_pools, keys.setting("packing")
-        await follow(self._records.store, keys.cold_policies, self._read, *others)
+        await follow(
+            self._records.store, keys.cold_policies, self._read, *others, poll_s=self._poll_s
+        )
+
+    def _poll_s(self) -> float:
+        return max(POLL_S, len(self._of_vdi) / POLLED_PER_S)
 
     async def _read(self) -> None:
+        if len(self._of_vdi) > READ_PER_S:
+            await trio.sleep(random.uniform(0, len(self._of_vdi) / READ_PER_S))
         records, keys = self._records, self._records.keys
         setting = await records.get(keys.setting("packing"), PackingRecord) or PackingRecord()
         pools = await records.read_all(keys.cold_pools, lambda kv: ColdPoolRecord.decode(kv.value))

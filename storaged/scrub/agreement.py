@@ -30,7 +30,7 @@ from sheepfs.core.errors import (
     StaleEpochError,
     UnreachableError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, layer_of
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica
@@ -153,7 +153,7 @@ class Agreement:
         if not first:
             return
         await trio.sleep(SECOND_LOOK_S / 2)
-        families = await self._catalog.roots.all()
+        families = await self._catalog.roots.of_layers(set(map(layer_of, first)))
         owners = {oid: await self._maps.owner(families, oid) for oid in first}
         await trio.sleep(SECOND_LOOK_S / 2)
         for oid, copies in first.items():

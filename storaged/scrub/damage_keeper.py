@@ -19,7 +19,7 @@ from math import inf
 import trio
 
 from sheepfs.core.errors import MALFORMED, DiskError, SheepError, UsageError
-from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.geometry import OBJECT_SIZE, layer_of
 from sheepfs.core.splitting import groups_of_pack, groups_of_stripe, stripe_of
 from sheepfs.core.stripes import COLD_POOLS, is_pack
 from sheepfs.core.wire import Buffer, Header
@@ -75,7 +75,7 @@ class _Round:
     """What the examinations of one round share."""
 
     users: dict[Group, dict[int, list[int]]] = field(default_factory=dict)
-    families: dict[int, Roots] | None = None
+    families: dict[int, Roots] = field(default_factory=dict)
     missing_s: float = 0.0
 
 
@@ -239,8 +239,8 @@ class DamageKeeper:
             self._record.solved(oid, MISSING)
             return
         began = trio.current_time()
-        if shared.families is None:
-            shared.families = await self._catalog.roots.all()
+        if not any(layer_of(oid) in roots.layers for roots in shared.families.values()):
+            shared.families |= await self._catalog.roots.of_layers([layer_of(oid)])
         if await examining.is_missing(self._replica, shared.families, oid):
             self._report(Problem(oid, MISSING, "a map names it, and no member has it"))
         else:

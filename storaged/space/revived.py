@@ -43,6 +43,7 @@ BACKOFF = 0.1
 LONGEST_DELAY_S = 3600.0
 SLICE_S = 10.0
 """An attempt begins no further family after so long: reclaim and the trash wait for it."""
+LAYERS_AT_ONCE = 1000
 
 Check = Callable[[], Awaitable[None]]
 
@@ -105,7 +106,10 @@ class ForgottenLayers:
         for oids in self._store.directory.catalog.ids():
             unknown.update(map(layer_of, oids))
             await turn.give_way()
-        unknown -= await catalog.layers.all()
+        layers = sorted(unknown)
+        for first in range(0, len(layers), LAYERS_AT_ONCE):
+            some = {catalog.keys.layer(each): each for each in layers[first:][:LAYERS_AT_ONCE]}
+            unknown -= {some[kv.key] for kv in (await catalog.store.read([*some], (), 0)).found}
         if not unknown or await catalog.store.get(catalog.keys.fencing):
             return True
         await self._check_maps()

@@ -59,7 +59,7 @@ def test_a_page_that_cannot_be_is_refused() -> None:
     with pytest.raises(ProtocolError):
         live.add_page(0, bytes(BLOCK_SIZE - 8))
     with pytest.raises(ProtocolError):
-        live.add_page(0, struct.pack("<Q", 1 << 40) + bytes(BLOCK_SIZE - 8))
+        live.add_page(0, struct.pack("<Q", 1 << 62) + bytes(BLOCK_SIZE - 8))
 
 
 def test_live_indexes_are_found_in_ranges_of_any_order() -> None:

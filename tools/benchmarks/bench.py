@@ -24,6 +24,7 @@ from sheepfs.units import parse_size
 SUBCOMMANDS = (
     "recovery",
     "growth",
+    "catalog",
     "programs",
     "limits",
     "footprint",
@@ -38,7 +39,8 @@ SUBCOMMANDS = (
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
-    " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
+    " very many objects cost, `tools/bench catalog` what very many disks cost,"
+    " `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"

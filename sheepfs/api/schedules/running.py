@@ -17,7 +17,7 @@ from dataclasses import replace
 
 import trio
 
-from sheepfs.api import attachments, snapshots, vdis
+from sheepfs.api import attachments, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
@@ -55,7 +55,7 @@ async def run_now(client: Client, name: str) -> RunRecord:
         VdiNotFoundError: there is no such schedule.
         UsageError: it is a standby that was promoted.
     """
-    tags = await _tags(client)
+    tags = await _tags(client, name)
 
     def plan(schedule: ScheduleRecord, run: RunRecord) -> RunRecord:
         if schedule.promoted:
@@ -75,7 +75,7 @@ async def run_if_due(client: Client, name: str, seen: float | None = None) -> Ru
     Args:
         seen: see `planning.is_due`.
     """
-    tags = await _tags(client)
+    tags = await _tags(client, name)
 
     def plan(schedule: ScheduleRecord, run: RunRecord) -> RunRecord | None:
         now = time.time()
@@ -88,8 +88,10 @@ async def run_if_due(client: Client, name: str, seen: float | None = None) -> Ru
     return await _attempt(client, name, plan, is_service=True)
 
 
-async def _tags(client: Client) -> set[str]:
-    return {each.tag for each in await snapshots.list_all(client)}
+async def _tags(client: Client, name: str) -> set[str]:
+    catalog = client.catalog
+    schedule = await catalog.records.get(catalog.keys.schedules + name, ScheduleRecord)
+    return {each.tag for each in await taking.snapshots_near(client, schedule)}
 
 
 def opened(run: RunRecord) -> RunRecord:
@@ -153,7 +155,7 @@ class _Runs:
             return False
         run = self._so_far(is_whole=False)
         if is_due:
-            run = planning.new_run(held.name, schedule, run, now, await _tags(client))
+            run = planning.new_run(held.name, schedule, run, now, await _tags(client, held.name))
         run = opened(run)
         await leases.record(client, held, run)
         if not self._live:
@@ -221,7 +223,7 @@ async def _send(
             with trio.move_on_after(max(GATHER_S, (trio.current_time() - began) / 10)):
                 await has_all.wait()
             is_complete = has_all.is_set()
-            made = await taking.made_by(client, held.name)
+            made = await taking.made_by(client, held.name, held.schedule)
             if new := {each.vdi_id for each in made if each.tag == held.run.tag} - seen:
                 seen.update(new)
                 return list({each.vdi_id: each for each in made if each.vdi_id in new}.values())
@@ -238,13 +240,13 @@ async def _take_missing(
     client: Client, held: Claim, disks: list[VdiInfo], outcome: Outcome
 ) -> None:
     taker = taking.Taker(client, held.name, held.run.tag)
-    taken = await taker.taken()
+    taken = await taker.taken(held.schedule)
     disks = [d for d in disks if d.id not in taken and outcome.may_start(("snapshot", d.id))]
     # Apart, because the errors of backups have the same names.
     own = Outcome(busy=outcome.busy)
     with outcome.reserve(*(("snapshot", disk.id) for disk in disks)) as release:
         await _snapshot(taker, held, disks, own, lambda disk: release(("snapshot", disk.id)))
-    taken = await taker.taken()
+    taken = await taker.taken(held.schedule)
     left = {disk.id for disk in await vdis.list_all(client)}
     for disk in disks:
         # Its snapshot may exist although the answer was lost; or it was deleted meanwhile.
@@ -288,7 +290,7 @@ async def _snapshot(
             by_holder.setdefault(users[disk.id], []).append(disk)
 
     async def lacking(group: Sequence[VdiInfo]) -> list[VdiInfo]:
-        taken = await taker.taken()
+        taken = await taker.taken(held.schedule)
         for disk in group:
             if disk.id in taken:
                 done(disk)

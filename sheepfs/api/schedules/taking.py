@@ -36,6 +36,8 @@ MAX_GROUP = 32
 GROUP_S = 60.0
 """How long they wait."""
 APART = "not at one instant with the other disks of its host"
+MIN_SHARE = 0.02
+"""A schedule with less than this share of all disks reads their snapshots disk by disk."""
 _PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 
 
@@ -85,9 +87,9 @@ class Taker:
 
         await Lanes().each(alone, disks)
 
-    async def taken(self) -> dict[int, SnapshotInfo]:
+    async def taken(self, schedule: ScheduleRecord | None = None) -> dict[int, SnapshotInfo]:
         """Return the run's snapshots, by the ids of their disks."""
-        made = await made_by(self.client, self.name)
+        made = await made_by(self.client, self.name, schedule)
         return {each.vdi_id: each for each in made if each.tag == self.tag}
 
 
@@ -112,9 +114,23 @@ def _shared(one: str, other: str) -> int:
     return len(list(takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False))))
 
 
-async def made_by(client: Client, name: str) -> list[SnapshotInfo]:
-    """Return a schedule's snapshots, oldest first: by id, which no clock can disturb."""
-    found = await snapshots.list_all(client)
+async def snapshots_near(client: Client, schedule: ScheduleRecord | None) -> list[SnapshotInfo]:
+    """Return at least the snapshots of the disks, also deleted, that a schedule matches, or all."""
+    names = await client.catalog.names.all() if schedule else {}
+    disks = [vdi for vdi, name in names.items() if schedule and schedule.matches(name)]
+    if not 0 < len(disks) < MIN_SHARE * len(names):
+        return await snapshots.list_all(client)
+    return [each for vdi in disks for each in await snapshots.list_all(client, vdi)]
+
+
+async def made_by(
+    client: Client, name: str, schedule: ScheduleRecord | None = None
+) -> list[SnapshotInfo]:
+    """Return a schedule's snapshots, oldest first: by id, which no clock can disturb.
+
+    With `schedule`, those of disks that it no longer matches may be left out.
+    """
+    found = await snapshots_near(client, schedule)
     ours = [each for each in found if each.record.attributes.get(MADE_BY) == f"{name}/{each.tag}"]
     return sorted(ours, key=lambda each: each.id)
 
@@ -173,7 +189,10 @@ async def expire(
     client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome, tag: str = ""
 ) -> None:
     """Put a schedule's surplus snapshots into the trash, except those that a backup reads."""
-    made = await made_by(client, name)
+    made = await made_by(client, name, schedule)
+    last_run = max((each.created for each in made if each.tag != tag), default=time.time())
+    if last_run // 86400 != time.time() // 86400:
+        made = await made_by(client, name)  # Once a day, also of disks that no longer match.
     old = outlived(made, schedule, tag, time.time())
     if old:
         # A disk that comes back from the trash would have to be sent in full.

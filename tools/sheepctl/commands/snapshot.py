@@ -94,12 +94,11 @@ async def snapshot_tree(arguments: Namespace) -> int:
 async def snapshot_info(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         snapshot = await find_snapshot(client, arguments, arguments.name)
-        others = [] if arguments.json else await snapshots.list_all(client)
+        parent = "" if arguments.json else await snapshots.parent_name(client, snapshot)
     record = snapshot.record
     if arguments.json:
         print_json(_facts(snapshot))
         return 0
-    parents = [other.name for other in others if other.id == record.parent]
     print_facts(
         (
             ("name", snapshot.name),
@@ -109,7 +108,7 @@ async def snapshot_info(arguments: Namespace) -> int:
             ("allocated", f"{format_size(record.allocated)} in each copy, shared parts included"),
             ("copies", record.copies),
             ("map", f"{record.map:#x} of family {record.family:#x}"),
-            ("made after", parents[0] if parents else "-"),
+            ("made after", parent or "-"),
             ("created", moment(record.created)),
             ("protected", _protection(record.protected, record.lock.until) or "no"),
             ("mode", f"{record.mode:o} uid {record.uid} gid {record.gid}"),
