@@ -87,15 +87,8 @@ async def look(
             not in etcd.
     """
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
-    groups = (
-        keys.alive,
-        keys.ended,
-        keys.wishes,
-        keys.pools,
-        keys.cold_pools,
-        keys.racks,
-        keys.counters,
-    )
+    of_nodes = keys.alive, keys.ended, keys.wishes, keys.racks
+    groups = (*of_nodes, keys.pools, keys.cold_pools, keys.counters)
     head = last.head if (last := last_known(store, keys)) else None
     # One call for everything: an idle cluster is polled as often as a busy one.
     wanted = (*single, keys.setting("classes"), keys.setting(SETTING), keys.fencing)
