@@ -16,6 +16,7 @@ from sheepfs.core.errors import ObjectNotFoundError, RetryableError, StaleObject
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_map_object, layer_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
+from sheepfs.turns import Turn
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
@@ -29,12 +30,15 @@ Blocks: TypeAlias = dict[int, Block]
 Floor: TypeAlias = Callable[[], int]
 """Returns what `SpaceGuard.check` takes, in the step in which the row is made; or raises."""
 _NOTHING = (0,) * BLOCKS_PER_OBJECT
+_LARGE_BLOCKS = 256
 
 
 async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> None:
     """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
     table = await when_ready(lambda: store.stored(oid) if store.has(oid) else absent)
+    if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
+        return
     blocks, unsent = _blocks(table, patch)
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended))
@@ -48,6 +52,40 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
     entry = store.comparable(oid)
     entry.damaged = patch.damaged
     store.directory.catalog.judge(entry, OK)
+
+
+def _is_one_write(oid: int, patch: Patch) -> bool:
+    """Return whether a new object is just what a client's large write would have made."""
+    sums, sent = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), patch.differs
+    return (
+        not (patch.lineage or patch.damaged or patch.has_withheld)
+        and len(sent) == BLOCKS_PER_OBJECT - sums.count(0) >= _LARGE_BLOCKS
+        and len(sent) == max(sent) + 1 - min(sent)
+        and {0, layer_of(oid)}.issuperset(patch.origins)
+        and all(data for _, _, data in patch.steps)
+    )
+
+
+async def _create(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> bool:
+    """Write an object by the clients' fast path: a `Patch` row stops the loop far longer.
+
+    Returns False if relatives have some of its blocks, which it must share (I18).
+    """
+    first, turn = min(patch.differs), Turn()
+    data = memoryview(bytearray(len(patch.differs) * BLOCK_SIZE))
+    for start, end, piece in patch.steps:
+        data[(start - first) * BLOCK_SIZE : (end - first) * BLOCK_SIZE] = piece or b""
+        await turn.give_way()
+    sums, layer = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), layer_of(oid)
+    with store.segments.keep_addresses():
+        found = await store.relatives(oid, {n: (layer, s) for n, s in enumerate(sums) if s})
+    if found.held:
+        return False
+    row = rows.Write(oid, first * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
+    await _change(store, row, floor, len(data) // BLOCK_SIZE)
+    store.segments.kin.note(oid)
+    store.directory.catalog.judge(store.comparable(oid), OK)
+    return True
 
 
 async def put(store: SegmentObjects, row: rows.Patch, floor: Floor) -> None:

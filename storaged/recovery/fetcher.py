@@ -10,8 +10,6 @@ from sheepfs.core.wire import FLAG_YIELD, Header
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
 
-FINAL_TRIES = 4
-"""Attempts to pull what changed during a fetch, before the object is held for the whole resync."""
 YIELD_S = 0.05
 YIELD_PATIENCE_S = 10.0
 """Retry interval and timeout for a piece whose source is busy with clients."""
@@ -31,7 +29,7 @@ class Fetcher:
         """Resync an object in pieces, and hold it only at the end.
 
         If the pieces are of different versions, one more pull gets what changed meanwhile. Returns
-        False if the object changes faster than it can be fetched, or its group changed.
+        False if the source lacks a change, or the object was replaced, or its group changed.
         Raises SheepError: the source cannot serve it now.
         """
         replica, store = self._replica, self._replica.store
@@ -43,19 +41,22 @@ class Fetcher:
                 await replica.requests.until_free(oid)
             before = store.get(oid)
             await transfer.begin()
+
+        def is_wanted() -> bool:
+            return store.get(oid) is before and replica.local.joins.is_current(join)
+
         try:
             header, is_whole = await self._gather(transfer)
             async with replica.pacer.piece(replica.priority.work):
-                for _ in range(FINAL_TRIES):
-                    if not is_whole:
+                if not is_whole:
+                    header, _ = await transfer.ask()
+                async with replica.requests.holding(oid):
+                    if is_wanted() and header.version < join.missed.get(oid, 0):
+                        # Only the last few changes, which it would never catch up with unheld.
                         header, _ = await transfer.ask()
-                    async with replica.requests.holding(oid):
-                        if store.get(oid) is not before or not replica.local.joins.is_current(join):
-                            return False
-                        is_whole = header.version >= join.missed.get(oid, 0)
-                        if is_whole:
-                            await transfer.finish(header)
-                            return True
+                    if is_wanted() and header.version >= join.missed.get(oid, 0):
+                        await transfer.finish(header)
+                        return True
         except ObjectNotFoundError:
             async with replica.requests.holding(oid):
                 if not replica.local.is_in_sync(oid):

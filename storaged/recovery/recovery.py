@@ -426,7 +426,7 @@ class Recovery:
             for oid in wave:
                 if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
                     return
-                self._slots.total_tokens = pacer.parallel
+                self._slots.total_tokens = pacer.setting.parallel
                 await self._slots.acquire_on_behalf_of((join.group, oid))
                 nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join)
 
@@ -463,8 +463,7 @@ class Recovery:
             return
         except CorruptError as error:
             log.info("%s: %s; asking the other members", describe_oid(oid), error)
-        # Its source is damaged, or it is written to faster than it can be fetched: clients' changes
-        # of it must wait a while.
+        # Its source is damaged, or lacks a change: clients' changes of it must wait a while.
         requests = self._replica.requests
         if oid in join.in_sync or requests.is_held(oid) or not self._joins.is_current(join):
             await trio.lowlevel.checkpoint()

@@ -18,10 +18,12 @@ from sheepfs.core.records import RecoveryRecord
 from storaged.replica.pace import Bandwidth, DutyCycle, Moment
 
 PIECE = 512 << 10
+BUSY_PIECE = 2 << 20
+"""Each piece queues behind the requests of busy clients, so small ones would starve."""
 IDLE_S = 0.5
 """Clients count as gone after so long without a request."""
-REQUEST_S = 100e-6
-"""About what a client's request costs a daemon. Measuring it would slow each one down."""
+REQUEST_S = 500e-6
+"""What a client's request counts for, with network and drive. Measuring would slow each down."""
 LOOK_EVERY_S = 0.02
 """While it waits for bandwidth: others may give some back, or the limit may change."""
 
@@ -49,6 +51,8 @@ class Pacer:
         self._setting: Callable[[], RecoveryRecord] = RecoveryRecord
         self._cycles = {work: DutyCycle(share) for work, share in SHARES.items()}
         self._bandwidth = Bandwidth()
+        self._sampled = Moment(-inf, 0.0)
+        self._is_busy = False
         self._seen = 0
         self._requested_at = -inf
 
@@ -64,13 +68,13 @@ class Pacer:
     @property
     def piece_bytes(self) -> int:
         """How much data to move at once."""
-        return PIECE if self._has_clients() else OBJECT_SIZE
-
-    @property
-    def parallel(self) -> int:
-        """How many objects to copy at once: a client's request may queue behind a piece of each."""
-        most = self.setting.parallel
-        return (most + 1) // 2 if self._has_clients() else most
+        now = self._now()
+        if (passed_s := now.at - self._sampled.at) >= IDLE_S:
+            self._is_busy = now.clients_s - self._sampled.clients_s > passed_s / 2
+            self._sampled = now
+        if not self._has_clients():
+            return OBJECT_SIZE
+        return BUSY_PIECE if self._is_busy else PIECE
 
     @asynccontextmanager
     async def piece(self, work: Work) -> AsyncIterator[None]:

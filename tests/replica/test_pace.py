@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from sheepfs.core.records import RecoveryRecord
-from storaged.replica.pacing import PIECE, REQUEST_S, SHARES, Pacer, Work
+from storaged.replica.pacing import BUSY_PIECE, PIECE, REQUEST_S, SHARES, Pacer, Work
 
 MIB = 1 << 20
 
@@ -61,6 +61,14 @@ async def test_pieces_are_small_only_while_there_are_clients(autojump_clock):
     assert pacer.piece_bytes == PIECE
     await trio.sleep(1)
     assert pacer.piece_bytes == 4 * MIB
+
+
+@pytest.mark.parametrize(("requests_per_s", "size"), [(400, PIECE), (4000, BUSY_PIECE)])
+async def test_pieces_are_larger_beside_busy_clients(requests_per_s, size, autojump_clock):
+    pacer = beside(requests_per_s)
+    assert pacer.piece_bytes == 4 * MIB
+    await trio.sleep(1)
+    assert pacer.piece_bytes == size
 
 
 async def test_steps_are_charged_from_one_to_the_next(autojump_clock):

@@ -23,6 +23,7 @@ from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
 from storaged.replica.pacing import PIECE
+from storaged.replica.resync_from_peer import Transfer
 
 pytestmark = pytest.mark.usefixtures("short_pieces")
 
@@ -509,6 +510,30 @@ async def test_of_an_object_that_changes_while_it_is_fetched_only_the_changes_ar
         assert asked == list(range(0, OBJECT_SIZE, PIECE)), "each piece is asked for once"
         # Of what changed, the last block was fetched after it had: only two are moved twice.
         assert node.replica.counters.pulled_bytes == (blocks + 2) * BLOCK
+        assert on_disk(cluster, 3, length=OBJECT_SIZE) == on_disk(cluster, 1, length=OBJECT_SIZE)
+
+
+async def test_a_busy_object_is_fetched_once_and_its_gaps_cost_no_pieces(tmp_path, monkeypatch):
+    async with holding(tmp_path) as (cluster, _, holder):
+        node, ask, asked = cluster.nodes[3], Transfer.ask, []
+        node.stop()
+        cluster.publish([1, 2])
+        await holder.create(OID, b"a" * BLOCK)
+        await holder.write(OID, b"z" * BLOCK, offset=OBJECT_SIZE - BLOCK)
+        await node.start()
+
+        async def ask_and_write(transfer, *args, **part):
+            reply = await ask(transfer, *args, **part)
+            asked.append(reply[1] // BLOCK)
+            if len(asked) == 1:
+                await holder.write(OID, b"b" * BLOCK)
+            return reply
+
+        monkeypatch.setattr(Transfer, "ask", ask_and_write)
+        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
+        cluster.publish([1, 2], [3])
+        await wait_until(lambda: node.replica.counters.pulled_objects == 1)
+        assert asked == [2, 1]
         assert on_disk(cluster, 3, length=OBJECT_SIZE) == on_disk(cluster, 1, length=OBJECT_SIZE)
 
 
