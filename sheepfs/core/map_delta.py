@@ -68,7 +68,7 @@ def changed_rows(old: Sequence[_Row], new: Sequence[_Row]) -> list[int]:
     """Return the groups or stripes of a pool that differ or are new."""
     if old is new:
         return []
-    replaced = compress(count(), map(is_not, old, new))
+    replaced: Iterable[int] = compress(count(), map(is_not, old, new))
     return [*(pg for pg in replaced if old[pg] != new[pg]), *range(len(old), len(new))]
 
 

@@ -11,7 +11,7 @@ Source: docs/internals/maps.md.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -105,7 +105,11 @@ class MapFeed:
             known = self._router.map
             if epoch <= known.epoch:
                 return
-            asked = {"flags": MapRequest.CHANGES, "epoch": known.epoch, "version": digest_of(known)}
+            asked: dict[str, Any] = {
+                "flags": MapRequest.CHANGES,
+                "epoch": known.epoch,
+                "version": digest_of(known),
+            }
             reply, lines = await link.call(Op.MAP, timeout_s=PAGE_TIMEOUT_S, **asked)
             page = lines
             while page and len(lines) < reply.span:

@@ -61,7 +61,7 @@ async def refuse_twin(
         if trio.current_time() > give_up:
             raise TwinError(node, other.address)
     # A daemon that has lost etcd, or whose disk hangs, lives without a lease.
-    found = None if own else await read_map(store, keys)
-    if found is not None and (known := found.map.nodes.get(node)):
+    stored = None if own else await read_map(store, keys)
+    if stored is not None and (known := stored.map.nodes.get(node)):
         await is_over(known.address, known.incarnation)
     return 0

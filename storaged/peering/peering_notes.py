@@ -135,8 +135,8 @@ class Notes:
                 pool, pg
             )
 
-        table: dict[Group, Any]
-        for table in (self.served, self.served_at_start, self.examined):
+        tables: list[dict[Group, Any]] = [self.served, self.served_at_start, self.examined]
+        for table in tables:
             table.update({h: table[g] for g in table for h in heirs(SERVED, g) if matters(*h)})
         self.served_changed()
         for group in sorted(self.baselines, reverse=True):
