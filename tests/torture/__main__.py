@@ -79,6 +79,7 @@ def _parser() -> argparse.ArgumentParser:
         "--light", action="store_true", help="fewer requests, groups and checks, for a busy machine"
     )
     add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
+    add("--splitting", action="store_true", help="double the placement groups as faults begin")
     add("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
     add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
     add("--json", action="store_true", help="print the result as JSON")
@@ -105,7 +106,13 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
     def work() -> None:
         trial = Trial(root / filesystem, remotes[0], recorder, rng)
         vms = dict(zip(options.moves, remotes[1:], strict=True))
-        trial.start(filesystem, vms, light=options.light, packing=options.packing)
+        trial.start(
+            filesystem,
+            vms,
+            light=options.light,
+            packing=options.packing,
+            splitting=options.splitting,
+        )
         end = time.monotonic() + seconds
         if options.packing:
             trial.inject(read_without_node)
@@ -171,6 +178,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.ageing and (options.faults or options.packing or options.moves is not MOVES):
         parser.error("--ageing has its own workload: leave out --faults, --moves and --packing")
+    if options.ageing and options.splitting:
+        parser.error("--ageing has no faults: leave out --splitting")
     for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
         if reason:
             parser.exit(EXIT_CODES["error"], f"{parser.prog}: cannot run here: {reason}\n")

@@ -68,10 +68,10 @@ class Testbed:
         self._disks: dict[str, LosableDisk] = {}
         self._took_s: dict[Sequence[str], float] = {}
 
-    def build(self, filesystem: str, light: bool) -> None:
+    def build(self, filesystem: str, light: bool, groups: int = 0) -> None:
         """Make the nodes' disks, and start everything."""
         cluster = self._cluster
-        cluster.node_options = [FEW_GROUPS] if light else []
+        cluster.node_options = [f"--pgs={groups}"] if groups else [FEW_GROUPS] * light
         cluster.directory.mkdir(parents=True)
         for number, name in enumerate(NODES, 1):
             path = self._directory / name

@@ -20,6 +20,7 @@ from torture.recorder import Recorder
 from torture.testbed import MOUNTS, Remote, Testbed
 
 HEAL_S = 180.0
+FIRST_GROUPS, MOST_GROUPS = 2, 512
 LIGHT_THINK_S = 0.5
 BUSY_S = 12.0
 """Recovery yields to VMs. After this time they go idle, so that a run gets to more faults."""
@@ -37,11 +38,22 @@ class Trial:
         self._mounts = [directory / name for name in MOUNTS]
         self._recorder = recorder
         self._packing: Packing | None = None
+        self._groups = 0
+        """How many were last asked for; 0: they do not split."""
 
-    def start(self, filesystem: str, vms: dict[str, Remote], *, light: bool, packing: bool) -> None:
+    def start(
+        self,
+        filesystem: str,
+        vms: dict[str, Remote],
+        *,
+        light: bool,
+        packing: bool,
+        splitting: bool,
+    ) -> None:
         """Start the cluster, and VMs with these names."""
         self._recorder.step(f"starting a cluster on {filesystem}")
-        self.do(Testbed.build, filesystem, light)
+        self._groups = FIRST_GROUPS * splitting
+        self.do(Testbed.build, filesystem, light, self._groups)
         think_s = LIGHT_THINK_S if light else THINK_S
         cold = COLD_REGIONS if packing else []
         size = [SCRATCH, *cold][-1].stop * SECTOR
@@ -111,6 +123,9 @@ class Trial:
         recorder.step(f"{fault.__name__:24}{recorder.counts.total():9,} operations so far")
         recorder.faults[fault.__name__] += 1
         recorder.calm_since = float("inf")
+        if 0 < self._groups < MOST_GROUPS:
+            self._groups *= 2
+            self.do(Testbed.sheepctl, "cluster", "groups", str(self._groups))
         fault(self)
         self.family.stop()
         self.wait_healthy()
@@ -131,6 +146,10 @@ class Trial:
             self.do(Testbed.sheepctl, "vdi", "check", name, "--deep")
         if self._packing:
             self._packing.finish()
+        if self._groups:
+            found = json.loads(self.remote(Testbed.sheepctl, "cluster", "groups", "--json"))
+            if max(pool["groups"] for pool in found["pools"]) < self._groups:
+                raise Violation(f"no pool was split into {self._groups} groups: {found}")
 
     def delete_all(self) -> None:
         """Check that maps and objects agree, and that no object outlives the disks."""
