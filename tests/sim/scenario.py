@@ -128,6 +128,8 @@ def _world_of(seed: int, size: Size) -> World:
     if size.peers:
         world.knobs[heartbeat, "PEERS"] = world.knobs[heartbeat, "MOST_FOR_OLDER"] = size.peers
         world.knobs[router, "IDLE_S"] = 2.0
+    if seed % 3 == 2 and not size.converts:
+        world.narrow_serials = 1 + seed // 3 % 6
     if size.draws_sizes:
         world.sizes, world.cold_share = segment_stores.drawn(seed)
     return world
@@ -213,6 +215,7 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
         await world.wait_nodes()
         while len(world.nodes) > heartbeat.MOST_FOR_OLDER and not world.map().requires:
             await trio.sleep(0.1)
+        await world.age()
         shelf = Shelf(await _make_volumes(world, count), weights)
         yield shelf
         world.history.say("-", "all operations are done")
