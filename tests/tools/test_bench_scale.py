@@ -36,7 +36,7 @@ def test_growth_is_judged_over_equal_times(large, over):
 @slow
 def test_each_event_shows_in_the_counts():
     found = bench_scale.measure(4, idle_s=5)
-    idle, opening, join, death = found["events"].values()
+    idle, opening, death, join = found["events"].values()
     assert (idle["epochs"], opening["epochs"]) == (0, 0)
     assert idle["costs"]["etcd"]["kinds"]["etcd keep_alive"] == 4 * 3 * 2
     assert opening["costs"]["client"]["kinds"]["FENCE"]

@@ -1,4 +1,4 @@
-"""A cluster starts, idles, has a disk opened, gains a node and loses one."""
+"""A cluster starts, idles, has a disk opened, loses a node and gains one."""
 
 from __future__ import annotations
 
@@ -9,25 +9,27 @@ import time
 from unittest.mock import patch
 
 import trio
-from trio._core._instrumentation import Instruments
 
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.heartbeat import MOST_FOR_OLDER
 from sheepfs.core.records import RecoveryRecord
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.scale.etcd import ETCD, LargeServer, MeteredEtcd
 from sim.scale.meter import Meter
-from sim.scale.shortcuts import orderly_start, shared_maps
+from sim.scale.shortcuts import REGISTERED_S, orderly_start, shared_maps
 from sim.world import CLUSTER, DEADLINE_S, PORT, SimNode, World, determined
+from storaged.leader import rooms
 
 GROUPS_PER_NODE = 16
 COPIES = 3
 TIMED_NODES = 8
 OUT_AFTER_S = 3.0
-QUIET_S = 3.0
+QUIET_S = 2.0
 """An event is over when the cluster is whole, and the map has not changed for so long."""
+STARTED_S = REGISTERED_S + 6
 CLIENT = "client"
 DISK = "vm.raw"
 
@@ -54,19 +56,24 @@ class LargeWorld(World):
         async with self.running():
             self.nursery.start_soon(self.etcd.run)
             self._progress("start")
-            await self.wait_nodes()
+            # The leader's poll tells it that no older program is left.
+            with patch.object(rooms, "ASK_EVERY_S", 2.0), trio.fail_after(DEADLINE_S):
+                await self.wait_nodes()
+                while len(self.nodes) > MOST_FOR_OLDER and not self.map().requires:
+                    await trio.sleep(0.5)
             await self._as_client(_create)
             await self._settle()
+            await trio.sleep_until(STARTED_S)
             return {
                 "idle": await self._metered("idle", idle_s, trio.lowlevel.checkpoint),
                 "open": await self._metered("open", 2, lambda: self._as_client(_open)),
+                "death": await self._metered("death", 13, self._death),
                 "join": await self._metered("join", 10, self._join),
-                "death": await self._metered("death", 15, self._death),
             }
 
     async def _metered(self, name, least_s, event):
         """Count for whole seconds, and at least `least_s`, so that sizes can be compared."""
-        self._progress(name)
+        self._progress(f"{name}, at second {trio.current_time():.0f} of the simulation")
         gc.collect()
         gc.freeze()
         # Between the ticks of periodic tasks.
@@ -118,7 +125,7 @@ class LargeWorld(World):
 
     async def _join(self):
         self._node_count += 1
-        node = SimNode(self, self._node_count)
+        node = SimNode(self, self._node_count + len(self.gone))
         self.nodes.append(node)
         self.timed.add(node.name)
         node.start()
@@ -167,13 +174,13 @@ def measure(nodes, idle_s, progress):
     gc.disable()  # Or one host would pay for a walk through the objects of all.
     with (
         determined(world, 0),
-        patch.object(trio._core._run, "Instruments", Instruments),
+        patch.object(trio._core._run, "Instruments", lambda _: world.meter),
         world.meter.on_network(),
-        orderly_start(world, nodes),
+        orderly_start(world),
         shared_maps(world.timed),
     ):
         clock = SimClock(world.network)
-        events = trio.run(world.story, idle_s, clock=clock, instruments=[world.meter])
+        events = trio.run(world.story, idle_s, clock=clock)
     return {
         "nodes": nodes,
         "groups": len(world.map().pools[COPIES]),

@@ -7,8 +7,6 @@ from contextlib import contextmanager
 from time import thread_time
 from unittest.mock import patch
 
-import trio
-
 from sheepfs.core.wire import REPLY, Op
 from sheepfs.net.connection import Connection
 from sim.machine import HOST
@@ -17,10 +15,14 @@ from sim.network import SimHost
 _OPS = {op | reply: op.name for op in Op for reply in (0, REPLY)}
 
 
-class Meter(trio.abc.Instrument):
-    """A message counts for its sender and for its receiver, even if it is lost."""
+class Meter(set):
+    """A message counts for its sender and for its receiver, even if it is lost.
+
+    It stands in for trio's table of instruments, which would take a tenth of the run.
+    """
 
     def __init__(self):
+        super().__init__(("before_task_step", "before_io_wait"))
         self._payer, self._since = "", 0.0
         self.reset()
 
@@ -41,12 +43,9 @@ class Meter(trio.abc.Instrument):
         self.cpu_s[self._payer] += now - self._since
         self._payer, self._since = payer, now
 
-    def before_task_step(self, task):
-        host = task.context.get(HOST)
+    def call(self, hook, subject):
+        host = subject.context.get(HOST) if hook == "before_task_step" else None
         self.charge(host.name if host else "")
-
-    def before_io_wait(self, timeout):
-        self.charge("")
 
     def mean(self, hosts, timed):
         """Return the means of some hosts; the processor time is that of the `timed` ones."""

@@ -15,25 +15,25 @@ from storaged import daemon
 from storaged.leader.leader import Leader
 
 
+REGISTERED_S = 10.0
+
+
 @contextmanager
-def orderly_start(world, nodes):
-    """Have nodes register in turn, and the first one lead once all are there: one epoch."""
-    register, run = daemon.register, Leader.run
-    turn, registered = trio.Lock(), []
+def orderly_start(world):
+    """Have nodes register in turn, go on together, and follow the first: one epoch.
+
+    Their periodic tasks then fall into the same events at every size.
+    """
+    register, run, turn = daemon.register, Leader.run, trio.Lock()
 
     async def register_in_turn(*arguments):
         async with turn:
-            registered.append(await register(*arguments))
-            return registered[-1]
+            node = await register(*arguments)
+        await trio.sleep_until(REGISTERED_S)
+        return node
 
     async def run_later(leader):
-        if HOST.get() is world.nodes[0].host:
-            while len(registered) < nodes:
-                await trio.sleep(0.1)
-            await trio.sleep(0.1)
-        else:
-            while world.keys.leader not in world.etcd.keys:
-                await trio.sleep(0.2)
+        await trio.sleep_until(REGISTERED_S + (0.1 if HOST.get() is world.nodes[0].host else 0.2))
         await run(leader)
 
     with patch.object(daemon, "register", register_in_turn), patch.object(Leader, "run", run_later):
