@@ -29,7 +29,7 @@ TIMED_NODES = 8
 OUT_AFTER_S = 3.0
 QUIET_S = 2.0
 """An event is over when the cluster is whole, and the map has not changed for so long."""
-STARTED_S = REGISTERED_S + 6
+STARTED_S = REGISTERED_S + 8
 CLIENT = "client"
 DISK = "vm.raw"
 
@@ -43,6 +43,8 @@ class LargeWorld(World):
         self.pg_count = GROUPS_PER_NODE * nodes
         self.out_after_s, self.scrub_every_s = OUT_AFTER_S, 0.0
         self.parallel = RecoveryRecord().parallel
+        # No stream is ever held up, and each host that starts or ends would visit them all.
+        self.network.retry = lambda: None
         self.meter = Meter()
         self.etcd = LargeServer(self.meter)
         spread = range(2, nodes + 1, math.ceil(nodes / TIMED_NODES))

@@ -14,7 +14,6 @@ from sim.machine import HOST
 from storaged import daemon
 from storaged.leader.leader import Leader
 
-
 REGISTERED_S = 10.0
 
 
