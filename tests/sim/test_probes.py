@@ -5,18 +5,20 @@ from collections import Counter
 import pytest
 import trio
 
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, in_soak, slow
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import LeaderRecord
 from sheepfs.core.wire import FLAG_DISK, FLAG_PACED
 from sheepfs.net import probe_budget
 from sheepfs.net.observer import Observer
+from sim import test_heartbeat_peers as peers
 from sim.machine import HOST
 from sim.promises import PROMISES
 from sim.test_sick_nodes import FAULTS, heal, pick, until, with_vm
 from sim.test_stories import tell
 from sim.world import PORT, down
+from storaged.leader.ejection import PROBATION_S
 from storaged.replica.probing import Probing
 
 pytestmark = slow
@@ -83,6 +85,29 @@ def test_a_sick_node_is_out_in_time_though_every_budget_is_spent(fault, monkeypa
         heal(world)
 
     with_vm(story)
+
+
+@in_soak
+@pytest.mark.parametrize("fault", ["slow disk", "lossy link", "small packets"])
+def test_a_sick_node_that_the_mount_does_not_watch_is_out_until_it_is_well(fault):
+    async def story(world, cluster, volume):
+        (node,) = peers.unwatched_member(world, cluster)
+        if fault in FAULTS:
+            FAULTS[fault](world, node.name)
+        else:
+            world.network.narrow.add(("mount", node.name))
+        with trio.fail_after(20):
+            while not peers.voted_out(world):
+                with trio.fail_after(PROMISES["slow_disk"].io.seconds):
+                    await peers.commit(volume, b"b")
+                await trio.sleep(0.2)
+        epoch = world.map().epoch
+        await trio.sleep(2 * PROBATION_S)
+        assert (peers.voted_out(world), world.map().epoch) == ({node}, epoch)
+        heal(world)
+        await until(world.is_whole, PROBATION_S + 20)
+
+    peers.tell(story, peers.SMALL)
 
 
 def drop_jumbo_frames(world, name):
