@@ -281,7 +281,7 @@ async def harsh(world: World, size: Size, outcome: Outcome) -> None:
                     nursery.start_soon(client.run)
                 async with splits.beside(faults, size, outcome.seed):
                     await faults.run(size.faults)
-                world.network.mend_unsound_ways()
+                    world.network.mend_unsound_ways()
             watching.cancel_scope.cancel()
         outcome.operations = sum(client.done for client in clients)
         outcome.faults = faults.brought

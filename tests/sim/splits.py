@@ -7,7 +7,7 @@ import trio
 
 from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.kv import Put, Transaction
-from sim.world import POLL_S
+from sim.world import DEADLINE_S, POLL_S
 
 NAME = "split_groups"
 MOST_GROUPS = 16
@@ -34,16 +34,20 @@ async def beside(faults, size, seed):
     if not ((size.splits or is_drawn) and faults.allows_splits(size.faults)):
         yield
         return
+    wanted = {}
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_keep_splitting, faults, size.faults, rng)
+        nursery.start_soon(_keep_splitting, faults, size.faults, rng, wanted)
         yield
         nursery.cancel_scope.cancel()
-    ask_for(world, {})  # One that has had to wait must not surprise the verdict.
+    with trio.move_on_after(DEADLINE_S):
+        while due := [n for n, of in world.map().used_pools.items() if len(of) < wanted.get(n, 0)]:
+            await trio.sleep(POLL_S)
+    assert not due, f"pools {due} do not split: {world.lacks()}"
+    ask_for(world, {})  # A pool that comes back into use must not surprise the verdict.
     await trio.sleep(1)
 
 
-async def _keep_splitting(faults, count, rng):
-    wanted = {}
+async def _keep_splitting(faults, count, rng, wanted):
     for turn in sorted(rng.choices(range(count + 1), k=3)):
         while faults.brought < turn:
             await trio.sleep(POLL_S)
