@@ -40,6 +40,7 @@ class RackedCluster(QuickCluster):
     def grow(self, count):
         self.node_count = count
         known = dict(self.nodes)
+        self._describe()
         self._choose_ports()
         self.nodes |= known
         for number in sorted(self.nodes.keys() - known.keys()):
