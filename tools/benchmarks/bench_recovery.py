@@ -1,8 +1,8 @@
 """Measure recovery on a cluster of its own: what `tools/bench recovery` runs.
 
 One of five nodes is killed and given up, twice: its share is copied to the others, first without
-clients, for the speed, then beside fio, for what clients notice of it. All runs on this machine,
-below one directory that is removed at the end.
+clients, for the speed, then beside fio, for what clients notice of it. With --shards the data is in
+a cold pool. All runs on this machine, below one directory that is removed at the end.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from benchmarks.fio_jobs import lay_out
+from benchmarks.cold_testbed import ColdTestbed, wait_slowly
+from benchmarks.fio_jobs import in_use, lay_out
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.errors import UsageError
+from sheepfs.core.stripes import Code
 from sheepfs.units import format_size, parse_size
 
 PATIENCE_S = 3600.0
@@ -32,6 +34,9 @@ LOOK_EVERY_S = 0.5
 NO_ANSWER_S = 30.0
 RAMP_S = 2
 COPIES = 3
+CODE = Code(2, 1)
+HOT_BYTES = 32 << 20
+"""The clients' disk, beside cold data."""
 SPARE_BYTES = 2 << 30
 """The nodes' reserve, and what is not data."""
 
@@ -107,21 +112,27 @@ class Bench:
 
     observer: Observer
 
-    def __init__(self, directory: Path, nodes: int, size_bytes: int, iops: int) -> None:
-        self.cluster = LocalCluster(directory / "data", nodes)
-        self._mount = directory / "mnt"
+    def __init__(
+        self, directory: Path, nodes: int, size_bytes: int, iops: int, groups: int = 256
+    ) -> None:
+        self.cluster = ColdTestbed(directory / "data", size_bytes, CODE, nodes, groups)
         self._size = size_bytes
         self._iops = iops
+        self.file = self.cluster.near / "bench.raw"
 
     def prepare(self) -> None:
         """Start everything and fill the VDI."""
         self.cluster.start()
-        self.cluster.mount(self._mount)
         self.cluster.sheepctl("vdi", "create", "bench", str(self._size), "--copies", str(COPIES))
-        self._file = self._mount / "bench.raw"
-        wait_for(self._file.exists, 10, "the VDI's file")
-        lay_out(self._file, self._size)
+        wait_for(self.file.exists, 10, "the VDI's file")
+        lay_out(self.file, self._size)
         self.observer = Observer(self.cluster)
+
+    def _moved(self, status: dict[str, Any]) -> int:
+        return sum(row["pulled_bytes"] or 0 for row in status["nodes"])
+
+    def _is_done(self, status: dict[str, Any], moved: int) -> bool:
+        return all(pool["whole"] == pool["groups"] for pool in status["pools"])
 
     def lose(self, number: int) -> None:
         """Kill a node, for long enough to be noticed, not to be given up."""
@@ -132,33 +143,36 @@ class Bench:
 
     def give_up(self, in_s: float) -> None:
         """Let the lost node's share be copied, so many seconds from now."""
-        self._before = _pulled(self.observer.skip())
+        self._before = self._moved(self.observer.skip())
         out_after_s = time.monotonic() - self._lost + in_s
         self.cluster.sheepctl("cluster", "recovery", "--out-after", f"{out_after_s:.0f}s")
 
     def recovered(self) -> Copied:
-        """Wait until all copies are there again; timed from the last look that saw nothing move."""
-        began = time.monotonic()
+        """Wait until all copies are there again; timed by the looks that saw data move."""
+        began, copied = time.monotonic(), Copied(0, 0.0)
         deadline = began + PATIENCE_S
         while True:
             status, now = self.observer.next(), time.monotonic()
-            moved = _pulled(status) - self._before
+            moved = self._moved(status) - self._before
             if not moved:
                 began = now
-            elif all(p["whole"] == p["groups"] for p in status["pools"]):
-                return Copied(moved, now - began)
+            elif moved != copied.bytes:
+                copied = Copied(moved, now - began)
+            if moved and self._is_done(status, moved):
+                return copied
             if now > deadline:
                 raise StartError("recovery does not end")
 
     def load(self, seconds: float) -> subprocess.Popen[str]:
         """Start fio: 4 KiB random reads and writes, at a steady rate; the first do not count."""
+        depth = 4 if self._iops else 32
         return subprocess.Popen(
             [
-                *("fio", "--name=load", f"--filename={self._file}", f"--size={self._size}"),
+                *("fio", "--name=load", f"--filename={self.file}", f"--size={self._size}"),
                 *("--ioengine=libaio", "--direct=1", "--rw=randrw", "--rwmixread=50"),
-                *("--bs=4k", "--iodepth=4", "--time_based", f"--runtime={seconds}s"),
+                *("--bs=4k", f"--iodepth={depth}", "--time_based", f"--runtime={seconds}s"),
                 *(f"--rate_iops={self._iops // 2},{self._iops // 2}", "--norandommap"),
-                *("--randrepeat=0", "--output-format=json"),
+                *("--randrepeat=0", f"--ramp_time={RAMP_S}s", "--output-format=json"),
             ],
             stdout=subprocess.PIPE,
             text=True,
@@ -176,8 +190,28 @@ class Bench:
         self.cluster.destroy()
 
 
-def _pulled(status: dict[str, Any]) -> int:
-    return sum(row["pulled_bytes"] or 0 for row in status["nodes"])
+class ShardBench(Bench):
+    """The data is packed, and only shards count. Clients use a small disk beside it."""
+
+    def prepare(self) -> None:
+        self._size = HOT_BYTES
+        super().prepare()
+        self.cluster.create_pool()
+        self.cluster.make_due(self.cluster.filled())
+        wait_slowly(lambda: self.cluster.backlog_bytes() <= 0, "packing")
+
+    def lose(self, number: int) -> None:
+        super().lose(number)
+        self._missing = {shard.name: shard.stat().st_size for shard in self.cluster.shards(number)}
+
+    def _moved(self, status: dict[str, Any]) -> int:
+        running = [number for number, node in self.cluster.nodes.items() if node.pid]
+        names = {shard.name for number in running for shard in self.cluster.shards(number)}
+        return sum(self._missing.get(name, 0) for name in names)
+
+    def _is_done(self, status: dict[str, Any], moved: int) -> bool:
+        is_rebuilt = self._before + moved == sum(self._missing.values())
+        return is_rebuilt and super()._is_done(status, moved) and self.cluster.is_whole()
 
 
 def latencies(fio: subprocess.Popen[str]) -> dict[str, Latency]:
@@ -207,6 +241,11 @@ def measure(bench: Bench, nodes: int, quiet_s: float) -> dict[str, Any]:
     if not quiet_s:
         return results
     say(f"{idle.mb_per_s:,.0f} MB/s; now clients, without recovery")
+    with in_use(bench.file):
+        return results | _beside_clients(bench, nodes, quiet_s, idle)
+
+
+def _beside_clients(bench: Bench, nodes: int, quiet_s: float, idle: Copied) -> dict[str, Any]:
     quiet = latencies(bench.load(quiet_s))
     say("another node is lost, with clients")
     bench.lose(nodes - 1)
@@ -220,7 +259,8 @@ def measure(bench: Bench, nodes: int, quiet_s: float) -> dict[str, Any]:
         fio.kill()
         fio.wait()
     return {
-        **results,
+        "rate_ratio": beside.mb_per_s / idle.mb_per_s,
+        "p99_ratio": max(during[side].p99_ms / quiet[side].p99_ms for side in quiet),
         "beside_clients": {**asdict(beside), "mb_per_s": beside.mb_per_s},
         "quiet": {side: asdict(found) for side, found in quiet.items()},
         "during": {side: asdict(found) for side, found in during.items()},
@@ -246,6 +286,10 @@ def table(results: dict[str, Any]) -> str:
         ]
         ratio = during["p99_ms"] / quiet["p99_ms"]
         lines.append(f"| {side} | {cells[0]} | {cells[1]} | {ratio:.1f} |")
+    lines.append(
+        f"\nBeside clients: {results['rate_ratio']:.2f} of the idle rate (target: 0.33 or more),"
+        f" and {results['p99_ratio']:.1f} times their p99 (target: 3 or less)."
+    )
     return "\n".join(lines)
 
 
@@ -259,7 +303,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tools/bench recovery", description=__doc__)
     parser.add_argument("--size", default="1G", help="size of the VDI, of 3 copies (default 1G)")
     parser.add_argument("--nodes", type=int, default=5, help="storage daemons (default 5)")
-    parser.add_argument("--iops", type=int, default=400, help="requests of fio per second (400)")
+    parser.add_argument(
+        "--iops", type=int, default=400, help="requests of fio per second (400); 0: flat out"
+    )
+    parser.add_argument("--shards", action="store_true", help=f"of a {CODE} cold pool, not copies")
+    parser.add_argument("--groups", type=int, default=256, help="placement groups (default 256)")
     parser.add_argument("--quiet", type=float, default=20, metavar="S", help="seconds without (20)")
     parser.add_argument("--idle", action="store_true", help="only the speed without clients")
     parser.add_argument("--directory", help="where the data goes (default: the temporary one)")
@@ -279,7 +327,8 @@ def main() -> int:
     quiet_s = 0 if arguments.idle else arguments.quiet
 
     def run(directory: Path) -> dict[str, Any]:
-        bench = Bench(directory, arguments.nodes, size, arguments.iops)
+        kind = ShardBench if arguments.shards else Bench
+        bench = kind(directory, arguments.nodes, size, arguments.iops, arguments.groups)
         try:
             return measure(bench, arguments.nodes, quiet_s)
         finally:

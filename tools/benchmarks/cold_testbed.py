@@ -47,8 +47,11 @@ class ColdTestbed(Testbed):
         due_bytes: of all disks that were given to the packers.
     """
 
-    def __init__(self, directory: Path, size_bytes: int, code: Code) -> None:
-        super().__init__(directory, size_bytes, 0, node_count=code.shards + 1)
+    def __init__(
+        self, directory: Path, size_bytes: int, code: Code, nodes: int = 0, groups: int = 0
+    ) -> None:
+        self._options = ["--pgs", str(groups)] if groups else []
+        super().__init__(directory, size_bytes, 0, node_count=nodes or code.shards + 1)
         self.code = code
         self.due_bytes = 0
         self._due: list[Path] = []
@@ -57,7 +60,7 @@ class ColdTestbed(Testbed):
     def _describe(self) -> None:
         super()._describe()
         for number, node in self.nodes.items():
-            node.argv = [*node.argv, "--zone", f"zone{number}"]
+            node.argv = [*node.argv, "--zone", f"zone{number}", *self._options]
 
     def _ask(self, question: Callable[[Session], Awaitable[_T]]) -> _T:
         async def ask() -> _T:
