@@ -110,11 +110,11 @@ class MapFeed:
                 "epoch": known.epoch,
                 "version": digest_of(known),
             }
-            reply, lines = await link.call(Op.MAP, timeout_s=PAGE_TIMEOUT_S, **asked)
+            reply, lines = await link.call(Op.MAP, b"", timeout_s=PAGE_TIMEOUT_S, **asked)
             page = lines
             while page and len(lines) < reply.span:
                 _, page = await link.call(
-                    Op.MAP, timeout_s=PAGE_TIMEOUT_S, offset=len(lines), **asked
+                    Op.MAP, b"", timeout_s=PAGE_TIMEOUT_S, offset=len(lines), **asked
                 )
                 lines += page
             self._router.take_encoded(lines)
