@@ -77,7 +77,7 @@ class Head:
         outline = {
             "cluster": cluster_map.cluster,
             "nodes": [(node.id, node.state) for node in nodes],
-            "pools": dict.fromkeys(cluster_map.pools, ()),
+            "pools": {copies: len(groups) for copies, groups in cluster_map.pools.items()},
         }
         content = {"format": FORMAT, **asdict(self), **outline}
         return json.dumps(content, separators=(",", ":")).encode()
@@ -139,8 +139,8 @@ def is_large(cluster_map: ClusterMap) -> bool:
 
 
 def is_logged(cluster_map: ClusterMap) -> bool:
-    """Return whether a map is stored as checkpoint and deltas."""
-    return SCALE in cluster_map.requires and is_large(cluster_map)
+    """Return whether a map is stored as checkpoint and deltas: sooner, if that is allowed."""
+    return SCALE in cluster_map.requires and row_count(cluster_map) > MAX_WHOLE_ROWS // 4
 
 
 def plan_write(new: ClusterMap, value: bytes = b"", old: ClusterMap | None = None) -> MapWrite:

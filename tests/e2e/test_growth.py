@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import signal
 import threading
 import time
 from collections import Counter
@@ -104,7 +105,7 @@ def grow_and_lose_a_rack(mounted, until):
     until("split and even", lambda found: len(found.pools[3]) > first and is_even(found, NODES))
     lost = range(1, NODES + 1, RACKS)  # With the first leader.
     for number in lost:
-        cluster.nodes[number].kill()
+        cluster.nodes[number].signal(signal.SIGKILL)
     until("a rack down", lambda found: all(found.nodes[n].state is NodeState.DOWN for n in lost))
     cluster.sheepctl("node", "remove", *map(str, lost), timeout_s=WAIT_S)
     left = NODES - len(lost)

@@ -17,7 +17,7 @@ import trio
 
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
-from sheepfs.core import heartbeat
+from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
 from sim import converting, hangs, segment_stores, splits
@@ -105,7 +105,7 @@ class Size:
     runs: int = 100
     """Of an ageing seed's hourly schedule."""
     peers: int = 0
-    """How many nodes a program watches. If given, idle links close within seconds."""
+    """How many nodes a program watches. If given, idle links close soon, and etcd has deltas."""
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
@@ -128,6 +128,7 @@ def _world_of(seed: int, size: Size) -> World:
     if size.peers:
         world.knobs[heartbeat, "PEERS"] = world.knobs[heartbeat, "MOST_FOR_OLDER"] = size.peers
         world.knobs[router, "IDLE_S"] = 2.0
+        world.knobs |= {(map_log, "MAX_WHOLE_ROWS"): 8, (map_log, "PART_BYTES"): 250}
     if seed % 3 == 2 and not size.converts:
         world.narrow_serials = 1 + seed // 3 % 6
     if size.draws_sizes:

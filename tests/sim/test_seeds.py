@@ -10,12 +10,14 @@ SHORT = (
     "--operations 300 --faults 10 --nodes 3"
     " --only kill_node_within_a_call,cut_power,cut_power_of_all,fail_sync,fill_disk,rot,spoil_write"
 )
+LARGE = "--nodes 6 --peers 4 --splitting"
 SEEDS = {
     # Each fault comes once before any comes again.
     "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
     "harsh": ("h0", "h0-499"),
     "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0-4 --packing", "0-499 h0-99 --packing"),
+    "large": (f"0 {LARGE}", f"0-299 h0-49 {LARGE}"),
     "drives": (f"h7 h9 {SHORT}", f"h0-499 {SHORT}"),
 }
 """Kind -> its arguments, and those in a soak."""
