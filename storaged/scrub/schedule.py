@@ -175,8 +175,12 @@ class Schedule:
         work = self.passes[kind]
         if work.position is not None:
             return 0.0
-        last = work.finished if work.began is None else work.began
-        return max(0.0, last + policy.intervals_s[kind] - now)
+        interval_s = policy.intervals_s[kind]
+        due = (work.finished if work.began is None else work.began) + interval_s
+        if kind is Kind.LIGHT and not self.due_in_s(Kind.DEEP, now, policy):
+            # Light passes that outlast their interval would otherwise starve the deep one.
+            due = max(due, work.finished + (1 - PLANNED) * interval_s)
+        return max(0.0, due - now)
 
     def next(self, now: float, policy: Policy) -> Kind | None:
         """Return what to work on now, begun if need be; None: nothing."""

@@ -165,6 +165,16 @@ def test_a_new_node_waits_half_an_interval_and_no_more_than_one(node: int) -> No
     assert schedule.next(1000.0, POLICY) is None
 
 
+def test_slow_light_passes_leave_time_for_the_deep_one() -> None:
+    schedule = Schedule.fresh(1, 0.0, POLICY)
+    light = schedule.passes[Kind.LIGHT]
+    assert schedule.next(15 * DAY_S, POLICY) is Kind.LIGHT
+    light.finish(light.number, 17 * DAY_S)
+    assert schedule.next(17 * DAY_S, POLICY) is Kind.DEEP
+    assert schedule.next(17.4 * DAY_S, POLICY) is Kind.DEEP
+    assert schedule.next(17.5 * DAY_S, POLICY) is Kind.LIGHT
+
+
 def test_a_light_pass_goes_before_a_deep_one_and_nothing_is_done_while_paused() -> None:
     schedule = Schedule.fresh(1, 0.0, POLICY)
     assert schedule.next(15 * DAY_S, policy_of(False, 1e6, 1, 14)) is None
