@@ -49,6 +49,8 @@ class FamilyLedger:
         self.building: set[int] = set()
         self.unread: dict[int, int] = {}
         """Map -> the revision since which it may name anything."""
+        self.lapsed: set[int] = set()
+        """Maps whose lease for sharing ended: entries may arrive late, so each look reads them."""
         self.escapes = 0
         """Maps that were deleted unread; others may have copied from them."""
         self.users: dict[int, set[int]] = {}
@@ -185,6 +187,8 @@ class Ledger:
                 notes.remove(entry)
             if entry.kind is Kind.BUILDING and not revision.put:
                 self.abandoned.add((entry.family, entry.disk))
+                if notes and entry.layer in notes.maps:
+                    notes.lapsed.add(entry.layer)
             if entry.family not in self.index.families:
                 self.families.pop(entry.family, None)
                 self._due.pop((entry.family, entry.disk), None)

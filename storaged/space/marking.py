@@ -77,6 +77,7 @@ class Marking:
             await self._read(list(islice(notes.unread, UNREAD_AT_ONCE)))
             if is_behind:
                 return []
+            await self._read(sorted(each for each in notes.lapsed if each in notes.maps))
             for disk in self._scope:
                 await self._read_disk(disk)
             marked = [layer for layer in self._owners if await self._mark(layer)]

@@ -210,3 +210,19 @@ async def test_exactly_what_no_map_names_goes_whatever_happens_meanwhile(seed, a
     await family.reclaim()
     opened = (await family.catalog.roots.of(FAMILY)).open
     assert {each for each in family.objects if each[0] not in opened} <= family.named()
+
+
+async def test_references_stored_after_the_lease_of_a_copy_has_ended_count():
+    family = Family()
+    family.write(source := family.clone(), 0)
+    target = family.records[family.clone()]
+    await family.reclaim()
+    _, lease_ends = family.begin(target.id, target.map)
+    entries = family.frozen(source)
+    family.commit(lease_ends)
+    await family.catalog.reclaim.add(FAMILY, target.id)
+    await family.reclaim()
+    family.maps[target.map] = entries  # The holder dies before it takes them back.
+    family.delete(source)
+    await family.reclaim()
+    assert family.objects == family.named()
