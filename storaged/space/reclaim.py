@@ -45,6 +45,7 @@ from storaged.space.trash_keeper import TrashKeeper
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 5.0
+LEADS_POLL_S = 1.0
 ALL_EVERY_S = 86400.0
 """How often the notes are dropped, so that all maps are read and all nodes told again."""
 AGAIN_S = 60.0
@@ -123,7 +124,9 @@ class Reclaimer:
             # Only the leader watches, or etcd would announce each request to every node.
             while not self._leader.is_leader:
                 await self._work(complaint)
-                await sleep_about(LOOK_EVERY_S)
+                until = trio.current_time() + LOOK_EVERY_S
+                while not self._leader.is_leader and trio.current_time() < until:
+                    await sleep_about(LEADS_POLL_S)
             async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
                 while self._leader.is_leader:
                     await hints.receive()
