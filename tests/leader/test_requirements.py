@@ -12,8 +12,10 @@ from sheepfs.core.features import FEATURES, SCALE, UPGRADE
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import AliveRecord, HolderRecord, OpenerRecord
+from sheepfs.metadata.claims import RETURNS_WITHIN_S
 from storaged.leader import requirements
 from storaged.leader.observation import EtcdState
+from storaged.server import Server
 
 KEYS = Keys("test")
 NODE = Node(1, NodeState.ACTIVE, "a", 7, "z", 1.0, features=FEATURES, features_of=7)
@@ -67,6 +69,16 @@ async def test_an_older_program_is_waited_for_and_named(needed, seen, others, na
 
 async def test_a_leader_that_has_just_started_waits_for_clients(needed):
     assert await switch(None).next_map(SEEN) is None
+
+
+async def test_the_wait_for_clients_begins_when_the_map_names_the_leader(autojump_clock):
+    server = Server("c", {}, dict)
+    for is_up in False, True, False, True:
+        server.note_membership(is_up=is_up)
+        assert server.older_hosts() is None
+        autojump_clock.jump(RETURNS_WITHIN_S)
+        server.note_membership(is_up=is_up)
+        assert server.older_hosts() == ([] if is_up else None)
 
 
 async def test_it_goes_on_after_the_upgrade(needed, autojump_clock):
