@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
+
+import trio
 
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import Room, room_of
@@ -24,6 +27,9 @@ class Rooms:
         self, node: int, own: Callable[[], Room], router: Router, is_leader: Callable[[], bool]
     ) -> None:
         self.seen: dict[int, Room] = {}
+        self._undiverged: set[tuple[int, int]] = set()
+        """The runs that reported no diverged copies in the last poll."""
+        self._polled = -math.inf
         self._node = node
         self._own = own
         self._router = router
@@ -35,12 +41,22 @@ class Rooms:
             await sleep_about(ASK_EVERY_S)
             self.seen = await self._ask_all() if self._is_leader() else {}
 
+    def may_have_diverged(self) -> list[int]:
+        """Return the nodes that no recent poll has found free of diverged copies."""
+        cleared = self._undiverged if trio.current_time() < self._polled + 2 * ASK_EVERY_S else ()
+        nodes = self._router.map.nodes.values()
+        return [n.id for n in nodes if (n.id, n.incarnation) not in cleared]
+
     async def _ask_all(self) -> dict[int, Room]:
         found: dict[int, Room] = {}
         if self._node in self._router.map.nodes:
             with suppress(SheepError):  # A failed disk ends the daemon by itself.
                 found[self._node] = self._own()
-        for node, status in (await ask_others(self._router, self._node)).items():
+        nodes, began = self._router.map.nodes, trio.current_time()
+        statuses = await ask_others(self._router, self._node)
+        cleared = (node for node, status in statuses.items() if not status.get("diverged"))
+        self._undiverged, self._polled = {(n, nodes[n].incarnation) for n in cleared}, began
+        for node, status in statuses.items():
             with suppress(*MALFORMED):
                 room = room_of(status)
                 if room.total:

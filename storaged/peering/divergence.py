@@ -29,6 +29,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
+from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
 from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.wire import Header, Op
@@ -352,16 +353,23 @@ class Divergence:
         except ObjectNotFoundError:
             return 0
 
-    async def check_none(self) -> None:
+    async def check_none(self, leader: int) -> None:
         """Raise SheepError if a node has diverged copies: their maps may name any stray."""
         peers = self._replica.peers
         if self._notes.diverged:
             raise RecoveringError("this node has diverged copies: sheepctl cluster check")
-        known = self._gate.map
-        if not (known.last_outage or known.restore or is_full_mesh(known, self._gate.node)):
-            return  # Only a total outage parts histories, and each node would dial all others.
-        for node in list(known.nodes):
+        for node in await self._nodes_to_ask(leader):
             if peers.can_reach(node):
                 status = await peers.link(node).call_json(Op.STATUS, timeout_s=TIMEOUT_S)
                 if status.get("diverged"):
                     raise RecoveringError(f"node {node} has diverged copies")
+
+    async def _nodes_to_ask(self, leader: int) -> list[int]:
+        """Let the leader, which polls all nodes, narrow them down: or each would dial all."""
+        known, me = self._gate.map, self._gate.node
+        can_tell = leader != me and leader in known.nodes and known.nodes[leader].supports(SCALE)
+        if is_full_mesh(known, me) or not can_tell:
+            return list(known.nodes)
+        link = self._replica.peers.link(leader)
+        told = await link.call_json(Op.STATUS, {"diverged": True}, timeout_s=TIMEOUT_S)
+        return list(told["nodes"])

@@ -15,17 +15,20 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import ObjectNotFoundError
+from sheepfs.core import heartbeat
+from sheepfs.core.errors import ObjectNotFoundError, RecoveringError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
 from sim.directories import copy_of, lose_content, roll_back
 from sim.test_stories import MIB, change, tell, write
+from storaged.leader.rooms import ASK_EVERY_S
 from storaged.peering.peering_notes import Notes
 from storaged.recovery.recovery import Recovery
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.store.disk import NoDescriptorsError
+from storaged.wiring import Services
 
 pytestmark = slow
 
@@ -273,6 +276,34 @@ def test_a_copy_that_missed_writes_replaces_a_lost_one_only_on_request():
         await assert_well(world, cluster, [NEW] * 3)
 
     tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_copies_that_diverge_after_a_clean_stop_keep_the_quarantines_of_a_large_cluster():
+    daemons, greet = {}, Services._greet
+
+    def noted(services):
+        daemons[services.replica.gate.node] = services
+        return greet(services)
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        away, *others = world.nodes
+        await end([away], "stop")
+        await change(cluster, "v.raw", 0, LATER)
+        await end(others, "stop")
+        for node in others:
+            Drive(node.disk).lose(oldest(node))
+        await start(world.nodes, 3 * ASK_EVERY_S)
+        assert "diverged" in await health(cluster)
+        assert not world.map().last_outage
+        with patch.object(heartbeat, "PEERS", 1):
+            for each in daemons.values():
+                with pytest.raises(RecoveringError, match="diverged"):
+                    await each._check_expiry()
+        assert min(len(each.rooms.may_have_diverged()) for each in daemons.values()) < 3
+
+    with patch.object(Services, "_greet", noted):
+        tell(story, groups=1, as_it_is=True)
 
 
 def test_a_node_that_lost_its_files_does_not_let_an_older_copy_overrule_a_newer_one():
