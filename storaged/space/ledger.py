@@ -160,7 +160,9 @@ class Ledger:
         """Return a family's notes. The index must not change meanwhile."""
         notes = self.families.get(family)
         if notes is None or (notes.wants_all and not notes.pending):
+            lapsed = notes.lapsed if notes else set()
             notes = FamilyLedger(self.index, family)
+            notes.lapsed = lapsed
             if known := self.index.families.get(family):
                 await in_turns(notes.add, (entry for _, entry in known.items()))
                 notes.pending = dict.fromkeys(known.disks, inf)
