@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from math import inf
 
 import trio
@@ -47,6 +48,9 @@ class Lookups(NameCache):
         """Since `_recent_at`."""
         self._seen: dict[int, Item] = {}
         """By id, however old: it says where to look."""
+        self._tickets = count(1)
+        self._noted: dict[int, int] = {}
+        """By id, the ticket of the read behind `_seen`: reads may overtake each other."""
 
     def forget(self) -> None:
         """Invalidate the cache."""
@@ -96,6 +100,7 @@ class Lookups(NameCache):
         cache = self._cache()
         if name not in cache:
             self._reads += 1
+            ticket = next(self._tickets)
             try:
                 found = await self._read_one(name) if _is_valid(name) else None
             except SnapshotNotFoundError:
@@ -103,15 +108,21 @@ class Lookups(NameCache):
             except ProtocolError as error:
                 self._catalog.records.leave_out(name, error)
                 found = None
-            self._note(cache, name, found)
+            self._note(cache, name, found, ticket)
         return cache[name]
 
-    def _note(self, cache: dict[str, Item | None], name: str, found: Item | None) -> None:
+    def _note(
+        self, cache: dict[str, Item | None], name: str, found: Item | None, ticket: int
+    ) -> None:
+        if found and self._noted.get(found.record.id, 0) > ticket:
+            cache.setdefault(name, found)
+            return
         cache[name] = found
         if found:
             if len(self._seen) >= REMEMBERED:
                 self._seen.clear()
-            self._seen[found.record.id] = found
+                self._noted.clear()
+            self._seen[found.record.id], self._noted[found.record.id] = found, ticket
         if isinstance(found, ListedFile):
             self._on_read([found])
 
@@ -152,6 +163,7 @@ class Lookups(NameCache):
         cache, catalog, keys = self._cache(), self._catalog, self._catalog.keys
         kinds = keys.entries, keys.vdis, keys.retired
         below = [f"{kind}{folder}/" for kind in kinds]
+        ticket = next(self._tickets)
         reading = await catalog.store.read([keys.moving], below, 0)
         if reading.found or reading.total > SMALL_FOLDER:
             raise _NeedsListingError
@@ -173,7 +185,7 @@ class Lookups(NameCache):
                 for each in await catalog.snapshots.of(vdi)
             ]
         for item in items:
-            self._note(cache, item.name, item)
+            self._note(cache, item.name, item, ticket)
         return sorted(items, key=lambda item: item.name)
 
 

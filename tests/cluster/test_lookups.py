@@ -76,3 +76,22 @@ async def test_a_report_finds_the_maps_of_a_family(fake_etcd, monkeypatch, as_cl
     exact = await catalog.roots.of(gone.family)
     assert found.maps == [replace(each, touched=0) for each in exact.maps]
     assert found.open == exact.open
+
+
+async def test_an_overtaken_read_does_not_reach_open_volumes(fake_etcd, monkeypatch):
+    catalog, sizes = Catalog(fake_etcd, KEYS), []
+    record = await catalog.vdis.create("a.raw", 512)
+    lookups = Lookups(catalog, lambda found: sizes.append(found[0].record.size))
+    read = fake_etcd.read
+
+    async def overtaken(*arguments):
+        monkeypatch.undo()
+        old = await read(*arguments)
+        await put(fake_etcd, KEYS.vdi("a.raw"), replace(record, size=1024).encode())
+        lookups.forget()
+        await lookups.get("a.raw")
+        return old
+
+    monkeypatch.setattr(fake_etcd, "read", overtaken)
+    await lookups.get("a.raw")
+    assert sizes == [1024]
