@@ -96,6 +96,10 @@ def test_lost_flushes_that_no_node_has_are_errors_until_accepted(conversions, lo
         is_lost = hit == copies and loss.endswith("file")
         assert found[:3] == [OLD, ZEROS if is_lost else NEW, OLD]
         assert not await listed(cluster)
+        if hit < copies:  # The reads may have missed the damaged copy; a write converts it.
+            await change(cluster, "v.raw", 4 * BLOCK, LATER)
+            await end(world.nodes, "stop")
+            assert await content_after_start(world, cluster) == [OLD, NEW, OLD, LATER, LATER]
 
     told(story, copies)
 
