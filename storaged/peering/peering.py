@@ -149,7 +149,9 @@ class Peering:
             elif group not in gate.peering:
                 self._follow(group, before)
         for group, baselines in list(self._notes.baselines.items()):
-            sync = self._members(group).sync if group[0] in gate.map.pools else ()
+            # A restored map may lack the pool, or a split.
+            exists = group[1] < len(gate.map.pools.get(group[0], ()))
+            sync = self._members(group).sync if exists else ()
             left = {n: b for n, b in baselines.items() if n in gate.map.nodes and n not in sync}
             if len(left) < len(baselines):
                 self._notes.set_baselines(group, left)

@@ -13,15 +13,17 @@ from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import stripe_of
+from sheepfs.metadata.restore_hold import release
 from sheepfs.tasks import plain_errors
 from sim.packed_cluster import BLOCKS, POOL, noise, told
 from sim.planted import planted
 from sim.splits import ask_for, split
 from sim.test_peering import LATER, NEW, assert_well, content, end, health, prepare, start
-from sim.test_restored_metadata import exported, mounted, restore
+from sim.test_restored_metadata import etcd, exported, mounted, restore
 from sim.test_stories import change, tell, write
 from sim.world import SimNode
 from storaged.cold.shards import ShardName
+from storaged.peering.evidence import Baseline
 from storaged.peering.peering import Peering
 from storaged.replica.damage import LOST_PACK
 
@@ -274,6 +276,31 @@ async def test_metadata_from_before_a_split_is_restored(world, cold):
     await restore(world, cold, export)
     async with mounted(world, cold):
         assert len(world.map().pools[3]) == 4
+        await check_wide(cold)
+
+
+@in_soak
+@told()
+async def test_a_split_that_a_restore_has_undone_can_be_repeated(world, cold):
+    await create_wide(cold)
+    export = await exported(world)
+    await split(world, 4)
+    await cold.set_policy(POOL, WIDE)
+    await cold.until("all is packed", lambda: len(cold.adopted) >= len(PLACES))
+    await settle(world)
+    packs = cold.stored()
+    for node in world.nodes:
+        cold.at(node).peering._notes.set_baselines((3, 3), {9: Baseline(1, [], {})})
+    await restore(world, cold, export, has_maps=False)
+    async with mounted(world, cold):
+        await trio.sleep(15)
+        assert len(world.map().pools[3]) == 1
+        await release(etcd(world), world.keys)
+        await trio.sleep(15)
+        await split(world, 4)
+        await settle(world)
+        await trio.sleep(15)
+        assert cold.stored() == packs
         await check_wide(cold)
 
 
