@@ -102,7 +102,8 @@ class DamageKeeper:
         self._watches: dict[tuple[int, str], _Watch] = {}
         self._missing_rest_s = 0.0
         directory = replica.store.directory
-        if len(directory.lost_flushes) > len(self._record.of(OUTDATED)):
+        self._has_unlisted = len(directory.lost_flushes) > len(self._record.of(OUTDATED))
+        if self._has_unlisted:
             for pool, pg in directory.catalog.groups():
                 if pool == 1:  # No peer's resync resolves these, so an acceptance would miss them.
                     self._record.overflowed(OUTDATED, (pool, pg))
@@ -130,6 +131,12 @@ class DamageKeeper:
 
     async def _round(self) -> None:
         shared, turn = _Round(), Turn()
+        if self._has_unlisted:
+            # Before the first map, the catalog knew only the groups that the cluster began with.
+            self._has_unlisted, catalog = False, self._replica.store.directory.catalog
+            for pool, pg in self._gate.map.groups_of(self._gate.node):
+                if pool == 1 and catalog.may_have_group(pool, pg):
+                    self._record.overflowed(OUTDATED, (pool, pg))
         # Marks that were saved, or handed over, may be older than the map.
         self._record.follow_splits(self._gate.map, self._replica.store.has_group)
         for problem in map(self._regrouped, self._record):

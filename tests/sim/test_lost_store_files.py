@@ -13,6 +13,7 @@ from sim.test_crash_and_damage import BLOCK, IDLE_S, content_after_start, listed
 from sim.test_late_witness import after_its_return, go_on_without_the_last
 from sim.test_peering import LATER, NEW, OLD, ZEROS, end, oldest, start
 from sim.test_stories import change
+from storaged.leader.group_decision import new_groups
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.scrub.scrubber import NOTE
 from storaged.store import superblock
@@ -67,6 +68,14 @@ def test_acceptance_covers_the_suspects_that_the_record_had_no_room_for(copies):
         assert await listed(cluster) == {"corrupt"}
 
     told(story, copies)
+
+
+def test_acceptance_covers_them_in_a_pool_that_began_with_more_groups(monkeypatch):
+    monkeypatch.setattr(
+        "storaged.leader.decision.new_groups",
+        lambda copies, count, *rest: new_groups(copies, 8 * count, *rest),
+    )
+    test_acceptance_covers_the_suspects_that_the_record_had_no_room_for(1)
 
 
 @pytest.mark.parametrize("copies", [2, 3])
