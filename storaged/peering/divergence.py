@@ -36,7 +36,7 @@ from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from sheepfs.turns import Turn
+from sheepfs.turns import Turn, in_turns
 from storaged.engine.waiting import change_if
 from storaged.peering.evidence import Baseline, Group, Served, is_behind
 from storaged.peering.named_objects import NamedObjects
@@ -113,6 +113,10 @@ class Divergence:
         if not (gate.is_known and gate.map.last_outage):
             return
         async with self._publishing:
+            if gate.map.last_outage > self._compared:
+                # The first look at a split group sorts it: not those of a whole drive at once.
+                catalog = self._replica.store.directory.catalog
+                await in_turns(lambda group: catalog.has_group(*group), catalog.groups())
             outage = gate.map.last_outage
             is_news = outage > self._compared and self._is_compared()
             if (kept := self._kept_maps()) != self._published:
