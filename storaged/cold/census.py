@@ -2,6 +2,7 @@
 
 Always holds:
 - Shards are listed first, so a pack that is made later is no candidate.
+- A large cluster lists all nodes only if a stripe, or a node with strays, shows a candidate (I16).
 - A node answers with what it named at one instant, and only once its disk names nothing more.
 - It refuses while a name may be on its way to it. All are asked a second time, and none may have
   begun to learn a name since, nor have restarted: else a name could slip past the questions.
@@ -28,6 +29,7 @@ from sheepfs.core.splitting import ancestors, children, count_of_pack, stripe_of
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
 from sheepfs.turns import Turn
+from storaged.cold.census_scope import lists_all
 from storaged.cold.pack_format import copies_of_pack, pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_count import ShardCount, Shards
@@ -67,6 +69,8 @@ class Census:
         self._gate = replica.gate
         self._catalog = replica.store.directory.catalog
         self._client = client
+        self.strays: dict[Group, set[int]] = {}
+        """The nodes that have reported strays of a group's stripe, until they list nothing."""
 
     async def take(self, group: Group) -> bool:
         """Remove the unnamed packs of a group; return whether there is no candidate left.
@@ -75,18 +79,19 @@ class Census:
         """
         cluster_map = self._gate.map
         before = set(self._catalog.packs_of_group(*group))
-        shards, silent = await self._list(cluster_map, group, before)
+        everywhere = lists_all(cluster_map, self._gate.node)
+        shards, silent = await self._list(cluster_map, group, before, everywhere)
         named = set(self._catalog.packs_of_group(*group))
+        if not everywhere and _candidates(cluster_map, group, shards, named):
+            # Strays that outlived their pack would be offered to the stripe again.
+            shards, silent = await self._list(cluster_map, group, before, everywhere=True)
+            named = set(self._catalog.packs_of_group(*group))
         is_counted = False
         if not silent:
             with suppress(RetryableError):  # Freeing space must not wait for it.
                 await self.count.take(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
                 is_counted = True
-        candidates: dict[int, list[int]] = defaultdict(list)
-        for pack in sorted(shards.keys() - named):
-            count, (_, shard) = count_of_pack(cluster_map, pack), shards[pack][0]
-            if shard.pg == group[1] and count <= len(cluster_map.pools[group[0]]):
-                candidates[count].append(pack)
+        candidates = _candidates(cluster_map, group, shards, named)
         # The youngest first: they need not wait for other groups.
         for _, packs in sorted(candidates.items(), reverse=True):
             for first in range(0, len(packs), AT_ONCE):
@@ -110,11 +115,11 @@ class Census:
         return set(packs).difference(*(answer.named for _, answer in first))
 
     async def _list(
-        self, cluster_map: ClusterMap, group: Group, named: Collection[int]
+        self, cluster_map: ClusterMap, group: Group, named: Collection[int], everywhere: bool
     ) -> tuple[Shards, set[int]]:
         """Return the shards of a group's packs, and the nodes that are up and did not answer.
 
-        All are asked: one that returns may have shards of a slot that it has lost meanwhile.
+        Unless `everywhere`, only the nodes of its stripes are asked, and those with strays.
         """
         copies, own = group
         stripes = {(pool, own) for pool in cluster_map.cold}
@@ -123,6 +128,7 @@ class Census:
                 stripes.add((pool_of_pack(pack), stripe_of(cluster_map, own, pack)))
         shards: Shards = defaultdict(list)
         silent: set[int] = set()
+        keepers: set[int] = set()
 
         async def ask(node: int) -> None:
             try:
@@ -131,6 +137,8 @@ class Census:
                         await self._client.names(node, pool, pg, cluster_map.epoch),
                         Turn(),
                     )
+                    if names:
+                        keepers.add(node)
                     for name in names:
                         await turn.give_way()
                         if copies_of_pack(name.pack) == copies:
@@ -138,7 +146,11 @@ class Census:
             except RetryableError:
                 silent.add(node)
 
-        await gather(ask, _up(cluster_map))
+        reported = set(self.strays.get(group, ()))
+        near = reported.union(*(cluster_map.cold[pool].stripes[pg].nodes for pool, pg in stripes))
+        await gather(ask, [node for node in _up(cluster_map) if everywhere or node in near])
+        if left := self.strays.pop(group, set()) - (reported - keepers - silent):
+            self.strays[group] = left
         return dict(shards), silent
 
     async def _drop(self, shards: Collection[tuple[int, ShardName]]) -> None:
@@ -208,6 +220,18 @@ class Census:
             lambda oid: (pool_of(oid), pg_of(oid, count)) == group
         )
         return Answer(stamp, frozenset(named.intersection(packs)))
+
+
+def _candidates(
+    cluster_map: ClusterMap, group: Group, shards: Shards, named: set[int]
+) -> dict[int, list[int]]:
+    """Return the unnamed packs of a group's own stripe, by the count of groups in their ids."""
+    found: dict[int, list[int]] = defaultdict(list)
+    for pack in sorted(shards.keys() - named):
+        count, (_, shard) = count_of_pack(cluster_map, pack), shards[pack][0]
+        if shard.pg == group[1] and count <= len(cluster_map.pools[group[0]]):
+            found[count].append(pack)
+    return found
 
 
 def _up(cluster_map: ClusterMap) -> list[int]:

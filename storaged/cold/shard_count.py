@@ -40,29 +40,33 @@ class ShardCount:
         lost: how many packs are.
         waiting: stripe -> how many packs need a node that is down, though the map says not.
         counted: the groups whose counts nothing has called into question.
+        searching: the groups that had to look for shards on all nodes.
     """
 
     def __init__(self, local: Local, client: ShardClient) -> None:
         self.lost: dict[Group, int] = {}
         self.waiting: dict[Group, dict[Group, int]] = {}
         self.counted: set[Group] = set()
+        self.searching: set[Group] = set()
         self._local = local
         self._client = client
 
     async def take(
         self, cluster_map: ClusterMap, group: Group, named: Collection[int], listed: Shards
     ) -> None:
-        """Count, from a listing that all nodes have answered. Raises SheepError."""
+        """Count, from a listing in which no node was silent. Raises SheepError."""
         stripes: dict[Group, Shards] = defaultdict(dict)
         for pack in named:
             stripe = pool_of_pack(pack), stripe_of(cluster_map, group[1], pack)
             stripes[stripe][pack] = listed.get(pack, [])
         lost, waiting, up = list[int](), {}, up_nodes(cluster_map)
+        self.searching.discard(group)
         for (number, pg), shards in sorted(stripes.items()):
             if (pool := cluster_map.cold.get(number)) is None:
                 lost += shards
                 continue
             if short := await _short(pool, shards):
+                self.searching.add(group)
                 await self._revive(cluster_map, number, pg, short, shards)
                 short = await _short(pool, shards)
             now = self._local.gate.map.cold.get(number)
@@ -89,7 +93,7 @@ class ShardCount:
     async def _revive(
         self, cluster_map: ClusterMap, pool: int, pg: int, short: set[int], shards: Shards
     ) -> None:
-        """Bring some packs' shards back from all quarantines, and add them to `shards`."""
+        """Add some packs' shards on all nodes to `shards`; those in quarantine come back."""
         client, epoch = self._client, cluster_map.epoch
 
         async def ask(node: int) -> None:

@@ -37,6 +37,7 @@ from sheepfs.core.map_delta import changed_rows
 from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.stripes import ColdPool, Stripe
 from sheepfs.turns import Turn
+from storaged.cold.census_scope import lists_all
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_repair import ShardRepair, WithheldError
@@ -79,6 +80,8 @@ class _State:
     strays_since: float | None = None
     offered: float = -inf
     """When it last offered its strays. Offers wake nodes, which may have some to offer in turn."""
+    reported: float = -inf
+    """When it last told the census of them."""
     sources: set[int] = field(default_factory=set)
     """More nodes to list."""
     vanished: bool | None = None
@@ -423,10 +426,23 @@ class ShardRecovery:
         since = max(state.offered, -inf if is_leaving else state.strays_since or 0)
         if not needy:
             state.strays_since = None
-        elif trio.current_time() >= since + OFFER_AFTER_S:
+            return
+        await self._report_strays(found, state)
+        if trio.current_time() >= since + OFFER_AFTER_S:
             state.offered = trio.current_time()
             for node in sorted(found.answered & needy):
                 await self.client.hint(node, *found.group, sources=[self._gate.node])
+
+    async def _report_strays(self, found: StripeListing, state: _State) -> None:
+        """Tell the groups that may drop them; repeatedly, since their first members change."""
+        cluster_map, me, pg = self._gate.map, self._gate.node, found.group[1]
+        if trio.current_time() < state.reported + OFFER_AFTER_S or lists_all(cluster_map, me):
+            return
+        state.reported = trio.current_time()
+        firsts = {n for of in cluster_map.pools.values() if pg < len(of) for n in of[pg].sync[:1]}
+        for node in sorted(firsts & up_nodes(cluster_map)):
+            with suppress(RetryableError):
+                await self.client.hint(node, *found.group, vanished=False, sources=[me])
 
     async def _fill(self, found: StripeListing, lacking: list[ShardName], state: _State) -> None:
         """Complete this node's slot. Raises SheepError if that cannot be done now."""

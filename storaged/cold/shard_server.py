@@ -74,7 +74,7 @@ class ShardServer:
         self.on_absent: Callable[[], None] = lambda: None
         """A reader has missed a shard."""
         self.on_sources: Callable[[tuple[int, int], list[int]], None] = lambda group, nodes: None
-        self.on_surprise: Callable[[int, bool], None] = lambda pg, vanished: None
+        self.on_surprise: Callable[[int, bool, list[int]], None] = lambda pg, vanished, nodes: None
         """These two are for `take_hint`."""
         self._gate = replica.gate
         self._damage = replica.local.damage
@@ -179,14 +179,14 @@ class ShardServer:
         return True
 
     def take_hint(self, pool: int, pg: int, hint: Mapping[str, Any]) -> None:
-        """Look for missing shards, also at `sources`; or count packs, as shards have `vanished`."""
+        """Look for missing shards, or with `vanished` take a census; both also at `sources`."""
         self._stripe(pool, pg, 0)
         try:
             sources = [int(node) for node in hint.get("sources", ())]
         except MALFORMED as error:
             raise UsageError(f"sources are a list of nodes: {error}") from error
         if "vanished" in hint:
-            self.on_surprise(pg, bool(hint["vanished"]))
+            self.on_surprise(pg, bool(hint["vanished"]), sources)
         else:
             self.on_sources((pool, pg), sources)
 

@@ -30,6 +30,7 @@ from sheepfs.tasks import sleep_about
 from storaged.cold.adoption import Adoption
 from storaged.cold.block_reader import BlockReader
 from storaged.cold.census import Census, Group
+from storaged.cold.census_scope import lists_all, runs_of
 from storaged.cold.group_pass import PRESSED_AFTER_S, GroupPass
 from storaged.cold.pack_reader import PackReader
 from storaged.cold.packer import Packer
@@ -121,6 +122,7 @@ class Tiering:
         self._groups: dict[Group, _Tended] = {}
         self._epoch = 0
         self._runs: frozenset[int] = frozenset()
+        self._size = 0
         self._is_running = False
 
     def map_changed(self) -> None:
@@ -164,10 +166,15 @@ class Tiering:
             "removal_waits": sorted({chore.waits for chore in censuses} - {""})[:3],
         }
 
-    def recount(self, pg: int, vanished: bool) -> None:
-        """Take a census soon, since shards of a stripe have gone or come."""
+    def recount(self, pg: int, vanished: bool, strays: Collection[int] = ()) -> None:
+        """Take a census soon, since shards of a stripe have gone or come, or lie at `strays`."""
         for group in groups_of_stripe(self._gate.map, pg):
             if tended := self._groups.get(group):
+                if strays:
+                    known = self.census.strays.setdefault(group, set())
+                    if known.issuperset(strays) and tended.census.retry_s:
+                        continue  # Retries keep their pace: they may ask all nodes.
+                    known.update(strays)
                 tended.census.wake()
                 if vanished:
                     self.census.count.counted.discard(group)
@@ -244,9 +251,10 @@ class Tiering:
         nodes = cluster_map.nodes.values()
         runs = frozenset(node.incarnation for node in nodes if node.state is not NodeState.DOWN)
         former, self._groups = self._groups, {}
-        # A node that has started may have come back without its shards.
-        self.census.count.counted.intersection_update(former if runs <= self._runs else ())
-        self._runs = runs
+        count, everywhere = self.census.count, lists_all(cluster_map, gate.node)
+        count.counted.intersection_update(former)
+        has_changed = (runs, len(nodes)) != (self._runs, self._size)
+        started, self._runs, self._size = runs - self._runs, runs, len(nodes)
         for copies, pg in cluster_map.groups_of(gate.node):
             members = cluster_map.pools[copies][pg]
             if members.sync[:1] != (gate.node,):
@@ -254,18 +262,24 @@ class Tiering:
             tended = former.get((copies, pg)) or _Tended(_Chore(), _Chore())
             self._groups[copies, pg] = tended
             stripes = tuple(pool.stripes[pg] for pool in cluster_map.cold.values())
+            near = runs if everywhere else runs_of(cluster_map, (copies, pg))
+            if started & near:  # It may have come back without its shards.
+                count.counted.discard((copies, pg))
             surroundings = (
                 members.changed,
                 members.sync,
                 members.away,
                 stripes,
-                runs,
-                len(nodes),
+                near,
+                everywhere and len(nodes),
                 cluster_map.restore,
             )
             if surroundings != tended.surroundings:
                 tended.surroundings = surroundings
                 tended.packing.wake()
+                tended.census.wake()
+            elif has_changed and (tended.census.waits or (copies, pg) in count.searching):
+                tended.packing.wake()  # Any node may be the one that it needs.
                 tended.census.wake()
 
     async def _pass(self, group: Group, tended: _Tended, look_s: float) -> bool:
