@@ -493,7 +493,9 @@ class ShardRecovery:
     async def check(self, pg: int, pack: int) -> int:
         """Verify this node's shard of a pack on the disk; return the bytes read (DiskError)."""
         pool, size = self._gate.map.cold.get(pool_of_pack(pack)), 0
-        for index, slot in enumerate(pool.stripes[pg].slots if pool else ()):
+        # A restored map may lack a split, and with it the stripe.
+        slots = pool.stripes[pg].slots if pool and pg < len(pool.stripes) else ()
+        for index, slot in enumerate(slots):
             if self._gate.node in (slot.node, slot.holder):
                 name = ShardName(pg, pack, index)
                 try:
