@@ -62,7 +62,10 @@ class Keys:
         self.freeze_requests = self.schedule_runs + "requests/"
         self.frozen = self.schedule_runs + "frozen/"
         self.alerts = self.root + "alerts/"
-        secrets = f"/sheepfs-secrets/{cluster}/"
+        self.ebs_tokens = self.root + "ebs-tokens/"
+        self._name_secrets(f"/sheepfs-secrets/{cluster}/")
+
+    def _name_secrets(self, secrets: str) -> None:
         """Kept apart, because whoever can read them can impersonate anybody."""
         self.authority = secrets + "authority"
         self.next_authority = secrets + "next-authority"
@@ -71,7 +74,6 @@ class Keys:
         self.console_users = secrets + "console-users/"
         self.backup_targets = secrets + "backup-targets/"
         self.alert_receivers = secrets + "alert-receivers/"
-        self.ebs_tokens = self.root + "ebs-tokens/"
 
     @cached_property
     def of_mounts(self) -> tuple[str, ...]:

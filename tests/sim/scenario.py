@@ -163,9 +163,7 @@ def run(
             await scenario(world, size, outcome)
             if world.problem is not None:
                 raise world.problem
-        if (last := world.map()) and last.splits:
-            counts = {pool: len(groups) for pool, groups in last.pools.items()}
-            outcome.report.append(f"  {world.pg_count} groups were split into {counts}")
+        outcome.report += _split_pools(world)
         outcome.simulated_s = trio.current_time() - start
 
     def too_slow(*_: object) -> None:
@@ -197,6 +195,13 @@ def run(
         root.setLevel(level)
     outcome.took_s = time.process_time() - began
     return outcome
+
+
+def _split_pools(world: World) -> list[str]:
+    if not ((last := world.map()) and last.splits):
+        return []
+    counts = {pool: len(groups) for pool, groups in last.pools.items()}
+    return [f"  {world.pg_count} groups were split into {counts}"]
 
 
 async def _beside_packing(

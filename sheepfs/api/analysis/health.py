@@ -126,8 +126,7 @@ def assess(
     reasons += sorted({str(line) for a in answers for line in a.get("complaints") or ()})
     reasons += _metadata_reasons(members)
     reasons += etcd_shortages(members)
-    for n, status in sorted(statuses.items()):
-        reasons += [] if isinstance(status, str) else node_shortages(n, status)
+    reasons += [line for n in sorted(by_node) for line in node_shortages(n, by_node[n])]
     reasons += _room_reasons(cluster_map, rooms)
     for pool in pools:
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
