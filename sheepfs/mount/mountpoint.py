@@ -13,13 +13,13 @@ import ctypes
 import errno
 import logging
 import os
-import re
 import shutil
 import socket
 import stat
 import subprocess
 from pathlib import Path
 
+from sheepfs import mountinfo
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.mount.protocol import MAX_BACKGROUND
 
@@ -56,16 +56,11 @@ def connection_at(mountpoint: str) -> str | None:
 
 def connections() -> dict[str, str]:
     """Return all sheepfs mounts of this host, path -> number as `connection_at` gives it."""
-    found: dict[str, str] = {}
-    for line in Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines():
-        before, _, after = line.partition(" - ")
-        _, _, number, _, path = before.split()[:5]
-        path = re.sub(r"\\([0-7]{3})", lambda m: chr(int(m[1], 8)), path)
-        # Of several at one path, the last is the one that is seen.
-        found.pop(path, None)
-        if is_sheepfs(after):
-            found[path] = number
-    return found
+    return {
+        str(path): f"{os.major(found.device)}:{os.minor(found.device)}"
+        for path, found in mountinfo.by_path().items()
+        if is_sheepfs(found)
+    }
 
 
 def raise_queue_limit(mountpoint: str) -> None:
@@ -79,13 +74,16 @@ def raise_queue_limit(mountpoint: str) -> None:
         log.debug("the mount keeps its queue limit: %s", error)
 
 
-def is_sheepfs(described: str) -> bool:
+def is_sheepfs(described: mountinfo.Mount | str) -> bool:
     """Return whether a mount is one of ours.
 
     Args:
-        described: the part of a /proc/self/mountinfo line after ` - `.
+        described: the mount, or the part of its /proc/self/mountinfo line after ` - `.
     """
-    kind, source = described.split(" ", 2)[:2]
+    if isinstance(described, str):
+        kind, source = described.split(" ", 2)[:2]
+    else:
+        kind, source = described.filesystem, described.source
     return kind.startswith("fuse.") and source == SOURCE
 
 

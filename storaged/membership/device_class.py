@@ -7,13 +7,13 @@ Source: Linux, Documentation/ABI/stable/sysfs-block (`queue/rotational`).
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 
+from sheepfs import mountinfo
 from sheepfs.core.clustermap import HDD, SSD
 
 SYSFS = Path("/sys")
-MOUNTS = Path("/proc/self/mounts")
+MOUNTS = mountinfo.TABLE
 
 
 def detect_class(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -> str:
@@ -49,15 +49,7 @@ def _by_name(source: Path, sysfs: Path) -> Path:
 
 def _mount_source(directory: Path, mounts: Path) -> Path:
     """Return the device that a directory is on. Raises OSError."""
-    sources = {}
-    for line in mounts.read_bytes().splitlines():
-        source, mount_point = map(_unescaped, line.split(b" ")[:2])
-        sources[Path(mount_point)] = source
-    source = next((sources[p] for p in (directory, *directory.parents) if p in sources), "")
-    if not source.startswith("/dev/"):
+    mount = mountinfo.holding(directory, mounts)
+    if mount is None or not mount.source.startswith("/dev/"):
         raise FileNotFoundError(f"{directory} is on no block device")
-    return Path(source)
-
-
-def _unescaped(field: bytes) -> str:
-    return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda m: bytes([int(m[1], 8)]), field))
+    return Path(mount.source)

@@ -30,7 +30,10 @@ class Host:
             link = self.sysfs / f"dev/block/{os.major(number)}:{os.minor(number)}"
             link.symlink_to(self.sysfs / "class/block" / device)
         mounts = self.root / "mounts"
-        mounts.write_text(f"/dev/sda1 / ext4 rw 0 0\n{source} {self.root}/my\\040disk x rw 0 0\n")
+        mounts.write_text(
+            "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n"
+            f"2 1 0:9 / {self.root}/my\\040disk rw - x {source} rw\n"
+        )
         return detect_class(self.data, self.sysfs, mounts)
 
 

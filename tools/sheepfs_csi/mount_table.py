@@ -1,17 +1,19 @@
-"""Read the kernel's table of mounts, and add and remove bind mounts.
+"""Find, add and remove bind mounts.
 
-Source: proc_pid_mountinfo(5), mount_setattr(2).
+Source: mount_setattr(2).
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
-import re
 import struct
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from sheepfs.mountinfo import Mount, at, read
+
+__all__ = ["Mount", "at", "bind", "read", "remove"]
 
 # The same numbers on x86-64 and arm64.
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
@@ -20,49 +22,6 @@ _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH, _UMOUNT_NOFOLLOW = 1, 4, 8
 _READ_ONLY = struct.pack("=4Q", 1, 0, 0, 0)
 """struct mount_attr that sets MOUNT_ATTR_RDONLY."""
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-@dataclass(frozen=True, slots=True)
-class Mount:
-    """One mount.
-
-    Attributes:
-        device: number of the file system's device.
-        root: what of that file system is mounted.
-    """
-
-    path: Path
-    device: int
-    root: str
-    filesystem: str
-    read_only: bool
-
-    def is_node_of(self, device: Path) -> bool:
-        """Return whether this is a bind mount of a device's node."""
-        return self.root == f"/{device.name}" and self.device == device.stat().st_dev
-
-    def is_of(self, device: Path) -> bool:
-        """Return whether this is a device's node, or its file system."""
-        return self.is_node_of(device) or self.device == device.stat().st_rdev
-
-
-def _parse(line: str) -> Mount:
-    before, _, after = line.partition(" - ")
-    _, _, number, root, path, options = before.split(" ")[:6]
-    path = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
-    device = os.makedev(*map(int, number.split(":")))
-    return Mount(Path(path), device, root, after.split(" ")[0], "ro" in options.split(","))
-
-
-def read() -> list[Mount]:
-    """Return all mounts, without touching any."""
-    table = os.fsdecode(Path("/proc/self/mountinfo").read_bytes())
-    return [_parse(line) for line in table.split("\n") if line]
-
-
-def at(path: Path) -> Mount | None:
-    """Return the mount that is seen at a path."""
-    return next((mount for mount in reversed(read()) if mount.path == path), None)
 
 
 def _checked(result: int, path: Path) -> int:

@@ -17,6 +17,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 
+from sheepfs import mountinfo
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 from sheepfs.feedback import Moved, progress
@@ -100,13 +101,7 @@ def copy_ranges(source: int, target: int, ranges: list[tuple[int, int]], moved: 
 def is_on_sheepfs(fd: int) -> bool:
     """Return whether a file is in a sheepfs mount."""
     device = os.fstat(fd).st_dev
-    number = f"{os.major(device)}:{os.minor(device)}"
-    with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as mounts:
-        for line in mounts:
-            before, _, after = line.partition(" - ")
-            if before.split()[2] == number:
-                return is_sheepfs(after)
-    return False
+    return any(mount.device == device and is_sheepfs(mount) for mount in mountinfo.read())
 
 
 def _clone_by_ioctl(source: int, target: int, size: int) -> int:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.quickstart.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
-from sheepfs import durable
+from sheepfs import durable, mountinfo
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import ETCD_PEER, Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
@@ -43,9 +43,7 @@ CONSOLE_PORT = 8780
 
 def is_mounted(path: Path) -> bool:
     """Return whether something is mounted at `path`, without touching it (it might hang)."""
-    wanted = str(path).replace("\\", "\\134").replace(" ", "\\040")
-    with open("/proc/self/mountinfo") as table:
-        return any(line.split(" ", 5)[4] == wanted for line in table)
+    return mountinfo.at(Path(path)) is not None
 
 
 _MNT_FORCE, _MNT_DETACH = 1, 2
