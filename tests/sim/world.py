@@ -72,7 +72,6 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (files, "_SYNC_ALL"): (0, 16),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
-    (planner, "AT_ONCE"): (0, planner.AT_ONCE),
     (turns, "TURN_S"): (-1.0, 0.002),
     (crash_resync, "PARALLEL_OPENS"): (1, 8),
     (vdimap, "PAGES_PER_LOAD"): (1, 16),
@@ -80,7 +79,8 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (membership, "ALIVE_TTL_S"): (3, 5, 10),
     (attachments, "LEASE_TTL_S"): (5, 10, 30),
 }
-"""What each seed draws, besides latencies and the number of placement groups."""
+"""What each seed draws, besides latencies and the number of placement groups. One more entry would
+change the world of every seed and story: draw a new knob from a generator of its own."""
 _DIGESTS = struct.Struct(f"<{BLOCKS_PER_OBJECT}Q")
 
 
@@ -289,6 +289,7 @@ class World:
         """How often scrubbing looks at everything; 0: by its default, so never."""
         self.knobs[agreement, "SECOND_LOOK_S"] = scrub_rng.choice((0.5, 10.0))
         self.knobs[sending, "GATHER_S"] = random.Random(f"gather {seed}").choice((0.01, 0.3))
+        self.knobs[planner, "AT_ONCE"] = random.Random(f"plan {seed}").choice((0, planner.AT_ONCE))
         self.knobs[FaultyDisk, "has_reliable_syncfs"] = seed % 4 != 3
         self.hints = random.Random(f"hints {seed}").random() < 0.5
         """Whether daemons push each new map to their clients, which nothing may depend on."""
@@ -437,7 +438,8 @@ class World:
         found = self.map()
         if found is None:
             return False
-        running = {other.name for other in self.nodes if other.is_up}
+        # A paused node is voted out with it, and the group goes on with whoever returns first.
+        running = {n.name for n in self.nodes if n.is_up and (n is node or not n.host.paused)}
         # One that was voted out may be waited for all the same; one whose disk was replaced is not.
         newest = {found.nodes[number].address: number for number in sorted(found.nodes)}
         hosts = {number: address.partition(":")[0] for address, number in newest.items()}
