@@ -539,6 +539,8 @@ class RequestRecord(Record):
 
 
 SCRUB_RATE = 20 << 20
+SCRUB_RATE_AS_LIMIT = SCRUB_RATE - 1
+"""Stored when an operator asks for that very rate: 0.1.0 would refuse a field that says so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -552,13 +554,11 @@ class ScrubRecord(Record):
     """Days in which all bytes of every replica are read once."""
     light_days: float = 1.0
     """Days in which the replicas of every object are compared once."""
-    fixed_rate: bool = field(default=False, metadata=LATER)
-    """An operator has asked for the very rate that is the default."""
 
     @property
     def is_automatic(self) -> bool:
         """Whether nodes exceed the rate where the intervals need it."""
-        return self.rate == SCRUB_RATE and not self.fixed_rate
+        return self.rate == SCRUB_RATE
 
 
 @dataclass(frozen=True, slots=True)

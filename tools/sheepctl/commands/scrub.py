@@ -15,7 +15,7 @@ from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
 from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.records import SCRUB_RATE
+from sheepfs.core.records import SCRUB_RATE, SCRUB_RATE_AS_LIMIT
 from sheepfs.units import format_size, parse_duration, parse_rate
 
 
@@ -53,10 +53,10 @@ async def scrub_resume(arguments: Namespace) -> int:
 async def scrub_set(arguments: Namespace) -> int:
     changes: dict[str, Any] = {}
     if arguments.rate == "auto":
-        changes.update(rate=SCRUB_RATE, fixed_rate=False)
+        changes["rate"] = SCRUB_RATE
     elif arguments.rate is not None:
         rate = parse_rate(arguments.rate, "--rate", MIN_RATE)
-        changes.update(rate=rate, fixed_rate=rate == SCRUB_RATE)
+        changes["rate"] = SCRUB_RATE_AS_LIMIT if rate == SCRUB_RATE else rate
     for name in ("deep_days", "light_days"):
         text = getattr(arguments, name)
         if text is not None:
@@ -76,14 +76,15 @@ async def _change(arguments: Namespace, **changes: Any) -> int:
     """Apply any changes to the settings, and show them."""
     async with open_client(arguments) as client:
         new = await SCRUB.change(client, **changes)
+    rate = SCRUB_RATE if new.rate == SCRUB_RATE_AS_LIMIT else new.rate
     if arguments.json:
-        print_json({k: v for k, v in new.content().items() if v or k != "fixed_rate"})
+        print_json(new.content() | {"rate": rate})
     else:
         bound = "or what the intervals need" if new.is_automatic else "at most"
         print_facts(
             (
                 ("scrubbing", "goes on" if new.enabled else "is paused"),
-                ("rate", f"{format_size(new.rate)}/s {bound}, on each node"),
+                ("rate", f"{format_size(rate)}/s {bound}, on each node"),
                 ("deep", f"all bytes of every replica every {new.deep_days:g} days"),
                 ("light", f"replicas compared every {new.light_days:g} days"),
             )
