@@ -27,6 +27,8 @@ REFUSED_BY_FIRST = {
     *("SnapshotRecord.lock_final_from", "NameRecord.former"),
     # It takes a lock that it cannot read for that of another mount, which is right.
     "LockRecord.purpose",
+    # After 2^39 writes of one attach. It would reuse their versions, so it must not take the disk.
+    "VdiRecord.reserved_generation",
     # It gets these records without them: see the test of a starting daemon.
     *("NodeRecord.host", "NodeRecord.directory", "NodeRecord.mount_point"),
     *("AliveRecord.device_class", "AliveRecord.features"),

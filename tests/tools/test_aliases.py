@@ -13,11 +13,16 @@ REPOSITORY = Path(__file__).parents[2]
 RELEASE = "b71d4b1"
 PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
 GONE = {
-    "storaged.recovery.recovery": "MARK_AT_ONCE",
+    "storaged.leader.leader": "FOLLOW_PINGS_PER_S",
+    "storaged.leader.liveness": "PARALLEL_PINGS",
+    "storaged.recovery.recovery": "MARK_AT_ONCE FINAL_TRIES YIELD_S YIELD_PATIENCE_S",
+    "storaged.replica.pace": "Pace START FLOOR CEILING LESS MORE_PER_S LATE_S IDLE_S",
+    "storaged.replica.pacing": "cost LOOK_FOR_S SERVE_PATIENCE_S",
     "storaged.replica.replica": "as_buffer",
     "storaged.replica.resync_from_peer": "Children",
     "storaged.replica.trust": "copy_map",
     "storaged.space.emptypools": "waiting_pools",
+    "storaged.space.reclaim": "tell CALL_TIMEOUT_S",
     "storaged.store.directory": "DataDirectory",
     "storaged.store.doubts": "Doubter",
     "storaged.store.entry": "Overlay OpenFile open_overlay",
