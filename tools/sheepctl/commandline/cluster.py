@@ -161,7 +161,7 @@ AREA = Area(
         Argument("count", metavar="N", nargs="?", type=int, help="at least so many in each pool"),
         Argument("--copies", metavar="N", type=int, help="only in the pool of so many copies"),
         Argument("--auto", choices=("on", "off"), help="split as the cluster grows (initially on)"),
-        module="placement",
+        module="cluster_groups",
     ),
     Command(
         "hot-class",

@@ -115,7 +115,7 @@ AREA = Area(
         """,
         SEVERAL,
         Argument("rack", metavar="RACK|auto"),
-        module="placement",
+        module="node_rack",
     ),
     Command(
         "class",

@@ -1,4 +1,4 @@
-"""The commands `sheepctl cluster groups` and `sheepctl node rack`."""
+"""The command `sheepctl cluster groups`."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ from argparse import Namespace
 from dataclasses import asdict, astuple
 
 from sheepctl.output import answer, print_table
-from sheepfs.api.placement import set_groups, set_rack
+from sheepfs.api.placement import set_groups
 from sheepfs.api.session import open_session
-from sheepfs.units import parse_count
 
 
 async def cluster_groups(arguments: Namespace) -> int:
@@ -22,14 +21,3 @@ async def cluster_groups(arguments: Namespace) -> int:
     if any(pool.target > pool.groups for pool in found.pools):
         lines.append("a split is due; if it has to wait, see sheepctl cluster status")
     return answer(arguments, asdict(found), *lines)
-
-
-async def node_rack(arguments: Namespace) -> int:
-    nodes = [parse_count(text, "node") for text in arguments.node]
-    async with open_session(arguments) as session:
-        racks = await set_rack(session, nodes, arguments.rack)
-    return answer(
-        arguments,
-        {"nodes": [{"node": node, "rack": rack} for node, rack in racks.items()]},
-        *(f"node {n} is in {f'rack {rack}' if rack else 'no rack'}" for n, rack in racks.items()),
-    )
