@@ -13,21 +13,21 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Candidate
+from sheepfs.core.placement import AnyCandidate, candidate
 
 STAND_IN = 1e-6
 """All stand-ins together weigh this share of the lightest node of the class. So they get only the
 copies that the spread over zones forces on them."""
 
 
-def candidates(cluster_map: ClusterMap, device_class: str = "") -> dict[int, Candidate]:
+def candidates(cluster_map: ClusterMap, device_class: str = "") -> dict[int, AnyCandidate]:
     """Return the nodes of a class that take data now: up, not draining, and with a weight.
 
     Args:
         device_class: empty: any.
     """
     return {
-        node.id: Candidate(node.zone, node.weight * node.share, node.rack)
+        node.id: candidate(node.zone, node.weight * node.share, node.rack)
         for node in cluster_map.nodes.values()
         if node.weight > 0 and node.state not in (NodeState.DOWN, NodeState.DRAINING)
         if node.is_of(device_class)
@@ -35,8 +35,8 @@ def candidates(cluster_map: ClusterMap, device_class: str = "") -> dict[int, Can
 
 
 def with_stand_ins(
-    nodes: Mapping[int, Candidate], of_class: Collection[int], copies: int
-) -> Mapping[int, Candidate]:
+    nodes: Mapping[int, AnyCandidate], of_class: Collection[int], copies: int
+) -> Mapping[int, AnyCandidate]:
     """Return the candidates for a replicated pool: those of the class, and stand-ins if needed."""
     own = {n: node for n, node in nodes.items() if n in of_class}
     weights = [node.weight for node in own.values() if node.weight > 0]
@@ -72,7 +72,7 @@ def hot_shortfall(cluster_map: ClusterMap, device_class: str, copies: int) -> st
     )
 
 
-def _sizes(nodes: Mapping[int, Candidate]) -> Counter[str]:
+def _sizes(nodes: Mapping[int, AnyCandidate]) -> Counter[str]:
     return Counter(node.zone for node in nodes.values() if node.weight > 0)
 
 

@@ -41,16 +41,36 @@ class Candidate(NamedTuple):
 
     zone: str
     weight: float
-    rack: str = ""
+
+    @property
+    def rack(self) -> str:
+        """None. Callers unpack a candidate into two values, so it is no field."""
+        return ""
+
+
+class CandidateInRack(NamedTuple):
+    """A candidate whose rack is known."""
+
+    zone: str
+    weight: float
+    rack: str
+
+
+AnyCandidate = Candidate | CandidateInRack
+
+
+def candidate(zone: str, weight: float, rack: str = "") -> AnyCandidate:
+    """Return a candidate, with or without a rack."""
+    return CandidateInRack(zone, weight, rack) if rack else Candidate(zone, weight)
 
 
 Rows = Sequence[Sequence[int]]
-Plan = Callable[[Mapping[int, Candidate], int, int, Callable[[], Rows]], Rows | None]
+Plan = Callable[[Mapping[int, AnyCandidate], int, int, Callable[[], Rows]], Rows | None]
 """Like `plan_now`, but it may answer None: not yet."""
 
 
 def place(
-    nodes: Mapping[int, Candidate],
+    nodes: Mapping[int, AnyCandidate],
     copies: int,
     pg_count: int,
     previous: Sequence[Sequence[int]] | None = None,
@@ -66,7 +86,7 @@ def place(
 
 
 def placing(
-    nodes: Mapping[int, Candidate], copies: int, pg_count: int, previous: Rows | None = None
+    nodes: Mapping[int, AnyCandidate], copies: int, pg_count: int, previous: Rows | None = None
 ) -> Iterator[list[tuple[int, ...]] | None]:
     """Do `place` in short steps: yield None after each, and at last the result."""
     usable = {n: c for n, c in nodes.items() if c.weight > 0}
@@ -87,7 +107,7 @@ def placing(
 
 
 def plan_now(
-    nodes: Mapping[int, Candidate], copies: int, pg_count: int, previous: Callable[[], Rows]
+    nodes: Mapping[int, AnyCandidate], copies: int, pg_count: int, previous: Callable[[], Rows]
 ) -> Rows:
     """Return what `place` does, and remember it: most decisions repeat the last one's question."""
     # Order matters only in rows with too many nodes. Sort the others, so that a node that goes down
@@ -98,7 +118,7 @@ def plan_now(
 
 @lru_cache(maxsize=16)
 def _placed(
-    nodes: tuple[tuple[int, Candidate], ...], copies: int, pg_count: int, previous: Rows
+    nodes: tuple[tuple[int, AnyCandidate], ...], copies: int, pg_count: int, previous: Rows
 ) -> Rows:
     return place(dict(nodes), copies, pg_count, previous)
 
@@ -111,7 +131,7 @@ class _Board:
 
     def __init__(
         self,
-        nodes: Mapping[int, Candidate],
+        nodes: Mapping[int, AnyCandidate],
         copies: int,
         pg_count: int,
         previous: Sequence[Sequence[int]],
@@ -169,7 +189,7 @@ class _Board:
             self.rack_lacking[rack] = quota - rack_has[rack]
         return shares
 
-    def set_quotas(self, nodes: Mapping[int, Candidate]) -> None:
+    def set_quotas(self, nodes: Mapping[int, AnyCandidate]) -> None:
         """Set how many PGs each node should have; the sums fit the spread exactly."""
         pg_count = len(self.rows)
         have = {n: len(pgs) for n, pgs in self.pgs_of.items()}

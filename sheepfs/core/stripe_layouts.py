@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from sheepfs.core.placement import Candidate, place
+from sheepfs.core.placement import AnyCandidate, place
 from sheepfs.core.stripes import Code
 
 
@@ -29,18 +29,18 @@ class Tolerance(NamedTuple):
     has_spare: bool
 
 
-def default_code(nodes: Mapping[int, Candidate]) -> Code:
+def default_code(nodes: Mapping[int, AnyCandidate]) -> Code:
     """Return 4+2 from seven zones, 2+2 from five, and else 1+2, which may not fit either."""
     zones = len({node.zone for node in nodes.values() if node.weight > 0})
     return Code(4 if zones >= 7 else 2 if zones >= 5 else 1, 2)
 
 
-def capacity(code: Code, nodes: Mapping[int, Candidate]) -> int:
+def capacity(code: Code, nodes: Mapping[int, AnyCandidate]) -> int:
     """Return how many of a stripe's slots the nodes can take."""
     return min(code.shards, _usable(code, nodes).total())
 
 
-def shortfall(code: Code, nodes: Mapping[int, Candidate]) -> str:
+def shortfall(code: Code, nodes: Mapping[int, AnyCandidate]) -> str:
     """Return what is missing for the nodes to hold the code, for people; empty if nothing is."""
     missing = code.shards - capacity(code, nodes)
     if not missing:
@@ -57,7 +57,7 @@ def shortfall(code: Code, nodes: Mapping[int, Candidate]) -> str:
     )
 
 
-def tolerance(code: Code, nodes: Mapping[int, Candidate]) -> Tolerance | None:
+def tolerance(code: Code, nodes: Mapping[int, AnyCandidate]) -> Tolerance | None:
     """Return what every stripe survives once its moves have ended; None if it does not fit."""
     if capacity(code, nodes) < code.shards:
         return None
@@ -69,7 +69,7 @@ def tolerance(code: Code, nodes: Mapping[int, Candidate]) -> Tolerance | None:
     return Tolerance(zones, code.parity, usable.total() - max(usable.values()) >= code.shards)
 
 
-def _usable(code: Code, nodes: Mapping[int, Candidate]) -> Counter[str]:
+def _usable(code: Code, nodes: Mapping[int, AnyCandidate]) -> Counter[str]:
     """Return how many slots of one stripe each zone can take."""
     sizes = Counter(node.zone for node in nodes.values() if node.weight > 0)
     return Counter({zone: min(size, code.parity) for zone, size in sizes.items()})

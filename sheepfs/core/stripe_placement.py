@@ -25,7 +25,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Candidate, Plan, Rows, plan_now
+from sheepfs.core.placement import Plan, Rows, candidate, plan_now
 from sheepfs.core.stripe_layouts import capacity
 from sheepfs.core.stripes import Code, Slot, Stripe
 
@@ -95,7 +95,7 @@ def next_stripes(
         ]
         rows[pg] = _settled(row, code, nodes) if changed else row
     candidates = {
-        n: Candidate(node.zone, node.weight, node.rack)
+        n: candidate(node.zone, node.weight, node.rack)
         for n, node in sorted(nodes.items())
         if node.weight > 0
     }

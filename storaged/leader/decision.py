@@ -39,7 +39,7 @@ from typing import Any
 from sheepfs.core import group_counts
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness, endpoint
 from sheepfs.core.features import SCALE
-from sheepfs.core.placement import Candidate, plan_now
+from sheepfs.core.placement import candidate, plan_now
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import ColdPool
@@ -209,7 +209,7 @@ def _view(
             if n in current.nodes and node.incarnation != current.nodes[n].incarnation
         },
         candidates={
-            n: Candidate(node.zone, node.weight * node.share, node.rack)
+            n: candidate(node.zone, node.weight * node.share, node.rack)
             for n, node in nodes.items()
             if not (n in wishes and wishes[n].leaves)
             and not (node.state is NodeState.DOWN and n in given_up)

@@ -15,7 +15,7 @@ from functools import partial
 
 import trio
 
-from sheepfs.core.placement import Candidate, Plan, Rows, placing, plan_now
+from sheepfs.core.placement import AnyCandidate, Plan, Rows, placing, plan_now
 from sheepfs.turns import Turn
 
 AT_ONCE = 1536
@@ -28,7 +28,7 @@ Plans = Callable[[Hashable], Plan]
 
 @dataclass(slots=True)
 class _Plan:
-    question: tuple[Mapping[int, Candidate], int, int]
+    question: tuple[Mapping[int, AnyCandidate], int, int]
     previous: Rows
     targets: Rows | None = None
 
@@ -50,7 +50,7 @@ class Planner:
     def _plan(
         self,
         name: Hashable,
-        nodes: Mapping[int, Candidate],
+        nodes: Mapping[int, AnyCandidate],
         copies: int,
         count: int,
         previous: Callable[[], Rows],

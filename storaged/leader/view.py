@@ -10,7 +10,7 @@ from typing import NamedTuple
 from sheepfs.core.clustermap import Sickness
 from sheepfs.core.device_classes import with_stand_ins
 from sheepfs.core.group_counts import GroupsRecord
-from sheepfs.core.placement import Candidate
+from sheepfs.core.placement import AnyCandidate
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripes import Code
@@ -97,7 +97,7 @@ class View:
     """Those, plus nodes that restarted after a clean stop of the current map's incarnation."""
     renewed: AbstractSet[int]
     """Nodes whose incarnation differs from the current map's."""
-    candidates: Mapping[int, Candidate]
+    candidates: Mapping[int, AnyCandidate]
     """Nodes that may be given data: neither draining nor down for too long."""
     removed: AbstractSet[int]
     """Nodes to remove even if that leaves fewer copies."""

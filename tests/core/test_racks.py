@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepfs.core.placement import Candidate, place
+from sheepfs.core.placement import candidate, place
 from sheepfs.core.stripe_placement import Filled, NodeStatus, next_stripes
 from sheepfs.core.stripes import Code, Stripe
 
@@ -15,7 +15,7 @@ from sheepfs.core.stripes import Code, Stripe
 def hosts(racks, drives=2):
     """A host for each letter, which is its rack; `-` has none."""
     return {
-        n: Candidate(f"h{n // drives}", 1.0, racks[n // drives].strip("-"))
+        n: candidate(f"h{n // drives}", 1.0, racks[n // drives].strip("-"))
         for n in range(len(racks) * drives)
     }
 
@@ -33,7 +33,7 @@ def crowding(nodes, row):
 )
 @settings(max_examples=100)
 def test_no_choice_of_nodes_is_spread_better(drives, racks, copies, is_new):
-    nodes = {n: Candidate(f"h{h}", weight, racks[h]) for n, (h, weight) in enumerate(drives)}
+    nodes = {n: candidate(f"h{h}", weight, racks[h]) for n, (h, weight) in enumerate(drives)}
     bare = {n: node._replace(rack="") for n, node in nodes.items()}
     rows = place(nodes, copies, 16, None if is_new else place(bare, copies, 16))
     best = min(crowding(nodes, row) for row in combinations(nodes, copies))
@@ -55,7 +55,7 @@ def test_hosts_fill_evenly_however_many_have_a_rack(racks, most):
 
 
 def test_a_host_whose_nodes_disagree_still_gets_one_copy():
-    nodes = hosts("aabb") | {0: Candidate("h0", 1.0, "c"), 2: Candidate("h1", 1.0)}
+    nodes = hosts("aabb") | {0: candidate("h0", 1.0, "c"), 2: candidate("h1", 1.0)}
     assert all(crowding(nodes, row)[0] == [1, 1, 1] for row in place(nodes, 3, 32))
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from sheepfs.api.analysis.placement import vital_racks
 from sheepfs.api.records import Protection
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Candidate, place
+from sheepfs.core.placement import AnyCandidate, place
 from sheepfs.core.racks import racks_of_zones
 from sheepfs.core.stripe_layouts import tolerance
 from sheepfs.core.stripes import Code
@@ -45,7 +45,7 @@ def weakest(protections: Iterable[Protection]) -> Protection | None:
     return Protection(min(each.zones for each in found), min(each.nodes for each in found))
 
 
-def weaknesses(code: Code, nodes: Mapping[int, Candidate]) -> list[str]:
+def weaknesses(code: Code, nodes: Mapping[int, AnyCandidate]) -> list[str]:
     """Return what an operator must accept about a code that fits these nodes."""
     found = tolerance(code, nodes)
     assert found is not None
