@@ -5,8 +5,6 @@
 repo_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 venv_dir=$repo_dir/.venv
 cache_dir=$repo_dir/.cache
-# Debian's own Python: the headers that pyfuse3 is built with belong to it.
-system_python=${PYTHON:-/usr/bin/python3}
 apt_updated=
 
 say() { printf '%s\n' "$*" >&2; }
@@ -18,6 +16,23 @@ die() {
 
 # Debian keeps mkfs and its like where an ordinary user's PATH does not look.
 PATH=$PATH:/usr/sbin:/sbin
+
+is_usable_python() { "$1" -Sc 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
+
+# The system's own comes first: the headers that pyfuse3 is built with belong to it. Where that is
+# too old, a newer one has a longer name.
+find_python() {
+    local name
+    if [ -x /usr/bin/python3 ] || ! has_apt; then
+        for name in /usr/bin/python3 python3 python3.{11..19}; do
+            is_usable_python "$name" && command -v "$name" && return 0
+        done
+    fi
+    echo /usr/bin/python3
+}
+
+has_apt() { command -v apt-get >/dev/null; }
+system_python=${PYTHON:-$(find_python)}
 
 as_root() {
     if [ "$(id -u)" = 0 ]; then
@@ -35,10 +50,24 @@ apt_update() {
     apt_updated=yes
 }
 
+# What a package is wanted for, which has the same name on every system.
+declare -A purpose=(
+    [python3-venv]="Python 3.11 or later, with venv and ensurepip; PYTHON=PATH chooses one"
+    [python3-dev]="the header Python.h"
+    [libc6-dev]="the headers of the C library"
+    [libfuse3-dev]="the headers of libfuse 3"
+)
+
+describe_packages() {
+    local package
+    for package in "$@"; do
+        printf "\n  %s (Debian's %s)" "${purpose[$package]:-$package}" "$package"
+    done
+}
+
 # apt_install PACKAGE...: install packages; --no-install-recommends keeps it small.
 apt_install() {
-    command -v apt-get >/dev/null ||
-        die "needs the packages $*; this is no Debian, so install their like by hand"
+    has_apt || die "there is no apt here. Install these, then try again:$(describe_packages "$@")"
     say "Installing with apt: $*"
     apt_update
     mkdir -p "$cache_dir"
@@ -52,6 +81,8 @@ apt_install() {
 # has_command NAME, has_module NAME, has_header: what a package is wanted for.
 has_command() { command -v "$1" >/dev/null; }
 has_package() { [ "$(dpkg-query -W -f='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
+has_library() { "$system_python" -Sc 'import ctypes, sys; ctypes.CDLL(sys.argv[1])' "$1"; }
+has_python() { is_usable_python "$system_python" && "$system_python" -c 'import ensurepip, venv'; }
 has_python_headers() {
     [ -f "$("$system_python" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ]
 }
@@ -62,8 +93,12 @@ missing=()
 want() {
     local package=$1
     shift
+    [ "$1" != has_command ] || purpose[$package]="the program $2"
     "$@" >/dev/null 2>&1 || missing+=("$package")
 }
+
+# prefer PACKAGE TEST...: like `want`, for what sheepfs only runs slower without.
+prefer() { ! has_apt || want "$@"; }
 
 install_missing() {
     if [ ${#missing[@]} -gt 0 ]; then
@@ -73,24 +108,27 @@ install_missing() {
 }
 
 want_runtime() {
-    want python3-venv "$system_python" -c 'import ensurepip, venv'
+    want python3-venv has_python
     want etcd-server has_command etcd
-    want fuse3 has_command fusermount3
-    want libisal2 has_package libisal2
+    if [ -e /dev/fuse ] || has_apt; then
+        want fuse3 has_command fusermount3
+    fi
+    prefer libisal2 has_library libisal.so.2
 }
 
 want_compiler() {
     want python3-dev has_python_headers
     want gcc has_command gcc
     want libc6-dev test -f /usr/include/stdio.h
-    want libxxhash-dev test -f /usr/include/xxhash.h
+    prefer libxxhash-dev test -f /usr/include/xxhash.h
 }
 
 want_build() {
     want_compiler
     want pkg-config has_command pkg-config
     want libfuse3-dev has_fuse_headers
-    want ca-certificates test -s /etc/ssl/certs/ca-certificates.crt
+    # Other systems keep them elsewhere.
+    ! has_apt || want ca-certificates test -s /etc/ssl/certs/ca-certificates.crt
 }
 
 want_test_tools() {
@@ -179,21 +217,27 @@ install_venv() {
 
 # Compile the kernels whose source has changed.
 build_kernels() {
-    want_compiler
-    install_missing
-    (cd "$repo_dir" && "$venv_dir/bin/python" -m sheepfs.kernels.build) ||
-        die "could not build the kernels: see the message above"
+    if has_apt; then
+        want_compiler
+        install_missing
+    fi
+    (cd "$repo_dir" && "$venv_dir/bin/python" -m sheepfs.kernels.build) && return 0
+    ! has_apt || die "could not build the kernels: see the message above"
+    say "Going on with slower Python code in place of the kernels"
 }
 
 # A venv that has more serves, too.
+venv_serves() {
+    venv_is_current "${1:-run}" || venv_is_current dev || { [ -z "$1" ] && venv_is_current ebs; }
+}
+
 install_python_packages() {
     local extra=$1 target=$repo_dir
-    venv_is_current "${extra:-run}" && return 0
-    venv_is_current dev && return 0
-    [ -z "$extra" ] && venv_is_current ebs && return 0
+    venv_serves "$extra" && return 0
     [ -z "$extra" ] || target="$repo_dir[$extra]"
     want_build
     install_missing
+    is_usable_python "$system_python" || die "needs ${purpose[python3-venv]}"
     say "Installing Python packages into $venv_dir (once)"
     "$system_python" -m venv "$venv_dir" || die "could not make $venv_dir: remove it and try again"
     "$venv_dir/bin/pip" install -q --disable-pip-version-check -e "$target" ||

@@ -1,4 +1,4 @@
-"""The entry of `tools/quickstart`; the cluster itself is in `sheepctl.quickstart`."""
+"""Released import paths of what is now `sheepctl.quickstart`."""
 
 from sheepfs.aliases import redirect
 
