@@ -163,6 +163,27 @@ def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     quickstart.assert_nothing_left()
 
 
+@slow
+@needs("etcd")
+def test_without_fuse_all_but_the_mount_runs(tmp_path):
+    program = f"""
+from sheepctl.commands import quickstart
+from sheepctl.__main__ import run
+quickstart.FUSE_DEVICE = "{tmp_path}/none"
+run()"""
+    line = [sys.executable, "-c", program, "quickstart", "--detach", "--console", "--ebs"]
+    try:
+        done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+        assert done.returncode == 0, done.stderr
+        assert "there is no mount" in done.stderr
+        assert "qemu" not in done.stdout
+        cluster = LocalCluster(tmp_path / ".sheepfs")
+        assert cluster.running() == ["etcd", "node1", "node2", "node3", "ebs", "console"]
+        assert "vm1" in cluster.sheepctl("vdi", "list").stdout
+    finally:
+        LocalCluster(tmp_path / ".sheepfs").destroy()
+
+
 @needs("etcd", "fusermount3")
 def test_the_script_and_sheepctl_explain_the_same_options() -> None:
     script, command = (

@@ -51,8 +51,16 @@ def build_parser() -> argparse.ArgumentParser:
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument(
-        "mountpoint", metavar="MOUNTPOINT", type=Path, help="where the cluster is mounted"
+    where = parser.add_mutually_exclusive_group(required=True)
+    where.add_argument(
+        "mountpoint",
+        metavar="MOUNTPOINT",
+        type=Path,
+        nargs="?",
+        help="where the cluster is mounted",
+    )
+    where.add_argument(
+        "--without-mount", action="store_true", help="attach nothing to the VMs of this host"
     )
     add_cluster_options(parser)
     add_endpoint_options(
@@ -106,7 +114,8 @@ def _check(args: argparse.Namespace) -> None:
             check_name(name)
     except ValueError as error:
         raise UsageError(f"invalid region or zone name: {error}") from error
-    check_mount(args.mountpoint)
+    if args.mountpoint is not None:
+        check_mount(args.mountpoint)
 
 
 async def _main(args: argparse.Namespace) -> None:

@@ -41,7 +41,7 @@ class LocalMachines:
 
     Args:
         name: of this host, for people.
-        mountpoint: where its QEMUs find the files of VDIs.
+        mountpoint: where its QEMUs find the files of VDIs; None: nowhere.
         sockets: the directory with their monitors; it need not be there.
         libvirt: its URI; empty: it is left alone.
 
@@ -54,14 +54,14 @@ class LocalMachines:
         name: str,
         catalog: Catalog,
         ids: Ids,
-        mountpoint: Path,
+        mountpoint: Path | None,
         sockets: Path,
         libvirt: str = "",
     ) -> None:
         self.name = name
         self._catalog = catalog
         self._ids = ids
-        self._mountpoint = mountpoint.absolute()
+        self._mountpoint = mountpoint.absolute() if mountpoint else None
         self._sockets = sockets
         self._libvirt = libvirt
         self._machines: dict[Path, QemuMachine] = {}
@@ -180,7 +180,7 @@ class LocalMachines:
 
         def look() -> int:
             found = os.stat(file)
-            is_here = found.st_dev == os.stat(self._mountpoint).st_dev
+            is_here = self._mountpoint and found.st_dev == os.stat(self._mountpoint).st_dev
             return found.st_ino if is_here and not split_name(Path(file).name)[1] else 0
 
         with trio.move_on_after(FILE_S):
@@ -209,6 +209,8 @@ class LocalMachines:
     async def attach(self, instance: str, vdi: int, device: str) -> None:
         """Plug a VDI into an instance. Raises ApiError, SheepError."""
         machine = self._machine(instance)
+        if self._mountpoint is None:
+            raise ApiError("IncorrectState", f"sheepfs-ebs on {self.name} runs --without-mount")
         name = (await attached_vdi(self._catalog, vdi)).name
         await machine.attach(vdi, self._ids.volume(vdi), device, self._mountpoint / name)
         await self._limit_new(machine)

@@ -131,7 +131,7 @@ class Service:
         self.zones = {name: f"{settings.region}-az{number}" for number, name in names}
         self._mountpoint = mountpoint
         here = LocalMachines(
-            socket.gethostname(), self.catalog, self.ids, mountpoint or Path(), sockets, libvirt
+            socket.gethostname(), self.catalog, self.ids, mountpoint, sockets, libvirt
         )
         self.hosts = AllMachines(cluster, here)
         self.images = Images(cluster.router, self.find_snapshot)

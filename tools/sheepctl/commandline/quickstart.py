@@ -15,6 +15,7 @@ AREA = Command(
     Starts etcd, three storage daemons and a mount, and makes a first virtual
     disk. Runs until Ctrl-C. Data stays in --dir: the next run finds it again.
     It listens on 127.0.0.1 only, and needs the programs etcd and fusermount3.
+    Without /dev/fuse, all but the mount runs.
     """,
     Argument(
         "--dir",

@@ -9,22 +9,40 @@ import signal
 import sys
 import time
 from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
 
-from sheepctl.quickstart.local_cluster import EBS_PORT, LocalCluster
+from sheepctl.quickstart.local_cluster import EBS_PORT, LocalCluster, is_mounted
 from sheepctl.quickstart.processes import StartError
 from sheepctl.setup.steps import missing_programs
+from sheepfs.api.mounts import real_path
 from sheepfs.core.errors import TerminalError, UsageError
 
 FIRST_VDI = ("vm1", "20G")
+FUSE_DEVICE = "/dev/fuse"
 
 
-def next_steps(cluster: LocalCluster, mount: Path, detached: bool) -> str:
+def _about_disks(mount: Path | None) -> str:
+    if mount is None:
+        return """it has no mount
+
+  Look around     sheepctl vdi list    (after the export below)
+  From Python     sheepfs.connect()"""
+    disk = shlex.quote(str(mount / "vm1.raw"))
+    return f"""every virtual disk is a file in {mount}
+
+  Look around     ls -l {shlex.quote(str(mount))}
+  Boot a VM       qemu-system-x86_64 -m 2G -cdrom installer.iso \\
+                    -drive file={disk},format=raw,if=virtio,cache=none
+  Another disk    qemu-img create -f raw {shlex.quote(str(mount / "vm2.raw"))} 20G"""
+
+
+def next_steps(cluster: LocalCluster, mount: Path | None, detached: bool) -> str:
     """Return suggestions for what to try next."""
     bin_directory = Path(sys.executable).parent
-    disk = shlex.quote(str(mount / "vm1.raw"))
     where = shlex.quote(str(cluster.directory))
     settings = f"SHEEPFS_ETCD={cluster.etcd_address}"
     if cluster.secure:
@@ -36,7 +54,9 @@ def next_steps(cluster: LocalCluster, mount: Path, detached: bool) -> str:
         where_ebs = "" if port == EBS_PORT else f" --endpoint http://127.0.0.1:{port}"
         ebs = f"""
   EBS's API       eval "$(sheepctl ebs key create ci --env{where_ebs})"
-                  aws ec2 describe-volumes
+                  aws ec2 describe-volumes"""
+    if ebs and mount:
+        ebs += f"""
   Its instances   qemu-system-x86_64 … -uuid $(cat /proc/sys/kernel/random/uuid) \\
                     -device virtio-scsi-pci,id=sheepfs \\
                     -qmp unix:{shlex.quote(str(cluster.monitors))}/vm1.sock,server=on,wait=off"""
@@ -45,12 +65,7 @@ def next_steps(cluster: LocalCluster, mount: Path, detached: bool) -> str:
         console = f"""
   In the browser  http://{cluster.address("console")}    {console_login(cluster)}"""
     return f"""
-A sheepfs cluster runs on this machine; every virtual disk is a file in {mount}
-
-  Look around     ls -l {shlex.quote(str(mount))}
-  Boot a VM       qemu-system-x86_64 -m 2G -cdrom installer.iso \\
-                    -drive file={disk},format=raw,if=virtio,cache=none
-  Another disk    qemu-img create -f raw {shlex.quote(str(mount / "vm2.raw"))} 20G
+A sheepfs cluster runs on this machine; {_about_disks(mount)}
   Administer      export {settings} PATH={shlex.quote(str(bin_directory))}:$PATH
                   sheepctl cluster status; sheepctl top{console}{ebs}
   Metrics         curl http://127.0.0.1:{cluster.ports["node1-metrics"]}/metrics
@@ -67,12 +82,13 @@ def console_login(cluster: LocalCluster) -> str:
     return f"(name {made['name']}, password {made['password']})"
 
 
-def start(cluster: LocalCluster, mount: Path, ebs: bool, console: bool) -> None:
+def start(cluster: LocalCluster, mount: Path | None, ebs: bool, console: bool) -> None:
     """Bring everything up and make the first VDI if there is none."""
     print("Starting etcd and three storage daemons ...", flush=True)
     cluster.start()
-    print(f"Mounting at {mount} ...", flush=True)
-    cluster.mount(mount)
+    if mount:
+        print(f"Mounting at {mount} ...", flush=True)
+        cluster.mount(mount)
     if cluster.secure:
         cluster.sheepctl("cluster", "security", "--require")
     if not json.loads(cluster.sheepctl("vdi", "list", "--json").stdout):
@@ -99,41 +115,84 @@ def watch(cluster: LocalCluster) -> None:
                 print(f"{process.name} has ended. Its log: {process.log}", flush=True)
 
 
-def run(cluster: LocalCluster, mount: Path, detach: bool, ebs: bool, console: bool) -> int:
+@contextmanager
+def _starting(cluster: LocalCluster) -> Iterator[None]:
+    """Hold the lock. If the block fails or is interrupted, stop only what it has started."""
+    with cluster.lock():
+        # VMs may be waiting in a mount whose process has died.
+        mounted = [process.name for path, process in cluster.mounts.items() if is_mounted(path)]
+        before = {*cluster.running(), *mounted}
+        try:
+            yield
+        except BaseException:
+            cluster.stop(spared=before)
+            raise
+
+
+def run(cluster: LocalCluster, mount: Path | None, detach: bool, ebs: bool, console: bool) -> int:
     """Start, say what to do next, and (unless detached) stay until Ctrl-C."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, stop_on)
     already = len(cluster.running()) == len(cluster.processes())
+    is_watching = False
     try:
-        with cluster.lock():
+        with _starting(cluster):
             start(cluster, mount, ebs, console)
-        print(next_steps(cluster, mount, detach or already), flush=True)
+            advice = next_steps(cluster, mount, detach or already)
         if detach or already:
+            print(advice, flush=True)
             return 0
+        is_watching = True
+        print(advice, flush=True)
         watch(cluster)
+        with cluster.lock(wait=True):
+            cluster.stop(spared=cluster.running())  # Another quickstart may have begun since.
     except KeyboardInterrupt:
-        print("\nStopping ...", flush=True)
-    except StartError:
-        if not already:
+        if not is_watching:
+            print(f"\nInterrupted. Still running: {', '.join(cluster.running()) or 'nothing'}")
+            return 0
+        with suppress(OSError):  # The terminal may be gone.
+            print("\nStopping ...", flush=True)
+        with cluster.lock(wait=True):
             cluster.stop()
-        raise
-    cluster.stop()
     print(f"Stopped. The data is in {cluster.directory}")
     return 0
 
 
-def _check_installed(ebs: bool, console: bool) -> None:
+def _mount_point(cluster: LocalCluster, wanted: str) -> Path | None:
+    """Return where to mount; None, after saying why, if this host cannot. Raises StartError."""
+    try:
+        os.close(os.open(FUSE_DEVICE, os.O_RDWR))
+    except OSError as error:
+        print(
+            f"quickstart: cannot open {FUSE_DEVICE} ({error.strerror}), so there is no mount.\n"
+            "  sheepctl, the APIs and the console work without one. VMs need it: modprobe fuse,\n"
+            "  or give this container --device /dev/fuse --cap-add SYS_ADMIN",
+            file=sys.stderr,
+        )
+        return None
+    path = real_path(Path(wanted))
+    if is_mounted(path) and path not in cluster.mounts:
+        raise StartError(f"something else is mounted at {path}: unmount it, or see --mount")
+    return path
+
+
+def _check_installed(ebs: bool, console: bool, mounts: bool) -> None:
     """Name all that is missing before anything starts. Raises TerminalError."""
-    packages = {"etcd": "etcd-server", "fusermount3": "fuse3"}
-    wanted = [packages[program] for program in missing_programs(*packages)]
+    packages = {"etcd": "etcd-server"} | ({"fusermount3": "fuse3"} if mounts else {})
+    wanted = {program: packages[program] for program in missing_programs(*packages)}
     if find_spec("pyfuse3") is None:
-        wanted.append("sheepfs")  # The package sheepctl comes without the mount.
-    remedies = [f"apt-get install {' '.join(wanted)}"] if wanted else []
+        wanted["sheepfs"] = "sheepfs"  # The package sheepctl comes without the mount.
+    remedies = []
+    if wanted and missing_programs("apt-get"):
+        remedies.append(f"install {' and '.join(wanted)}")
+    elif wanted:
+        remedies.append(f"run apt-get install {' '.join(wanted.values())}")
     if (ebs and not find_spec("botocore")) or ((ebs or console) and not find_spec("hypercorn")):
         extra = "ebs" if ebs else "console"
-        remedies.append(f"{shlex.quote(sys.executable)} -m pip install 'sheepfs[{extra}]'")
+        remedies.append(f"run {shlex.quote(sys.executable)} -m pip install 'sheepfs[{extra}]'")
     if remedies:
-        raise TerminalError(f"something is not installed: run {'; '.join(remedies)}")
+        raise TerminalError(f"something is not installed: {'; '.join(remedies)}")
 
 
 def _stop(cluster: LocalCluster) -> int:
@@ -155,10 +214,10 @@ def quickstart(arguments: Namespace) -> int:
             raise StartError(f"{cluster.directory} has a cluster without certificates: see --dir")
         if arguments.stop:
             return _stop(cluster)
-        _check_installed(arguments.ebs, arguments.console)
+        mount = _mount_point(cluster, arguments.mount)
+        _check_installed(arguments.ebs, arguments.console, mount is not None)
         # Its nodes share a drive, of which each would take up to 1 GiB while it is empty.
         cluster.env["SHEEPFS_PREALLOCATE_MIB"] = os.environ.get("SHEEPFS_PREALLOCATE_MIB", "128")
-        mount = Path(os.path.abspath(arguments.mount))
         return run(cluster, mount, arguments.detach, arguments.ebs, arguments.console)
     except (StartError, OSError) as error:
         # Not as a SheepError, which is one line: this quotes the end of a log.

@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 from http.client import HTTPException
 from pathlib import Path
@@ -309,12 +309,12 @@ class LocalCluster:
         return [*self.enter("sheepctl"), *program, *self.options, *arguments]
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
+    def lock(self, *, wait: bool = False) -> Iterator[None]:
         """Lock the directory against a second quickstart."""
         self.directory.mkdir(parents=True, exist_ok=True)
         with (self.directory / "lock").open("w") as file:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except OSError as error:
                 raise StartError(f"another quickstart is at work in {self.directory}") from error
             yield
@@ -417,10 +417,11 @@ class LocalCluster:
         process.env = self.env
         process.start()
 
-    def serve_ebs(self, mount: Path) -> None:
-        """Start the Amazon EBS API for a mount, unless it is running."""
+    def serve_ebs(self, mount: Path | None) -> None:
+        """Start the Amazon EBS API, for a mount if there is one, unless it is running."""
         self.monitors.mkdir(parents=True, exist_ok=True)
-        self._serve(self.ebs, EBS_PORT, str(mount), "--qmp-sockets", str(self.monitors))
+        where = str(mount or "--without-mount")
+        self._serve(self.ebs, EBS_PORT, where, "--qmp-sockets", str(self.monitors))
 
     def serve_console(self) -> None:
         """Start the web console, unless it is running."""
@@ -450,17 +451,22 @@ class LocalCluster:
             unmount_lazily(path)
         wait_for(lambda: not is_mounted(path), 5, f"{path} to be unmounted")
 
-    def stop(self) -> None:
-        """Stop everything in order: mounts (they flush), daemons, etcd. Data stays."""
-        self.ebs.stop()
-        self.console.stop()
-        for path in self.mounts:
-            self.unmount(path)
-        for node in self.nodes.values():
-            node.signal(signal.SIGTERM)
-        for node in self.nodes.values():
-            node.stop()
-        self.etcd.stop()
+    def stop(self, spared: Container[str] = ()) -> None:
+        """Stop all but the named processes: mounts (they flush), daemons, etcd. Data stays."""
+
+        def end(*processes: ManagedProcess) -> None:
+            ending = [process for process in processes if process.name not in spared]
+            for process in ending:
+                process.signal(signal.SIGTERM)
+            for process in ending:
+                process.wait_stopped()
+
+        end(self.ebs, self.console)
+        for path, mount in self.mounts.items():
+            if mount.name not in spared:
+                self.unmount(path)
+        end(*self.nodes.values())
+        end(self.etcd)
         self._release_ports()
 
     def destroy(self) -> None:

@@ -139,8 +139,12 @@ class ManagedProcess:
         Returns:
             True if no SIGKILL was needed.
         """
-        gently = True
         self.signal(how)
+        return self.wait_stopped(deadline_s)
+
+    def wait_stopped(self, deadline_s: float = 15.0) -> bool:
+        """Like `stop`, for a process that has had its signal."""
+        gently = True
         try:
             wait_for(lambda: self.pid is None, deadline_s, f"{self.name} to end")
         except StartError:

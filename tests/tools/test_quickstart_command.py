@@ -1,0 +1,57 @@
+"""What `sheepctl quickstart` signals, with idle programs in place of a cluster's."""
+
+import signal
+from contextlib import suppress
+
+import pytest
+
+from sheepctl.commands import quickstart
+from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import ManagedProcess, StartError
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    """All but node3 run."""
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    cluster = LocalCluster(tmp_path / "data")
+    for process in cluster.processes():
+        process.argv = ["sleep", "infinity"]
+        if process.name != "node3":
+            process.start()
+    yield cluster
+    cluster.destroy()
+
+
+def test_a_refused_start_stops_nothing(cluster):
+    with cluster.lock(), pytest.raises(StartError, match="another quickstart"):
+        quickstart.run(cluster, None, True, False, False)
+    assert cluster.running() == ["etcd", "node1", "node2"]
+
+
+@pytest.mark.parametrize("failure", [StartError, OSError, KeyboardInterrupt])
+def test_a_failed_start_stops_only_what_it_started(cluster, monkeypatch, failure):
+    def start():
+        cluster.nodes[3].start()
+        raise failure
+
+    monkeypatch.setattr(cluster, "start", start)
+    with suppress(StartError, OSError):
+        quickstart.run(cluster, None, True, False, False)
+    assert cluster.nodes[3].exit_code == -signal.SIGTERM
+    assert cluster.running() == ["etcd", "node1", "node2"]
+
+
+def test_a_stop_signals_each_process_once(cluster, monkeypatch):
+    told, send = [], ManagedProcess.signal
+    monkeypatch.setattr(ManagedProcess, "signal", lambda p, n: (told.append(p.name), send(p, n)))
+    cluster.stop()
+    assert told == ["ebs", "console", "node1", "node2", "node3", "etcd"]
+    assert not cluster.running()
+
+
+def test_a_mount_of_others_is_not_taken_for_its_own(cluster, monkeypatch, tmp_path):
+    monkeypatch.setattr(quickstart, "FUSE_DEVICE", "/dev/null")
+    monkeypatch.setattr(quickstart, "is_mounted", lambda path: path == tmp_path / "mnt")
+    with pytest.raises(StartError, match="something else is mounted"):
+        quickstart._mount_point(cluster, str(tmp_path / "mnt"))
