@@ -35,7 +35,7 @@ from sheepfs.net.transport import TCP
 
 
 async def cluster_init(arguments: Namespace) -> int:
-    check_host()
+    check_host(runs_etcd=True)
     refuse_second_cluster()
     check_cluster_name(arguments.name)
     hosts = [check_address(text) for text in arguments.hosts]

@@ -62,6 +62,8 @@ async def join(arguments: Namespace) -> int:
         address = own_address(hosts)
         _check_part(arguments, hosts, address, bearer.role)
         _check_move(hosts, address)
+        if address is not None:
+            check_host(runs_etcd=True)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             TCP.use_identity(Path(directory))

@@ -11,6 +11,7 @@ Always holds:
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import socket
 import time
@@ -267,6 +268,31 @@ class HostEtcd:
 def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
+
+
+def check_unit() -> None:
+    """Raise UsageError unless etcd's unit is like Debian's.
+
+    Another would ignore our settings and start without certificates, and `refuse_others` would not
+    see whose data it has.
+    """
+    units = [path for directory in UNITS if (path := directory / "etcd.service").exists()]
+    if not units:
+        raise UsageError("there is no etcd.service here. Debian has it in etcd-server")
+    drop_ins = [path for directory in UNITS for path in directory.glob("etcd.service.d/*.conf")]
+    files = filter(Path.exists, (units[0], *drop_ins))
+    text = re.sub("%[pN]", "etcd", "\n".join(path.read_text(errors="replace") for path in files))
+    needed = {
+        "User=etcd": r"User=etcd\s*$",
+        f"EnvironmentFile=-{SETTINGS}": rf"EnvironmentFile=-?{SETTINGS}\s*$",
+        f"Environment=ETCD_DATA_DIR={DATA}": rf"Environment=.*ETCD_DATA_DIR={DATA}\b",
+    }
+    lacks = [line for line, form in needed.items() if not re.search(rf"(?m)^\s*{form}", text)]
+    if lacks:
+        raise UsageError(
+            f"sheepctl sets up only an etcd like Debian's, and {units[0]} lacks"
+            f" {', '.join(lacks)}. Nothing was changed. `systemctl edit --full etcd` edits it"
+        )
 
 
 def has_drop_in() -> bool:

@@ -20,6 +20,7 @@ from sheepctl.setup.host_etcd import (
     HostEtcd,
     Ports,
     add_drop_in,
+    check_unit,
     endpoints,
     has_drop_in,
 )
@@ -36,6 +37,8 @@ DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
 EXPORT = "sheepfs-export.timer"
 LINGER = "sheepfs-linger.service"
+SYSTEMD = Path("/run/systemd/system")
+"""Exists if systemd has booted the host. Source: sd_booted(3)."""
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
 """Marks a file system created here, so that a retry after a failure never reformats it."""
@@ -74,10 +77,14 @@ class HostPlan:
         return endpoints(self.hosts, self.ports.clients)
 
 
-def check_host(*, keeps_data: bool = True, needs_etcd: bool = True) -> None:
+def check_host(
+    *, keeps_data: bool = True, needs_etcd: bool = True, runs_etcd: bool = False
+) -> None:
     """Raise UsageError if this host lacks something that no step provides."""
     if os.geteuid() != 0:
         raise UsageError("this changes the host: run it as root")
+    if not SYSTEMD.is_dir():
+        raise UsageError("systemd does not run here. `sheepctl quickstart` works without it")
     etcd = ("etcd", "etcdctl") if needs_etcd else ()
     programs = (*etcd, "sheepfs-storaged") if keeps_data else ()
     missing = missing_programs("systemctl", "sheepfs", *programs)
@@ -88,6 +95,8 @@ def check_host(*, keeps_data: bool = True, needs_etcd: bool = True) -> None:
             f"not installed here: {', '.join(missing)}. Debian has etcd-server and etcd-client; the"
             " packages sheepfs and sheepctl have the rest. After pip, run `sheepctl units`"
         )
+    if runs_etcd:
+        check_unit()
 
 
 def own_address(hosts: Sequence[str]) -> str | None:
