@@ -9,6 +9,7 @@ redirect(
         "storaged.leader.leader:FOLLOW_PINGS_PER_S,FOLLOW_PING_S": "storaged.leader.election",
         "storaged.leader.leader:FOLLOW_POLL_S": "storaged.leader.election",
         "storaged.recovery.recovery:ROOM_FOR_CLIENTS": "storaged.store.reserve:_ROOM_FOR_CLIENTS",
+        "storaged.scrub.mapreading:PAGES_AT_ONCE": "sheepfs.core.stored_map",
         "storaged.store.directory:KEPT_RUNS": "storaged.store.base_directory",
         "storaged.store.format:MAGIC,HEADER_SIZE,META_OFFSET,META_SIZE,Header": _HEADERS,
         "storaged.store.format:encode_meta,decode_header,decode_meta": _HEADERS,

@@ -9,12 +9,12 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.client import Client
 from sheepfs.api.cold_survey import Survey, stored_bytes, take_survey
 from sheepfs.api.records import ColdSpace, Protection
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, map_object, pool_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.splitting import stripe_of
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.replication.object_reader import ObjectReader
 

@@ -19,7 +19,6 @@ from sheepfs.api.analysis.damage_search import (
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.client import with_cluster
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -33,6 +32,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import bit_ranges, set_bits
+from sheepfs.core.stored_map import BITMAP_SIZE, stored_entries
 from sheepfs.feedback import progress
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.damage_queries import ALL_BLOCKS, forget_outdated
@@ -133,7 +133,9 @@ class _PageSkipper(ObjectReader):
         self._skipped = skipped
 
     async def extents(self, oid: int) -> bytes:
-        stored = b"" if self._skipped == ALL_BLOCKS else await super().extents(oid)
+        if self._skipped == ALL_BLOCKS:
+            return bytes(BITMAP_SIZE)
+        stored = await super().extents(oid)
         return (int.from_bytes(stored, "little") & ~self._skipped).to_bytes(len(stored), "little")
 
 

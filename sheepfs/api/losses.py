@@ -29,7 +29,6 @@ from sheepfs.api.analysis.loss_assessment import (
 from sheepfs.api.client import Client
 from sheepfs.api.session import Session
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import (
     CorruptError,
@@ -46,6 +45,7 @@ from sheepfs.core.names import DIGEST, LOSS
 from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord, SnapshotRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.splitting import groups_of_stripe, stripe_of
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import RootMap

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import Collection
 from typing import NamedTuple
 
 import trio
@@ -20,16 +20,15 @@ from sheepfs.core.errors import MALFORMED, ObjectNotFoundError, SheepError, Unre
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
-    MAP_ENTRIES_PER_BLOCK,
     copies_of,
     data_object,
     describe_oid,
     layer_of,
     map_object,
 )
-from sheepfs.core.map_page import PAGES_PER_OBJECT, owned, parse_pages
 from sheepfs.core.room import Room, hot_rooms, room_of, writable
-from sheepfs.core.runs import bit_ranges, set_bits
+from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import FLAG_UNCHARGED, Op
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.router import Router
@@ -41,7 +40,6 @@ from sheepfs.turns import Turn, in_turns
 log = logging.getLogger(__name__)
 
 CAPACITY_TIMEOUT_S = 1.0
-PAGES_AT_ONCE = 64
 LINKS_TIMEOUT_S = 2.0
 TABLES_AT_ONCE = 8
 TABLE_TIMEOUT_S = 30.0
@@ -88,30 +86,6 @@ async def _rooms_known_to(router: Router, leader: int) -> dict[int, Room]:
         except (SheepError, *MALFORMED) as error:
             log.info("the leader did not report the capacity: %s", error)
     return {}
-
-
-async def stored_entries(
-    reader: ObjectReader, map_layer: int, maps: int
-) -> AsyncIterator[tuple[int, int]]:
-    """Yield (index, owning layer) of all entries of a stored map, in order.
-
-    Args:
-        map_layer: layer id of its map objects.
-        maps: bit i is set when map object i exists.
-
-    Raises:
-        SheepError: no replica can give a map object.
-    """
-    for number in set_bits(maps):
-        oid = map_object(map_layer, number)
-        stored = int.from_bytes(await reader.extents(oid), "little")
-        for start, end in bit_ranges(stored):
-            for page in range(start, end, PAGES_AT_ONCE):
-                count = min(PAGES_AT_ONCE, end - page)
-                data = await reader.fetch(oid, page * BLOCK_SIZE, count * BLOCK_SIZE)
-                first = (number * PAGES_PER_OBJECT + page) * MAP_ENTRIES_PER_BLOCK
-                for entry in owned(parse_pages(data), first):
-                    yield entry
 
 
 class Space(NamedTuple):

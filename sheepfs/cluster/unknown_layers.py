@@ -11,11 +11,11 @@ from collections.abc import Collection
 from functools import partial
 
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import layer_of, tag_of
 from sheepfs.core.records import FencingRecord, LayerRecord
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import FLAG_UNCHARGED, USAGE
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.transactions import Draft

@@ -5,29 +5,23 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from sheepfs.core.errors import ObjectNotFoundError, ProtocolError, SheepError, UnreachableError
+from sheepfs.core.errors import ObjectNotFoundError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
-    MAP_ENTRIES_PER_OBJECT,
-    MAP_ENTRY_SIZE,
     describe_oid,
-    index_of,
-    is_map_object,
     layer_of,
     map_object,
     pool_of,
 )
-from sheepfs.core.map_page import PAGES_PER_OBJECT
-from sheepfs.core.runs import ranges
+from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import entry_holder, is_named, page_runs, read_pages
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica
-from storaged.store.format import blocks_in
 
 log = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 10.0
-PAGES_AT_ONCE = 64
 
 
 class MapReading:
@@ -46,14 +40,12 @@ class MapReading:
 
         Raises SheepError: no sync member could be read or, if not `settled`, one could not.
         """
-        for index in range(maps.bit_length()):
-            if not maps >> index & 1:
-                continue
-            oid = map_object(layer, index)
-            sync = self._members(oid)
-            for nodes in [sync] if settled else [(node,) for node in sync]:
-                async for number, page in self._pages_of(oid, nodes):
-                    yield index * PAGES_PER_OBJECT + number, page
+        for number in set_bits(maps):
+            for copy in self._copies(map_object(layer, number), settled):
+                for first, count in await page_runs(copy, layer, number):
+                    data = await read_pages(copy, layer, first, count)
+                    for i in range(count):
+                        yield first + i, data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
 
     async def names(self, layer: int, maps: int, oid: int, settled: bool) -> bool:
         """Return whether a map names an object: a data object, or a map object of its own.
@@ -63,17 +55,9 @@ class MapReading:
 
         Raises SheepError: as `pages`.
         """
-        index = index_of(oid)
-        if is_map_object(oid):
-            return layer_of(oid) == layer and bool(maps >> index & 1)
-        number, entry = divmod(index, MAP_ENTRIES_PER_OBJECT)
-        if not maps >> number & 1:
-            return False
-        where = map_object(layer, number)
-        sync = self._members(where)
-        for nodes in [sync] if settled else [(node,) for node in sync]:
-            data = await self._ask(nodes, where, Op.READ, entry * MAP_ENTRY_SIZE, MAP_ENTRY_SIZE)
-            if int.from_bytes(data, "little") != layer_of(oid):
+        where = entry_holder(layer, maps, oid)
+        for copy in [_Copy(self._replica, ())] if where is None else self._copies(where, settled):
+            if not await is_named(copy, layer, maps, oid):
                 return False
         return True
 
@@ -101,27 +85,35 @@ class MapReading:
                 versions.append(header.version)
         return min(versions, default=0)
 
-    async def _pages_of(self, oid: int, nodes: Sequence[int]) -> AsyncIterator[tuple[int, bytes]]:
-        stored = blocks_in(await self._ask(nodes, oid, Op.EXTENTS, 0, 0))
-        for start, end in ranges(stored):
-            for first in range(start, end, PAGES_AT_ONCE):
-                count = min(PAGES_AT_ONCE, end - first)
-                data = await self._ask(nodes, oid, Op.READ, first * BLOCK_SIZE, count * BLOCK_SIZE)
-                if len(data) != count * BLOCK_SIZE:
-                    raise ProtocolError(f"{describe_oid(oid)}: {len(data)} bytes of {count} pages")
-                for i in range(count):
-                    yield first + i, data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+    def _copies(self, oid: int, settled: bool) -> list[_Copy]:
+        sync = self._members(oid)
+        sources = [sync] if settled else [(node,) for node in sync]
+        return [_Copy(self._replica, nodes) for nodes in sources]
 
     def _members(self, oid: int) -> tuple[int, ...]:
         if pool_of(oid) not in self._replica.gate.map.pools:
             raise UnreachableError(f"there is no pool of {pool_of(oid)} copies")
         return self._replica.gate.group_of(oid).sync
 
-    async def _ask(self, nodes: Sequence[int], oid: int, op: int, offset: int, span: int) -> bytes:
+
+class _Copy:
+    """`Objects` as any one of some nodes has them."""
+
+    def __init__(self, replica: Replica, nodes: Sequence[int]) -> None:
+        self._replica = replica
+        self._nodes = nodes
+
+    async def fetch(self, oid: int, offset: int, length: int) -> bytes:
+        return await self._ask(oid, Op.READ, offset, length)
+
+    async def extents(self, oid: int) -> bytes:
+        return await self._ask(oid, Op.EXTENTS, 0, 0)
+
+    async def _ask(self, oid: int, op: int, offset: int, span: int) -> bytes:
         """Ask one node after the other until one answers."""
         replica = self._replica
         problem: SheepError = ObjectNotFoundError(f"{describe_oid(oid)}: no member can be asked")
-        for node in nodes:
+        for node in self._nodes:
             try:
                 if node == replica.gate.node:
                     if not replica.gate.may_read_map(oid):

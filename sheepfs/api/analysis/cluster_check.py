@@ -20,7 +20,6 @@ from sheepfs.api.analysis.quarantine import QuarantinedCopy, list_quarantine, re
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.errors import (
     CorruptError,
@@ -32,6 +31,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import data_object, describe_oid, layer_of, map_object
 from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
 from sheepfs.metadata.stale_maps import StaleMaps

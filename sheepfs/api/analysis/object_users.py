@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import (
-    MAP_ENTRIES_PER_OBJECT,
-    MAP_ENTRY_SIZE,
     OBJECT_SIZE,
     index_of,
     is_map_object,
-    layer_of,
-    map_object,
 )
 from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.core.stored_map import is_named
 from sheepfs.replication.object_reader import ObjectReader
 
 
@@ -43,18 +41,8 @@ async def users_of(cluster: Cluster, oids: Collection[int]) -> dict[int, list[Us
     users: dict[int, list[User]] = defaultdict(list)
     for name, record in records:
         for oid in oids:
-            index = index_of(oid)
-            if is_map_object(oid):
-                if layer_of(oid) == record.map and record.maps >> index & 1:
-                    users[oid].append(User(name, None))
-                continue
-            number, entry = divmod(index, MAP_ENTRIES_PER_OBJECT)
-            if record.maps >> number & 1:
-                where = map_object(record.map, number)
-                try:
-                    data = await reader.fetch(where, entry * MAP_ENTRY_SIZE, MAP_ENTRY_SIZE)
-                except SheepError:
-                    continue
-                if int.from_bytes(data, "little") == layer_of(oid):
-                    users[oid].append(User(name, index * OBJECT_SIZE))
+            with suppress(SheepError):
+                if await is_named(reader, record.map, record.maps, oid):
+                    offset = None if is_map_object(oid) else index_of(oid) * OBJECT_SIZE
+                    users[oid].append(User(name, offset))
     return users

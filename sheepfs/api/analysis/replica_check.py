@@ -31,7 +31,6 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.geometry import (
-    MAP_ENTRIES_PER_OBJECT,
     OBJECT_SIZE,
     copies_of,
     data_object,
@@ -39,9 +38,9 @@ from sheepfs.core.geometry import (
     map_object,
     pool_of,
 )
-from sheepfs.core.map_page import owned, parse_pages
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link, connect_node
 from sheepfs.net.object_lists import list_objects
@@ -144,30 +143,39 @@ class Checker:
 
     async def _named_objects(self) -> list[int]:
         """All objects that the VDI's map names: map objects, and data objects of any layer."""
-        named = []
-        for number in set_bits(self._record.maps):
-            oid = map_object(self._record.map, number)
-            named.append(oid)
-            owners = parse_pages(await self._read_anywhere(oid))
-            first = number * MAP_ENTRIES_PER_OBJECT
-            named += [data_object(owner, index) for index, owner in owned(owners, first)]
-        return named
+        layer, maps = self._record.map, self._record.maps
+        entries = stored_entries(self, layer, maps)
+        data = [data_object(owner, index) async for index, owner in entries]
+        return [map_object(layer, number) for number in set_bits(maps)] + data
 
-    async def _read_anywhere(self, oid: int) -> bytes:
-        """Read a whole object from the first member that gives it."""
+    async def fetch(self, oid: int, offset: int, length: int) -> bytes:
+        """See `Objects`."""
+        return await self._call_any(oid, Op.READ, offset, length)
+
+    async def extents(self, oid: int) -> bytes:
+        """See `Objects`."""
+        return await self._call_any(oid, Op.EXTENTS, 0, 0)
+
+    async def _call_any(self, oid: int, op: Op, offset: int, span: int) -> bytes:
+        """Return the answer of the first member that gives one."""
         problem: SheepError = ObjectNotFoundError(f"{describe_oid(oid)}: no member can be asked")
         for _ in range(ATTEMPTS):
             for node in self._asked(oid):
                 try:
-                    return await self._read(self._links[node], oid)
+                    return await self._call(self._links[node], oid, op, offset, span)
                 except SheepError as error:
                     problem = error
             await self._pause()
         raise problem
 
     async def _read(self, link: Link, oid: int) -> bytes:
+        return await self._call(link, oid, Op.READ, 0, OBJECT_SIZE)
+
+    async def _call(self, link: Link, oid: int, op: Op, offset: int, span: int) -> bytes:
         where = self._map.address(oid)
-        _, body = await link.call(Op.READ, b"", span=OBJECT_SIZE, timeout_s=CALL_TIMEOUT_S, **where)
+        _, body = await link.call(
+            op, b"", offset=offset, span=span, timeout_s=CALL_TIMEOUT_S, **where
+        )
         return body
 
     async def _present_objects(self) -> set[int]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from sheepfs.api.analysis.damage_search import AT_ONCE, Suspects, find_suspects
-from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, index_of
 from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.core.stored_map import stored_entries
 from sheepfs.feedback import progress
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
