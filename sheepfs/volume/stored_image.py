@@ -36,8 +36,8 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.map_page import parse_pages
 from sheepfs.core.runs import bit_ranges, runs
+from sheepfs.core.stored_map import Objects, filled_blocks, read_pages
 from sheepfs.tasks import gather
-from sheepfs.volume.vdimap import Objects
 
 IN_FLIGHT = 8
 """Objects asked for at the same time."""
@@ -164,7 +164,7 @@ class Image:
     async def _extents_of(self, place: tuple[int, int]) -> int:
         index, layer = place
         oid = data_object(layer, index)
-        return _bitmap(oid, await self._objects.extents(oid))
+        return await filled_blocks(self._objects, oid)
 
     async def _owned(self, start: int) -> AsyncGenerator[tuple[int, int], None]:
         """Yield (index, owner) of the objects that the map names, in order from `start` on."""
@@ -318,24 +318,17 @@ class Image:
         page = within // MAP_ENTRIES_PER_BLOCK
         oid = map_object(self._map_layer, map_index)
         if self._map_extents[0] != map_index:
-            self._map_extents = map_index, _bitmap(oid, await self._objects.extents(oid))
+            self._map_extents = map_index, await filled_blocks(self._objects, oid)
         if not self._map_extents[1] >> page & (1 << _PAGES_PER_RUN) - 1:
             return _EMPTY_RUN
-        run = parse_pages(await self._objects.fetch(oid, page * BLOCK_SIZE, _RUN_SIZE))
-        if len(run) != _RUN_ENTRIES:
-            raise ProtocolError(f"{describe_oid(oid)}: {len(run)} entries of {_RUN_ENTRIES}")
+        first = number * _PAGES_PER_RUN
+        run = parse_pages(await read_pages(self._objects, self._map_layer, first, _PAGES_PER_RUN))
         return run if any(run) else _EMPTY_RUN
 
 
 def _runs_of(start: int, end: int) -> range:
     """Return the first index of each run of map entries that has some of [start, end)."""
     return range(start - start % _RUN_ENTRIES, end, _RUN_ENTRIES)
-
-
-def _bitmap(oid: int, data: bytes) -> int:
-    if len(data) != BLOCKS_PER_OBJECT // 8:
-        raise ProtocolError(f"{describe_oid(oid)}: a bitmap of {len(data)} bytes")
-    return int.from_bytes(data, "little")
 
 
 def _differences(new: array[int], old: array[int]) -> Iterator[tuple[int, int, bool]]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Protocol
 
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -24,21 +23,10 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, format_pages, owned, parse_pages
 from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import Objects, filled_blocks, read_pages
 
 PAGES_PER_LOAD = 16
 """Pages read at once: 64 KiB, the map of 32 GiB."""
-
-
-class Objects(Protocol):
-    """Reads objects from any member that has them (`ObjectReader`)."""
-
-    async def fetch(self, oid: int, offset: int, length: int) -> bytes:
-        """Read; raises SheepError when no member has a good copy."""
-        ...
-
-    async def extents(self, oid: int) -> bytes:
-        """Return the 128-byte bitmap of the object's blocks that may hold data."""
-        ...
 
 
 class VdiMap:
@@ -116,14 +104,11 @@ class VdiMap:
         pages = self.pages  # After a `restart`, this read must not fill the new map.
         number = index // MAP_ENTRIES_PER_BLOCK
         map_index, page = divmod(number, PAGES_PER_OBJECT)
-        first = page - page % PAGES_PER_LOAD
+        base = number - page % PAGES_PER_LOAD
         if self.existing >> map_index & 1:
-            oid = map_object(self.layer, map_index)
-            size = PAGES_PER_LOAD * BLOCK_SIZE
-            data = await self._objects.fetch(oid, first * BLOCK_SIZE, size)
+            data = await read_pages(self._objects, self.layer, base, PAGES_PER_LOAD)
         else:
             data = EMPTY_PAGE * PAGES_PER_LOAD
-        base = map_index * PAGES_PER_OBJECT + first
         for i in range(PAGES_PER_LOAD):
             # A page that was loaded meanwhile may have changes already.
             if base + i not in pages:
@@ -141,8 +126,7 @@ class VdiMap:
             SheepError: no replica can give the map object.
         """
         pages = self.pages
-        extents = await self._objects.extents(map_object(self.layer, map_index))
-        filled = int.from_bytes(extents, "little")
+        filled = await filled_blocks(self._objects, map_object(self.layer, map_index))
         base = map_index * PAGES_PER_OBJECT
         for page in range(PAGES_PER_OBJECT):
             if not filled >> page & 1 and base + page not in pages:
