@@ -24,6 +24,7 @@ import struct
 from collections.abc import Mapping
 from typing import Any
 
+from sheepfs import syscalls
 from sheepfs.core.errors import UsageError
 from sheepfs.hold_table import FILES, HoldTable
 from sheepfs.hold_table import HELD as HELD
@@ -202,7 +203,7 @@ def check_version(file: int) -> None:
 
 def create_file() -> int:
     """Make the file of an empty journal."""
-    return os.memfd_create("sheepfs-journal")
+    return syscalls.memfd_create("sheepfs-journal")
 
 
 def _merge(document: Document, change: MergePatch) -> None:

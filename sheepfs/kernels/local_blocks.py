@@ -21,6 +21,7 @@ from operator import sub
 from queue import SimpleQueue
 from typing import NamedTuple, TypeAlias
 
+from sheepfs import syscalls
 from sheepfs.core import segment_view as layout
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
@@ -62,7 +63,7 @@ def read_cached(fd: int, address: int, offset: int, size: int) -> bytearray | No
         return None
     data = bytearray(size)
     try:
-        return data if os.preadv(fd, (data,), offset, os.RWF_NOWAIT) == size else None
+        return data if syscalls.preadv(fd, (data,), offset, syscalls.RWF_NOWAIT) == size else None
     except BlockingIOError:
         return None
 

@@ -40,6 +40,7 @@ AGAIN_S = 1.0
 _ASK, _END, _AGAIN = b"?", b".", b"+"
 MAX_COMMAND = 128 << 10
 """Bytes of a command line, as the kernel limits one argument."""
+_SYS_PIDFD_OPEN = 434
 _CREDENTIALS = struct.Struct("3i")
 """struct ucred: process, user, group."""
 _FLOCK = struct.Struct("hhqqi4x")
@@ -186,6 +187,17 @@ def _is_trusted(sock: socket.socket) -> bool:
     return _peer(sock)[1] in (0, os.geteuid())
 
 
+def _pidfd_open(process: int) -> int:
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(process)
+    import ctypes  # Portable builds of Python lack the call.
+
+    arguments = map(ctypes.c_long, (_SYS_PIDFD_OPEN, process, 0))
+    if (descriptor := int(ctypes.CDLL(None, use_errno=True).syscall(*arguments))) < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return descriptor
+
+
 class Keeper:
     """The process itself.
 
@@ -244,7 +256,7 @@ class Keeper:
 
     def _watch(self, process: int) -> None:
         with suppress(ProcessLookupError):
-            self._servers.add(os.pidfd_open(process))
+            self._servers.add(_pidfd_open(process))
 
     def _answer(self) -> None:
         if self._is_dead():

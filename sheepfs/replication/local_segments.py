@@ -24,7 +24,7 @@ from time import monotonic
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
-from sheepfs import kernels, poller
+from sheepfs import kernels, poller, syscalls
 from sheepfs.core import segment_view
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import local_blocks
@@ -236,7 +236,7 @@ def _open_view(layout: int, pid: int, fd: int, name: str) -> tuple[int, memoryvi
     own = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         is_same = os.readlink(f"/proc/self/fd/{own}") == target
-        if not is_same or not fcntl.fcntl(own, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+        if not is_same or not fcntl.fcntl(own, syscalls.F_GET_SEALS) & syscalls.F_SEAL_SHRINK:
             raise ValueError("its view is not as it says")
         return own, memoryview(mmap.mmap(own, segment_view.SIZE, prot=mmap.PROT_READ)).cast("Q")
     except BaseException:

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
 
+from sheepfs import syscalls
 from sheepfs.core import segment_view as layout
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -77,11 +78,13 @@ class View:
 
     def __init__(self, state: State) -> None:
         name = f"sheepfs-view-{secrets.token_hex(8)}"
-        self._fd = fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._fd = fd = syscalls.memfd_create(
+            name, syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING
+        )
         try:
             os.ftruncate(fd, layout.SIZE)
             os.fchmod(fd, 0o400)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+            fcntl.fcntl(fd, syscalls.F_ADD_SEALS, syscalls.F_SEAL_SHRINK)
             fcntl.flock(fd, fcntl.LOCK_EX)
             self._memory = mmap.mmap(fd, layout.SIZE)
         except OSError:

@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 
+from sheepfs import syscalls
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
@@ -208,7 +209,7 @@ class FileDisk:
     def pread_nowait(self, fd: int, buffer: bytearray, offset: int, /) -> int:
         """See Disk; a file system without RWF_NOWAIT always looks cold."""
         try:
-            return os.preadv(fd, (buffer,), offset, os.RWF_NOWAIT)
+            return syscalls.preadv(fd, (buffer,), offset, syscalls.RWF_NOWAIT)
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP:
                 raise BlockingIOError(errno.EAGAIN, "no RWF_NOWAIT here") from error

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sheepfs import syscalls
 from sheepfs.core.errors import UsageError
 from sheepfs.journal import Journal, check_version, create_file
 from sheepfs.write_cache import WriteCache
@@ -86,7 +87,7 @@ def test_it_has_room_again_once_one_half_is_not_needed() -> None:
 
 
 def test_the_journal_of_an_earlier_version_makes_room_for_it() -> None:
-    file = os.memfd_create("journal")
+    file = syscalls.memfd_create("journal")
     os.pwrite(file, (8).to_bytes(8, "little") + b'{"owner":"me"}\n{"lease":5}\n', 0)
     journal = Journal(file)
     assert journal.document == {"owner": "me", "lease": 5}

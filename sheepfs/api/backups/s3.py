@@ -33,6 +33,7 @@ from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.parsers import ResponseParserError
 
+from sheepfs import syscalls
 from sheepfs.api.backups.s3_errors import refusal, tls_failure
 from sheepfs.api.backups.store import (
     Bucket,
@@ -216,7 +217,7 @@ class S3Store(Bucket):
             # The host's, to which its operator adds, rather than the copy that botocore brings.
             return ssl.get_default_verify_paths().cafile or True
         # botocore takes only a path. This one leaves nothing behind if the process is killed.
-        descriptor = os.memfd_create("ca")
+        descriptor = syscalls.memfd_create("ca")
         weakref.finalize(self, os.close, descriptor)
         os.write(descriptor, ca.encode())
         return f"/proc/self/fd/{descriptor}"

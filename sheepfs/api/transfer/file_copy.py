@@ -17,7 +17,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 
-from sheepfs import mountinfo
+from sheepfs import mountinfo, syscalls
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 from sheepfs.feedback import Moved, progress
@@ -131,7 +131,7 @@ def _same_family(source: int, target: int) -> bool:
 
 def _copy_within(source: int, target: int, start: int, end: int, moved: Moved) -> None:
     while start < end:
-        count = os.copy_file_range(source, target, min(end - start, _MOST), start, start)
+        count = syscalls.copy_file_range(source, target, min(end - start, _MOST), start, start)
         if not count:
             return
         start += count

@@ -23,6 +23,7 @@ from typing import Any
 
 import trio
 
+from sheepfs import syscalls
 from sheepfs.api.transfer.image_formats import SECTOR, ImageError, shown
 from sheepfs.api.transfer.nbd import NbdClient, NbdError
 from sheepfs.api.transfer.unpacking import CheckedImage
@@ -84,7 +85,7 @@ async def read_image(image: CheckedImage) -> AsyncIterator[NbdClient]:
             options["file"] = {**part, "file": node} if is_part else node
         else:
             # QEMU opens an extent only through a descriptor. The user's own never reaches it.
-            descriptor = os.memfd_create("descriptor")
+            descriptor = syscalls.memfd_create("descriptor")
             inherited.callback(os.close, descriptor)
             os.write(descriptor, _descriptor(image.extent_size, inherited.path(file.fd)))
             options["file"] = inherited.node(descriptor)
@@ -146,7 +147,7 @@ async def _serve(options: dict[str, Any], fds: list[int], *flags: str) -> AsyncI
         command = ["setpriv", "--pdeathsig", "KILL", *command]
     with (
         socket.socket(socket.AF_UNIX) as connection,
-        open(os.memfd_create("stderr"), "w+b") as log,  # noqa: ASYNC230
+        open(syscalls.memfd_create("stderr"), "w+b") as log,  # noqa: ASYNC230
     ):
         process = _spawn(command, fds, connection, log.fileno())
         try:
