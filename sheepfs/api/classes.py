@@ -20,7 +20,7 @@ from sheepfs.core.features import CLASSES
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import AliveRecord, ClassesRecord
-from sheepfs.core.room import room_of
+from sheepfs.core.room import portions, together
 from sheepfs.metadata.transactions import Draft
 from sheepfs.units import format_size
 
@@ -153,7 +153,7 @@ async def _lack_of_room(session: Session, found: ClusterMap, hot: str) -> str:
     known = {n: s for n, s in (await session.statuses(found)).items() if not isinstance(s, str)}
     taking = candidates(found, hot)
     data = sum(int(s.get("used") or 0) for n, s in known.items() if n not in taking)
-    free = sum(room_of(s).free for n, s in known.items() if n in taking)
+    free = together(portions({n: s for n, s in known.items() if n in taking}).values()).free
     if data <= free:
         return ""
     return f"{format_size(data)} would move to {hot} nodes, which have {format_size(free)} free"

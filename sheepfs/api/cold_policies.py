@@ -28,7 +28,7 @@ from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, Packi
 from sheepfs.core.errors import ConflictError, NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, copies_of, layer_of, pool_of
 from sheepfs.core.records import LayerRecord
-from sheepfs.core.room import NEARLY_FULL, hot_rooms, room_of
+from sheepfs.core.room import NEARLY_FULL, hot_rooms, portions
 from sheepfs.core.stripes import POOL_SHIFT, Code
 from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
@@ -165,7 +165,7 @@ async def _check_room(session: Session, vdi: VdiInfo, survey: Survey) -> None:
         blocks |= Counter({p: n for p, n in copies[0].packed.items() if survey.is_own_pack(p)})
     needed = sum(n * BLOCK_SIZE * pool_of(survey.deciders[pack]) for pack, n in blocks.items())
     statuses = await session.statuses(survey.map) if needed else {}
-    known = {n: room_of(each) for n, each in statuses.items() if not isinstance(each, str)}
+    known = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
     if not known or len(known) < len(statuses):
         return
     hot = hot_rooms(survey.map, known)

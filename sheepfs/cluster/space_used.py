@@ -10,7 +10,7 @@ import logging
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import trio
 
@@ -26,7 +26,7 @@ from sheepfs.core.geometry import (
     layer_of,
     map_object,
 )
-from sheepfs.core.room import Room, hot_rooms, room_of, writable
+from sheepfs.core.room import Room, hot_rooms, portions, room_of, writable
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import FLAG_UNCHARGED, Op
@@ -54,13 +54,15 @@ async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
     figures of.
     """
     rooms = await _rooms_known_to(router, leader)
+    statuses: dict[int, dict[str, Any]] = {}
 
     async def ask(node: int) -> None:
         link = router.link(node)
         if link is None:
             return
         try:
-            rooms[node] = room_of(await link.call_json(Op.STATUS, timeout_s=CAPACITY_TIMEOUT_S))
+            status = await link.call_json(Op.STATUS, timeout_s=CAPACITY_TIMEOUT_S)
+            statuses[node] = status | room_of(status)._asdict()
         except (SheepError, *MALFORMED) as error:
             log.info("node %d did not report its capacity: %s", node, error)
 
@@ -68,6 +70,7 @@ async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
         for node in router.map.nodes:
             if node not in rooms:
                 nursery.start_soon(ask, node)
+    rooms |= portions(statuses)
     kept = max(1, min(copies, len(router.map.nodes)))
     hot = hot_rooms(router.map, rooms).values()
     return Capacity(

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
 from sheepfs.core.records import Record
+from sheepfs.core.room import portions, together
 from sheepfs.core.traffic import Traffic
 
 
@@ -112,6 +113,7 @@ def point(
             work = work.plus(done)
             recovered += status["pulled_bytes"] - old["pulled_bytes"]
     requests = work.reads + work.writes
+    room = together(portions(after).values())
     return CurvePoint(
         at,
         round(work.reads / seconds, 3),
@@ -120,8 +122,8 @@ def point(
         round(work.written_bytes / seconds, 3),
         latency_s=round(work.nanoseconds / requests / 1e9, 6) if requests else 0.0,
         recovered_bytes=round(recovered / seconds, 3),
-        used=sum(status["total"] - status["free"] for status in after.values()),
-        total=sum(status["total"] for status in after.values()),
+        used=room.total - room.free,
+        total=room.total,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -32,10 +33,26 @@ def room_of(status: Mapping[str, Any]) -> Room:
     return Room(int(status.get("total") or 0), int(status.get("free") or 0))
 
 
+def portions(statuses: Mapping[int, Mapping[str, Any]]) -> dict[int, Room]:
+    """Return rooms that can be added up: nodes on one file system get equal parts of it."""
+    # Older versions name no file system.
+    places = {node: str(status.get("file_system") or node) for node, status in statuses.items()}
+    sharers = Counter(places.values())
+    return {
+        node: Room(*(size // sharers[places[node]] for size in room_of(status)))
+        for node, status in statuses.items()
+    }
+
+
+def together(rooms: Iterable[Room]) -> Room:
+    """Return the sum of some `portions`."""
+    found = list(rooms)
+    return Room(sum(room.total for room in found), sum(room.free for room in found))
+
+
 def average_used(rooms: Iterable[Room]) -> float:
     """Return the share of all disks together that is taken."""
-    found = list(rooms)
-    return Room(sum(room.total for room in found), sum(room.free for room in found)).used
+    return together(rooms).used
 
 
 def rooms_of_class(

@@ -180,6 +180,7 @@ class FileDisk:
         self.has_reliable_syncfs = statfs[0] in file_systems.RELIABLE_SYNCFS
         self.copies_on_write = statfs[0] in file_systems.COPY_ON_WRITE
         self.is_btrfs = statfs[0] == file_systems.BTRFS
+        self.file_system = file_systems.identify(self._root_fd, root, is_btrfs=self.is_btrfs)
 
     def __del__(self) -> None:
         for fd in (getattr(self, "_root_fd", -1), getattr(self, "_spare_fd", -1)):
@@ -347,6 +348,11 @@ def trusts_syncfs(disk: Disk) -> bool:
 def copies_on_write(disk: Disk) -> bool:
     """Return whether an overwrite may need room: on btrfs, of old files and after a snapshot."""
     return getattr(disk, "copies_on_write", False)
+
+
+def file_system_of(disk: Disk) -> str:
+    """Return what `file_systems.identify` says of a disk; empty if that is unknown."""
+    return getattr(disk, "file_system", "")
 
 
 def inodes_of(disk: Disk) -> Inodes:

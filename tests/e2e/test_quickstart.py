@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -78,6 +79,8 @@ def test_detached_quickstart_ends_in_a_mounted_disk_and_stop_leaves_nothing_but_
     output = quickstart.run("--detach")
     assert int(run("du", "-sm", quickstart.directory / "node1").split()[0]) < 150
     assert "sheepctl cluster status" in output
+    drive, mount = (shutil.disk_usage(p).total for p in (quickstart.directory, quickstart.mount))
+    assert mount == pytest.approx(drive / 3, rel=0.01), "three copies on one file system"
     disk = quickstart.mount / "vm1.raw"
     assert disk.stat().st_size == 20 << 30
     with disk.open("r+b") as file:

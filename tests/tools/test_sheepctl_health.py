@@ -37,6 +37,14 @@ def test_all_nodes_up_and_all_groups_whole_is_ok() -> None:
     assert (health.total_bytes, health.free_bytes) == (300, 180)
 
 
+def test_nodes_that_share_a_file_system_count_it_once():
+    statuses = {1: answer(file_system="a"), 2: answer(file_system="a"), 3: answer(file_system="b")}
+    health = assess(cluster(*THREE), statuses)
+    assert (health.total_bytes, health.free_bytes, health.hot_free_bytes) == (200, 120, 120)
+    assert health.pools[0].writable == 30
+    assert assess(cluster(*THREE), statuses | {2: "down"}).total_bytes == 200
+
+
 def test_a_node_that_is_down_is_named_and_writes_go_on() -> None:
     health = assess(
         cluster(ACTIVE, ACTIVE, NodeState.DOWN, sync=(1, 2)), {1: answer(), 2: answer(), 3: "no"}

@@ -9,7 +9,7 @@ from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.room import NEARLY_FULL, Room, room_of, rooms_by_class
+from sheepfs.core.room import NEARLY_FULL, portions, room_of, rooms_by_class, together
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.units import format_size
 
@@ -55,8 +55,7 @@ def _about_data(leaving: Host, cluster_map: ClusterMap, statuses: Answers) -> It
 
 def _about_room(nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]]) -> Iterator[str]:
     data = sum(int(known[node].get("used") or 0) for node in nodes if node in known)
-    rooms = [room_of(status) for node, status in known.items() if node not in nodes]
-    left = Room(sum(room.total for room in rooms), sum(room.free for room in rooms))
+    left = together(portions({n: s for n, s in known.items() if n not in nodes}).values())
     if data and left._replace(free=left.free - data).used > NEARLY_FULL:
         yield (
             f"its {format_size(data)} of data would fill the others' disks to more than"

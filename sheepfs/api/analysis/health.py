@@ -20,7 +20,17 @@ from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, hot_rooms, room_of, writable
+from sheepfs.core.room import (
+    FULL,
+    NEARLY_FULL,
+    Room,
+    can_relieve,
+    hot_rooms,
+    portions,
+    room_of,
+    together,
+    writable,
+)
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.units import format_duration
 
@@ -105,15 +115,14 @@ def assess(
         members: the known etcd members.
         cold_settings: without them, cold pools go by their ids, and no policy is checked.
     """
-    rooms = {n: room_of(status) for n, status in statuses.items() if not isinstance(status, str)}
-    rooms = {n: room for n, room in rooms.items() if room.total}
+    by_node = {n: status for n, status in statuses.items() if not isinstance(status, str)}
+    rooms = {n: room for n, room in portions(by_node).items() if room.total}
     pools = tuple(
         pool_health(cluster_map, copies, rooms) for copies in sorted(cluster_map.used_pools)
     )
     answers = [status for status in statuses.values() if not isinstance(status, str)]
     corrupt, repaired = _sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
-    by_node = {n: status for n, status in statuses.items() if not isinstance(status, str)}
     cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
     down = restore_stops(cluster_map, by_node)
     down += _what_stops(cluster_map, pools, bool(answers)) + cold.down
@@ -127,7 +136,7 @@ def assess(
     reasons += _metadata_reasons(members)
     reasons += etcd_shortages(members)
     reasons += [line for n in sorted(by_node) for line in node_shortages(n, by_node[n])]
-    reasons += _room_reasons(cluster_map, rooms)
+    reasons += _room_reasons(cluster_map, {n: room_of(by_node[n]) for n in rooms})
     for pool in pools:
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
     held, hold_advice = hold_lines(cluster_map)
@@ -147,8 +156,7 @@ def assess(
         _sum(answers, "restored_objects"),
         _sum(answers, "suspects"),
         stalled,
-        _sum(answers, "total"),
-        _sum(answers, "free"),
+        *together(rooms.values()),
         (*hold_advice, *cold.advice, *_all_advice(cluster_map, statuses, answers)),
         cluster_map.hot_class or "any",
         sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
