@@ -404,7 +404,12 @@ async def _delete(client: Client, vdi: Ref, keep_s: float, with_snapshots: bool)
 
 
 async def unlock(
-    client: Client, vdi: Ref, *, force: bool = False, holder: str | None = None
+    client: Client,
+    vdi: Ref,
+    *,
+    force: bool = False,
+    holder: str | None = None,
+    if_silent: bool = False,
 ) -> Unlocked:
     """Take a disk from its holder at once: fence it at every node, then remove its lock.
 
@@ -412,9 +417,10 @@ async def unlock(
         force: take it from whoever has it.
         holder: take it only from this host, or this `host:pid:mountpoint`. Any other holder is
             spared, so a late retry does no harm.
+        if_silent: take it only from a holder whose lock has expired, and which no node hears.
 
     Raises:
-        UsageError: it has a holder, and neither is given.
+        UsageError: it has a holder, and none of these is given.
         HeldElsewhereError: it changed hands just now.
     """
     check_text(holder="" if holder is None else holder)
@@ -424,6 +430,12 @@ async def unlock(
     owner = await catalog.claims.holder(found.record)
     if not owner or holder not in (None, owner, owner.partition(":")[0]):
         return Unlocked(found.name, None, owner or None)
+    if if_silent:
+        if lock is None:
+            async with client.connect() as cluster:
+                if await cluster.attachments.take_from_silent(found.id, owner):
+                    return Unlocked(found.name, owner)
+        return Unlocked(found.name, None, owner)
     if holder is None and not force:
         raise StillHeldError(
             f"{found.name} is in use by {owner}, whose writes would fail: add --force if it is dead"

@@ -42,7 +42,7 @@ from sheepfs.metadata.roots import RootMap, Roots
 from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Draft
-from sheepfs.metadata.unlock import force_unlock
+from sheepfs.metadata.unlock import force_unlock, unlock_silent
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
 from sheepfs.volume.read_lease import READ_LEASE_S, READER_LEASE_S
@@ -197,6 +197,10 @@ class Attachments:
             HeldElsewhereError: the lock changed hands meanwhile.
         """
         return await force_unlock(self._catalog, vdi, self._fence, seen)
+
+    async def take_from_silent(self, vdi: int, owner: str) -> bool:
+        """Take a VDI from a holder that neither etcd nor any node hears; return whether."""
+        return await unlock_silent(self._catalog, vdi, self._fence, owner)
 
     async def _fence(self, vdi: int, token: int) -> None:
         pools = partial(self._catalog.vdis.pools_of, vdi)

@@ -32,7 +32,7 @@ from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord, LockRecord, OpenerRecord, Purpose, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
-from sheepfs.net.router import CONNECT_TIMEOUT_S, RECONNECT_MAX_S, Router
+from sheepfs.net.router import CONNECT_TIMEOUT_S, PING_EVERY_S, RECONNECT_MAX_S, Router
 
 log = logging.getLogger(__name__)
 
@@ -166,6 +166,17 @@ class Claims:
         if last is None or not last.resumes or last.client in ("", self.client):
             return False
         return any(answer.get("heard") for answer in await self._answers({"client": last.client}))
+
+    async def is_silent(self, client: str) -> bool:
+        """Return whether storage nodes answer, and none hears a mount."""
+        # Twice: a network or a node that has just returned gives it time to reconnect.
+        for pause_s in (0, RETURNS_WITHIN_S + PING_EVERY_S):
+            await trio.sleep(pause_s)
+            answers = await self._answers({"client": client})
+            # A node of an older version does not say.
+            if not answers or any(answer.get("heard", True) for answer in answers):
+                return False
+        return True
 
     async def last_owner(self, vdi: int) -> str:
         """Return who attached the VDI last; empty if that mount has released it cleanly."""

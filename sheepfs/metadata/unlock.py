@@ -11,7 +11,8 @@ from __future__ import annotations
 import dataclasses
 
 from sheepfs.core.errors import HeldElsewhereError
-from sheepfs.core.records import FencingRecord, HolderRecord
+from sheepfs.core.keys import Keys
+from sheepfs.core.records import FencingRecord, HolderRecord, VdiRecord
 from sheepfs.metadata.attach import Fence
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
@@ -36,7 +37,8 @@ async def force_unlock(
         SheepError: what `fence` raised; the lock stays.
     """
     store, keys = catalog.store, catalog.keys
-    lock, last = await store.get(keys.lock(vdi)), await store.get(keys.holder(vdi))
+    # In this order, or a mount that attaches in between would be fenced without its lock seen.
+    last, lock = await store.get(keys.holder(vdi)), await store.get(keys.lock(vdi))
     name, found, _ = await catalog.vdis.find(vdi)
     owner = await catalog.claims.holder(found)
     if not owner:
@@ -62,12 +64,50 @@ async def force_unlock(
                 " from that one",
                 holder,
             )
-        generation = fencing.generation_after(record.generation)
-        draft.put(keys.vdi(name), dataclasses.replace(record, generation=generation))
-        # Without its name, or its next process would find itself the last holder, and go on.
-        draft.put(keys.holder(vdi), HolderRecord(generation, ""))
+        _end_generation(draft, keys, name, record, fencing)
         draft.delete(keys.lock(vdi))
         draft.delete(keys.opener(vdi, owner))  # Its files are fenced, though it may not know yet.
         return owner
 
     return await catalog.records.commit(decide)
+
+
+async def unlock_silent(catalog: Catalog, vdi: int, fence: Fence, owner: str) -> bool:
+    """Take a VDI from `owner` if its lock has expired and no node hears it; return whether.
+
+    etcd decides before the nodes fence, so a holder that returns in time is unharmed. If this ends
+    in between, the next attach fences, as after a holder that was given up.
+
+    Raises: VdiNotFoundError, UnreachableError, and what `fence` raised.
+    """
+    keys = catalog.keys
+    seen = await catalog.store.get(keys.holder(vdi))
+    if seen is None or await catalog.store.get(keys.lock(vdi)) is not None:
+        return False
+    last = HolderRecord.decode(seen.value)
+    if last.owner != owner or not last.client or not await catalog.claims.is_silent(last.client):
+        return False
+
+    async def decide(draft: Draft) -> int | None:
+        name, record, revision = await catalog.vdis.find(vdi)
+        draft.unchanged(keys.vdi(name), revision)
+        lock, now = await draft.read(keys.lock(vdi)), await draft.read(keys.holder(vdi))
+        if lock is not None or now != seen or record.generation != last.generation:
+            return None
+        fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
+        _end_generation(draft, keys, name, record, fencing)
+        return fencing.token(seen.mod_revision + 1)
+
+    token = await catalog.records.commit(decide)
+    if token is not None:
+        await fence(vdi, token)
+    return token is not None
+
+
+def _end_generation(
+    draft: Draft, keys: Keys, name: str, record: VdiRecord, fencing: FencingRecord
+) -> None:
+    generation = fencing.generation_after(record.generation)
+    draft.put(keys.vdi(name), dataclasses.replace(record, generation=generation))
+    # Without its name, or its next process would find itself the last holder, and go on.
+    draft.put(keys.holder(record.id), HolderRecord(generation, ""))
