@@ -394,9 +394,9 @@ class Vdi(VdiInfo):
         """Make a clone independent of its origin."""
         return self._changed(vdis.flatten)
 
-    def rollback(self, snapshot: Ref) -> Vdi:
-        """Roll it back to a snapshot, given by its tag or its id."""
-        return self._changed(snapshots.rollback, snapshot)
+    def rollback(self, snapshot: Ref, *, now: bool = False) -> Vdi:
+        """Roll it back to a snapshot, given by its tag or its id; `now` skips the trash."""
+        return self._changed(snapshots.rollback, snapshot, keep_s=0 if now else TRASH_KEEP_S)
 
     def space(self) -> SpaceUsed | None:
         """Measure its data; None if the storage daemons cannot tell."""

@@ -154,6 +154,17 @@ class TrashItem:
     """When it goes for good; None while it is in use."""
     in_use: bool
     record: TrashRecord = field(repr=False, compare=False)
+    rollback_of: int | None = None
+    """The id of the disk that held this before a rollback; restoring it undoes that."""
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    """A disk after a rollback."""
+
+    vdi: VdiInfo
+    trash_id: int | None
+    """The item in the trash that has what the disk held before."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.names import find_snapshot, snapshot_name
-from sheepfs.api.records import Deleted, SnapshotInfo, VdiInfo
+from sheepfs.api.records import Deleted, RolledBack, SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import AS_USUAL, Birth
@@ -328,19 +328,29 @@ async def clone(
     return await make_or_find(make, find, exist_ok)
 
 
-async def rollback(client: Client, vdi: Ref, snapshot: Ref) -> VdiInfo:
+async def rollback(
+    client: Client, vdi: Ref, snapshot: Ref, *, keep_s: float = TRASH_KEEP_S
+) -> VdiInfo:
     """Roll a disk back to one of its snapshots, given by its tag or its id.
+
+    Args:
+        keep_s: how long `trash.restore` can undo it; 0: not at all.
 
     Raises:
         HeldElsewhereError: the disk is in use.
     """
+    return (await rollback_with_undo(client, vdi, snapshot, keep_s)).vdi
+
+
+async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: float) -> RolledBack:
+    """Do `rollback`, and also return which item of the trash undoes it."""
     vdis.check_ref(snapshot)
     found = await vdis.get(client, vdi)
     for each in await client.catalog.snapshots.of(found.id):
         if snapshot in (each.tag, each.record.id):
             async with client.connect() as cluster:
-                await cluster.rollback(found.id, each.record)
-            return await vdis.get(client, found.id)
+                kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
+            return RolledBack(await vdis.get(client, found.id), kept or None)
     if isinstance(snapshot, str):
         raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")
     raise SnapshotNotFoundError(f"{found.name} has no snapshot with id {snapshot}")

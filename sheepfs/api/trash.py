@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sheepfs.api import disks
+from sheepfs.api import disks, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.names import mount_name
-from sheepfs.api.records import Deleted, TrashItem
+from sheepfs.api.records import Deleted, RolledBack, TrashItem
 from sheepfs.api.text import printable
 from sheepfs.api.vdis import check_ref, check_text
 from sheepfs.core.errors import StillHeldError, UsageError, VdiNotFoundError
+from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
 
 
 async def list_all(client: Client) -> list[TrashItem]:
@@ -36,7 +37,16 @@ async def resolve(client: Client, text: str) -> TrashItem:
     """Return an item by its id or its name as people type them. Raises: see `get`."""
     items = await list_all(client)
     found = [each for each in items if str(each.id) == text]
-    return _only(found or [each for each in items if each.name in (text, mount_name(text))], text)
+    names = (text, mount_name(text))
+    found = found or [each for each in items if each.name in names]
+    rollbacks = [each for each in items if each.rollback_of and each.record.name in names]
+    if rollbacks and not found:
+        # Not taken for it: repeating the restore of a deleted disk must not change its contents.
+        raise VdiNotFoundError(
+            f"there is no {printable(text)!r} in the trash, but what it held before its last"
+            f" rollback is: give the id {rollbacks[-1].id}"
+        )
+    return _only(found, text)
 
 
 def _only(found: Sequence[TrashItem], wanted: int | str) -> TrashItem:
@@ -52,14 +62,41 @@ def _only(found: Sequence[TrashItem], wanted: int | str) -> TrashItem:
 async def restore(client: Client, item: int | str, name: str | None = None) -> str:
     """Bring an item back, under another name if one is given. Returns its name.
 
+    What a rollback has replaced goes back into its disk (`undo_rollback`). With a name, or if the
+    disk is deleted, it becomes a snapshot.
+
     Raises:
         VdiExistsError: the name is taken.
+        HeldElsewhereError: the disk that was rolled back is in use.
     """
     check_text(name="" if name is None else name)
     found = await get(client, item)
+    if name is None and (undone := await undo_rollback(client, found)):
+        return undone.vdi.name
     restored = await disks.restore(client.catalog, found.record, found.in_use, name)
     client.on_change()
     return restored
+
+
+async def undo_rollback(client: Client, item: TrashItem) -> RolledBack | None:
+    """Swap a disk's contents for those before a rollback, so this can be undone too.
+
+    Returns:
+        None if the item is not from a rollback, or its disk is deleted.
+
+    Raises:
+        HeldElsewhereError: the disk is in use.
+    """
+    record = replaced_by_rollback(item.record)
+    if record is None:
+        return None
+    try:
+        vdi = await vdis.get(client, record.vdi)
+    except VdiNotFoundError:
+        return None
+    async with client.connect() as cluster:
+        kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
+    return RolledBack(await vdis.get(client, vdi.id), kept)
 
 
 async def purge(client: Client, items: Sequence[int | str]) -> list[Deleted]:

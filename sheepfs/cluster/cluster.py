@@ -391,15 +391,29 @@ class Cluster:
         await self._snapshots.create_relative((await self.catalog.vdis.find(vdi))[1], name)
         self._listing.forget()
 
-    async def rollback(self, vdi: int, snapshot: SnapshotRecord, keep_as: str = "") -> None:
-        """Roll a VDI back to a snapshot of its family. Raises HeldElsewhereError.
+    async def rollback(
+        self,
+        vdi: int,
+        snapshot: SnapshotRecord,
+        keep_as: str = "",
+        *,
+        keep_s: float = 0,
+        is_undo: bool = False,
+    ) -> int:
+        """Roll a VDI back to a snapshot. Raises HeldElsewhereError.
 
         Args:
             keep_as: the tag of a snapshot that keeps what the VDI held, even if it is damaged.
+            keep_s: without such a tag, the trash keeps that snapshot for so long.
+            is_undo: `snapshot` is such an item of the trash, and leaves it.
+
+        Returns:
+            The id of what was kept; 0: nothing.
         """
         async with self._opened_vdi(vdi) as volume:
-            await self._snapshots.rollback(volume, snapshot, keep_as)
+            kept = await self._snapshots.rollback(volume, snapshot, keep_as, keep_s, is_undo)
         self._listing.forget()
+        return kept
 
     async def resize(self, vdi: int, size: int) -> None:
         """Grow or shrink a VDI."""

@@ -26,7 +26,7 @@ from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import plain_errors
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured, copy_maps
-from sheepfs.volume.mapping import replace_map, seal_map
+from sheepfs.volume.mapping import prepare_seal, replace_map, seal_map
 from sheepfs.volume.together import ALONE, Together
 from sheepfs.volume.volume import Volume
 
@@ -124,50 +124,64 @@ class Snapshots:
 
         await self._transactions.capture(volume, publish)
 
-    async def rollback(self, volume: Volume, snapshot: SnapshotRecord, keep_as: str = "") -> None:
-        """Roll the VDI back to the snapshot; what was written since is gone.
-
-        Args:
-            keep_as: a new snapshot of this tag takes over the VDI's map, in the same transaction.
-
-        Raises: HeldElsewhereError, SheepError.
-        """
+    async def rollback(
+        self,
+        volume: Volume,
+        snapshot: SnapshotRecord,
+        keep_as: str = "",
+        keep_s: float = 0,
+        is_undo: bool = False,
+    ) -> int:
+        """Roll the VDI back to the snapshot, in one transaction; see `Cluster.rollback`."""
         await volume.borrow()
-        catalog, record = self._catalog, volume.record
+        catalog, vdi, old_family = self._catalog, volume.record.id, volume.record.family
+        # A `cp` may have moved the VDI to another family while it was empty.
+        family = snapshot.family if snapshot.maps else old_family
+        keeps = bool(keep_as) or keep_s > 0
         kept: SnapshotRecord | None = None
+        if keeps:
+            await volume.as_holder(prepare_seal)
         async with self._transactions.new_layers() as layers:
             copies = copies_of(snapshot.map)
-            target, layer = await layers.make(record.id, record.family, copies, 2, snapshot.size)
+            target, layer = await layers.make(vdi, family, copies, 2, snapshot.size)
 
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
-                if keep_as:
-                    sealed, ident = await seal_map(held), await catalog.vdis.new_id()
-                    kept = _frozen(record, sealed, ident, record.mode & 0o444)
-                    attributes = AS_USUAL.attributes_after(kept.attributes)
-                    kept = dataclasses.replace(kept, attributes=attributes)
+                kept = await self._sealed(volume.record, held) if keeps else None
                 await copy_maps(replicator, snapshot.map, target, snapshot.maps)
                 await replicator.unflushed.make_durable()
 
             async def more(draft: Draft) -> None:
-                await catalog.claims.check_not_open(volume.name, record.id)
+                await catalog.claims.check_not_open(volume.name, vdi)
                 await catalog.layers.finish(target, draft)
                 await catalog.layers.finish(layer, draft)
-                # If it was deleted during the copy, reclaim may have freed its objects.
-                await catalog.snapshots.demand(snapshot, draft)
-                draft.put(catalog.keys.reclaim_family(record.family))
-                if kept is not None:
+                # If it was purged during the copy, reclaim may have freed its objects.
+                if is_undo:
+                    await catalog.trash.remove(snapshot.id, draft)
+                else:
+                    await catalog.snapshots.demand(snapshot, draft)
+                draft.put(catalog.keys.reclaim_family(old_family))
+                if kept is not None and keep_as:
                     await catalog.snapshots.add(keep_as, kept, draft)
+                elif kept is not None:
+                    catalog.trash.put_replaced(volume.name, kept, keep_s, draft)
 
             def rolled_back(old: VdiRecord) -> VdiRecord:
                 return dataclasses.replace(
                     old, layer=layer, next=0, map=target, maps=snapshot.maps, size=snapshot.size,
-                    copies=snapshot.copies, allocated=snapshot.allocated, parent=snapshot.id,
-                    modified=time.time(),
+                    copies=snapshot.copies, allocated=snapshot.allocated, family=family,
+                    parent=snapshot.parent if is_undo else snapshot.id, modified=time.time(),
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)
             await volume.as_holder(lambda held: replace_map(held, partial(make, held), commit))
+        return kept.id if kept else 0
+
+    async def _sealed(self, vdi: VdiRecord, held: Attached) -> SnapshotRecord:
+        """Return the record of a snapshot that takes over a map which is being replaced."""
+        sealed, ident = await seal_map(held), await self._catalog.vdis.new_id()
+        kept = _frozen(vdi, sealed, ident, vdi.mode & 0o444)
+        return dataclasses.replace(kept, attributes=AS_USUAL.attributes_after(kept.attributes))
 
     # -- of a snapshot ------------------------------------------------------------------------
 

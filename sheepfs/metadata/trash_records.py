@@ -43,6 +43,24 @@ def _parse(kv: KeyValue) -> tuple[TrashRecord, int]:
     return TrashRecord.decode(kv.value), kv.mod_revision
 
 
+def rollback_tag(item: int) -> str:
+    """Return the tag under which the trash keeps what a rollback has replaced."""
+    return f"before-rollback-{item}"
+
+
+def replaced_by_rollback(item: TrashRecord) -> SnapshotRecord | None:
+    """Return what a rollback has put into the trash; None for any other item.
+
+    It is a snapshot that was deleted at the instant of its creation, so older programs need no new
+    field. Once it has been restored as a snapshot, it is an ordinary one, also if deleted again.
+    """
+    if item.tag == rollback_tag(item.id):
+        with suppress(ProtocolError):
+            record = SnapshotRecord.decode(item.record.encode())
+            return record if record.created == item.deleted else None
+    return None
+
+
 class TrashRecords:
     """Keeps, restores and purges deleted items."""
 
@@ -87,7 +105,23 @@ class TrashRecords:
         if keep_s <= 0:
             draft.put(self._keys.reclaim_family(record.family))
             return
+        self._put(name, tag, record, self._records.clock(), keep_s, draft)
+
+    def put_replaced(self, name: str, record: SnapshotRecord, keep_s: float, draft: Draft) -> None:
+        """Keep a VDI's former contents, in the transaction of its rollback."""
         now = self._records.clock()
+        record = dataclasses.replace(record, created=now)
+        self._put(name, rollback_tag(record.id), record, now, keep_s, draft)
+
+    def _put(
+        self,
+        name: str,
+        tag: str,
+        record: VdiRecord | SnapshotRecord,
+        now: float,
+        keep_s: float,
+        draft: Draft,
+    ) -> None:
         content = record.encode().decode()
         draft.put(
             self._keys.trashed(record.id),
@@ -232,17 +266,17 @@ class TrashRecords:
         Raises:
             VdiNotFoundError: it is not there (any more).
         """
+        return await self._records.commit(lambda draft: self.remove(item, draft, revision))
 
-        async def decide(draft: Draft) -> TrashRecord:
-            found = await draft.read(self._keys.trashed(item))
-            if found is None or revision not in (None, found.mod_revision):
-                raise VdiNotFoundError(f"there is nothing with id {item} in the trash")
-            trashed = TrashRecord.decode(found.value)
-            draft.delete(found.key)
-            draft.put(self._keys.reclaim_family(trashed.family))
-            return trashed
-
-        return await self._records.commit(decide)
+    async def remove(self, item: int, draft: Draft, revision: int | None = None) -> TrashRecord:
+        """Do `purge` in a transaction."""
+        found = await draft.read(self._keys.trashed(item))
+        if found is None or revision not in (None, found.mod_revision):
+            raise VdiNotFoundError(f"there is nothing with id {item} in the trash")
+        trashed = TrashRecord.decode(found.value)
+        draft.delete(found.key)
+        draft.put(self._keys.reclaim_family(trashed.family))
+        return trashed
 
     async def purge_all(self) -> list[TrashRecord]:
         """Purge all that is there now. Returns what was purged."""

@@ -40,6 +40,7 @@ Progress = Callable[[int, int], None]
 """Called periodically with (objects done, total objects)."""
 
 PARALLEL_COPIES = 8
+CLEAR_END_S = 10.0
 
 
 async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
@@ -64,6 +65,15 @@ async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
         # Frozen objects were equal on all members when they were frozen.
         held.replicator.is_resynced = True
         held.crash_resync.stop()
+
+
+async def prepare_seal(held: Attached) -> None:
+    """Wait until what a dead holder wrote beyond the VDI's end is gone, before `replace_map`.
+
+    Damage can prevent that for good, and must not hold up the rollback that repairs it.
+    """
+    with trio.move_on_after(CLEAR_END_S), suppress(CorruptError):
+        await held.crash_resync.wait(held.crash_resync.end_is_clear)
 
 
 async def seal_map(held: Attached) -> Captured:

@@ -170,6 +170,8 @@ class Workload:
         async with self.oracle.deleting(f"what {DB} has written since {snapshot.tag}"):
             await self._wait_released(DB)
             await snapshots.rollback(self._client, DB, snapshot.id)
+            (kept,) = [each for each in await trash.list_all(self._client) if each.rollback_of]
+            self.oracle.trash[kept.name] = self._images[DB]
             self._images[DB] = self._images[snapshot.name].copy()
         self._counts["rollbacks"] += 1
         self._db = await self._site.open(DB, os.O_RDWR)

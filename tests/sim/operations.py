@@ -18,6 +18,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import snapshot_file, split_name
+from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
@@ -255,9 +256,13 @@ class Operations:
         if snapshots:
             file = self._rng.choice(snapshots)
             record = (await self.cluster.catalog.snapshots.get(*split_name(file))).record
+            vdi, before = await self._id(name), self.state[name]
+            keep_s = self._rng.choice((0, TRASH_KEEP_S, TRASH_KEEP_S))
             async with self._step() as after:
                 after[name] = after[file]
-                await self.cluster.rollback(await self._id(name), record)
+                kept = await self.cluster.rollback(vdi, record, keep_s=keep_s)
+            if kept:
+                self._deleted[kept] = before
 
     async def copy(self, name: str) -> None:
         """Copy a range, or all, to another VDI."""
@@ -331,10 +336,18 @@ class Operations:
             await self.cluster.delete(name)
 
     async def restore(self, name: str) -> None:
-        """Bring a VDI back that was deleted."""
-        trash = [item for item, _ in await self.cluster.catalog.trash.all() if not item.tag]
-        if trash:
-            item = self._rng.choice(trash)
+        """Bring a VDI back that was deleted, or undo a rollback."""
+        found = await self.cluster.catalog.trash.all()
+        trash = [item for item, _ in found if item.id in self._deleted]
+        if not trash:
+            return
+        item = self._rng.choice(trash)
+        if record := replaced_by_rollback(item):
+            if item.name in self.state:
+                async with self._step() as after:
+                    after[item.name] = self._deleted[item.id]
+                    await self.cluster.rollback(record.vdi, record, is_undo=True)
+        else:
             async with self._step() as after:
                 after[item.name] = self._deleted[item.id]
                 await self.cluster.catalog.trash.restore(item.id)

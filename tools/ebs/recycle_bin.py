@@ -28,6 +28,8 @@ async def _deleted(service: Service, kind: type[VdiRecord | SnapshotRecord]) -> 
     found = []
     for each in await trash.list_all(service.client):
         item = each.record
+        if each.rollback_of:
+            continue  # Restoring it would change a volume, which no EBS client expects.
         if not each.in_use and bool(item.tag) == (kind is SnapshotRecord):
             try:
                 found.append(_Deleted(item, kind.decode(item.record.encode())))

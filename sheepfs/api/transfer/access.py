@@ -295,9 +295,9 @@ class Access:
         await snapshots.create(self._client, found.vdi, tag, birth=Birth(attributes=wanted))
 
     async def rollback(self, name: str, tag: str) -> None:
-        """Roll a VDI that is not open back to a snapshot."""
+        """Roll a VDI that is not open back to a snapshot; nothing goes to the trash."""
         found = await self.find(name)
-        await snapshots.rollback(self._client, found.vdi, tag)
+        await snapshots.rollback(self._client, found.vdi, tag, keep_s=0)
 
     @asynccontextmanager
     async def open(self, name: str) -> AsyncIterator[OpenVolume]:

@@ -24,7 +24,7 @@ AREA = Area(
     Command(
         "restore",
         """
-        Restore a VDI or a snapshot.
+        Restore a VDI or a snapshot, or undo a rollback.
 
           sheepctl trash restore vm1
           sheepctl trash restore 17 --name vm1-old
@@ -32,6 +32,9 @@ AREA = Area(
 
         Choose another name if the old one is taken. A snapshot comes back even
         if its VDI is gone. You can read, clone and delete it.
+
+        VDI@before-rollback-ID goes back into its VDI, whose contents go into the
+        trash in turn. With --name VDI@TAG it becomes a snapshot instead.
         """,
         Argument("id", metavar="ID", help="id or name in `sheepctl trash list`", completer=IDS),
         Argument("--name", metavar="NAME", help="the new name"),

@@ -231,11 +231,12 @@ AREA = Area(
 
           sheepctl vdi rollback vm1 daily
 
-        You lose what was written since: take another snapshot first. All
-        snapshots stay.
+        What the VDI held stays in the trash for an hour: sheepctl trash restore
+        undoes the rollback. All snapshots stay. A VDI in use is refused.
         """,
         vdi(),
         Argument("tag", metavar="TAG", help="of the snapshot"),
+        flag("--now", "drop what it held for good, not into the trash", generation=2),
         *NAMING,
     ),
     Command(

@@ -36,6 +36,13 @@ async def trash_restore(arguments: Namespace) -> int:
         name = mount_name(name)
     async with open_client(arguments) as client:
         item = await trash.resolve(client, arguments.id)
+        if name is None and (undone := await trash.undo_rollback(client, item)):
+            return answer(
+                arguments,
+                {"id": item.id, "name": undone.vdi.name, "trash_id": undone.trash_id},
+                f"{undone.vdi.name} is as before its rollback:"
+                f" sheepctl trash restore {undone.trash_id} undoes this",
+            )
         restored = await trash.restore(client, item.id, name)
         if name is not None and item.kind == "vdi":
             await vdis.note_similar_name(client, restored)

@@ -365,11 +365,13 @@ async def vdi_clone(arguments: Namespace) -> int:
 
 async def vdi_rollback(arguments: Namespace) -> int:
     tag = arguments.tag.removesuffix(".raw")
+    keep_s = 0 if getattr(arguments, "now", False) else TRASH_KEEP_S
     async with open_client(arguments) as client:
         vdi = await find_vdi(client, arguments, arguments.name)
-        vdi = await snapshots.rollback(client, vdi.id, tag)
-    facts = {"name": vdi.name, "tag": tag, "size": vdi.size}
-    return answer(arguments, facts, f"{vdi.name} is as {snapshot_file(vdi.name, tag)} again")
+        done = await snapshots.rollback_with_undo(client, vdi.id, tag, keep_s)
+    facts = {"name": vdi.name, "tag": tag, "size": done.vdi.size, "trash_id": done.trash_id}
+    undo = f": sheepctl trash restore {done.trash_id} undoes this" if done.trash_id else ""
+    return answer(arguments, facts, f"{vdi.name} is as {snapshot_file(vdi.name, tag)} again{undo}")
 
 
 async def vdi_flatten(arguments: Namespace) -> int:

@@ -1,0 +1,113 @@
+"""A rollback keeps what it replaces in the trash."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from api.test_operations import MIB, code_of, read, simulated
+from sheepfs.api import snapshots, trash, vdis
+from sheepfs.api.open_vdi import open_vdi
+from sheepfs.callbacks import completion
+from sheepfs.core.errors import VdiNotFoundError
+
+
+async def write(client, offset, data):
+    async with open_vdi(client, "a", writable=True) as opened:
+        await opened.write(offset, data)
+
+
+async def rolled_back(client):
+    """Make a disk that was `new`, and is `old` again; return it as it was, and the trash's item."""
+    await vdis.create(client, "a", MIB)
+    await write(client, 0, b"old")
+    await snapshots.create(client, "a", "old")
+    await snapshots.create(client, "a", "later")
+    await write(client, 0, b"new")
+    await write(client, 8 * MIB, b"far")
+    before = await vdis.get(client, "a")
+    await snapshots.rollback(client, "a", "old")
+    (item,) = await trash.list_all(client)
+    return before, item
+
+
+async def reclaimed(client):
+    while await client.catalog.reclaim.all():
+        await trio.sleep(0.1)
+
+
+@simulated
+async def test_an_undo_outlasts_reclaim_and_can_be_undone(client, two):
+    before, item = await rolled_back(client)
+    assert (item.name, item.rollback_of) == (f"a@before-rollback-{item.id}", before.id)
+    with pytest.raises(VdiNotFoundError, match=f"give the id {item.id}"):
+        await trash.resolve(client, "a")
+    async with open_vdi(client, "a", writable=True) as opened:
+        await opened.write(3, b"er")
+        assert await code_of(trash.restore(client, item.id)) == "in_use"
+    await snapshots.delete(client, "a@old", keep_s=0)
+    await vdis.rename(client, "a", "b")
+    await reclaimed(client)
+    assert await trash.restore(client, item.id) == "b"
+    await reclaimed(client)
+    after = await vdis.get(client, "b")
+    assert (after.size, after.record.parent) == (before.size, before.record.parent)
+    assert await read(client, "b", 0, 4) + await read(client, "b", 8 * MIB, 3) == b"new\0far"
+    assert await code_of(trash.undo_rollback(client, item)) == "not_found"
+    (item,) = await trash.list_all(client)
+    await trash.restore(client, item.id)
+    assert await read(client, "b", 0, 5) == b"older"
+    await trash.purge_all(client)
+    await reclaimed(client)
+    assert before.record.layer not in await client.catalog.layers.all()
+    await snapshots.rollback(client, "b", "later", keep_s=0)
+    assert not await trash.list_all(client)
+
+
+@simulated
+async def test_once_restored_as_a_snapshot_it_never_changes_the_disk(client, two):
+    _, item = await rolled_back(client)
+    assert await client.catalog.trash.restore(item.id) == item.name  # As older programs do.
+    await snapshots.delete(client, item.id)
+    assert await trash.restore(client, item.id) == item.name
+    assert await read(client, item.id, 0, 3) + await read(client, "a", 0, 3) == b"newold"
+    for _ in range(2):
+        await snapshots.rollback(client, "a", item.id)
+    first, second = await trash.list_all(client)
+    assert await trash.restore(client, first.id, "a@kept") == "a@kept"
+    await vdis.delete(client, "a")
+    assert await trash.restore(client, second.id) == second.name
+    assert await read(client, first.id, 0, 3) + await read(client, second.id, 0, 3) == b"oldnew"
+
+
+@simulated
+async def test_an_undo_leads_back_from_the_family_of_a_copy(client, two):
+    made = await vdis.create(client, "a", MIB)
+    await snapshots.create(client, "a", "empty")
+    await write(client, 0, b"new")
+    done = await snapshots.rollback_with_undo(client, "a", "empty", 60)
+    async with two.other.opened(two.vdi) as source, two.other.opened(made.id) as target:
+        await two.other.copy_range(source, 0, target, 0, 4 * MIB)
+    assert (await vdis.get(client, "a")).record.family != made.record.family
+    await trash.restore(client, done.trash_id)
+    await trash.purge_all(client)
+    await reclaimed(client)
+    await write(client, 3, b"er")
+    assert await read(client, "a", 0, 5) == b"newer"
+
+
+@simulated
+async def test_what_a_lost_holder_had_flushed_is_kept(client, two):
+    await snapshots.create(client, two.vdi, "old")
+    await two.write(b"b")
+    await completion(partial(two.volume.write, 4096, b"c" * 4096))
+    two.isolate()
+    await vdis.unlock(client, two.vdi, force=True)
+    done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
+    assert await read(client, two.vdi, 0, 1) == b"a"
+    await trash.restore(client, done.trash_id)
+    assert await read(client, two.vdi, 0, 1) == b"b"
+    assert (await vdis.check(client, two.vdi, deep=True)).agree
+    two.volume.fence("its host is gone")
