@@ -17,7 +17,7 @@ from functools import partial
 
 import trio
 
-from sheepfs.api import snapshots
+from sheepfs.api import audit, snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.vdis import Ref, check_whole
 from sheepfs.callbacks import Completed, OperationError, completion
@@ -34,6 +34,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import check_vdi_size
 from sheepfs.core.wire import Buffer
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import for_each
 from sheepfs.volume.volume import Volume
 
@@ -81,7 +82,7 @@ async def _held(cluster: Cluster, volume: Volume) -> AsyncIterator[OpenVdi]:
         # A VM without locks holds its disk only from its first write, which would then fail.
         await cluster.catalog.claims.check_not_open(volume.name, vdi)
         await volume.attach()
-        opened = OpenVdi(volume, writable=True)
+        opened = OpenVdi(volume, writable=True, catalog=cluster.catalog)
         # The lock keeps others out; this also stops a rollback through this very connection.
         cluster.sharing.announce(vdi, writable=True, denies_writers=False)
         await cluster.sharing.wait_announced(vdi)
@@ -110,7 +111,10 @@ async def _release(opened: OpenVdi, volume: Volume) -> None:
 class OpenVdi:
     """An open disk or snapshot. Offsets and sizes are in bytes; calls take turns."""
 
-    def __init__(self, volume: AnyVolume, *, writable: bool) -> None:
+    def __init__(
+        self, volume: AnyVolume, *, writable: bool, catalog: Catalog | None = None
+    ) -> None:
+        self._catalog = catalog
         self._volume = volume
         self._held = volume.attached if writable and isinstance(volume, Volume) else None
         self._turn = trio.Lock()
@@ -174,7 +178,10 @@ class OpenVdi:
         """Shrink or grow the disk. Raises SheepError."""
         check_whole(size=size)
         async with self._call("resized", changes=True):
+            old = self._volume.size
             await self._volume.resize(size)
+        if self._catalog and old:
+            await audit.record_resize(self._catalog, self.name, self._volume.record.id, old, size)
 
     async def flush(self) -> None:
         """Make all that was written durable on every replica. Raises SheepError."""

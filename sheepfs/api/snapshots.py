@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api import disks, vdis
+from sheepfs.api import audit, disks, vdis
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
@@ -32,6 +32,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 from sheepfs.feedback import note
+from sheepfs.metadata import audit_events
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
@@ -350,6 +351,8 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
         if snapshot in (each.tag, each.record.id):
             async with client.connect() as cluster:
                 kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
+            change = audit_events.rolled_back(found.name, found.id, each.file)
+            await audit.record(client.catalog, change)
             return RolledBack(await vdis.get(client, found.id), kept or None)
     if isinstance(snapshot, str):
         raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")
@@ -371,6 +374,8 @@ async def delete(
             return await delete(client, snapshot, keep_s=keep_s)
         return None
     client.on_change()
+    change = audit_events.deleted(found.name, found.id, for_good=keep_s <= 0)
+    await audit.record(client.catalog, change)
     return Deleted(found.name, found.id)
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sheepfs.api import disks, vdis
+from sheepfs.api import audit, disks, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.names import mount_name
 from sheepfs.api.records import Deleted, RolledBack, TrashItem
 from sheepfs.api.text import printable
 from sheepfs.api.vdis import check_ref, check_text
 from sheepfs.core.errors import StillHeldError, UsageError, VdiNotFoundError
+from sheepfs.metadata import audit_events
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
 
 
@@ -96,6 +97,7 @@ async def undo_rollback(client: Client, item: TrashItem) -> RolledBack | None:
         return None
     async with client.connect() as cluster:
         kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
+    await audit.record(client.catalog, audit_events.rolled_back(vdi.name, vdi.id, item.name))
     return RolledBack(await vdis.get(client, vdi.id), kept)
 
 
@@ -104,12 +106,15 @@ async def purge(client: Client, items: Sequence[int | str]) -> list[Deleted]:
     found = {each.id: each for each in [await get(client, item) for item in items]}
     if used := [item.name for item in found.values() if item.in_use]:
         raise StillHeldError(f"{', '.join(used)}: in use; it moves to the trash once closed")
-    for number in found:
-        await client.catalog.trash.purge(number)
+    for each in found.values():
+        await client.catalog.trash.purge(each.id)
+        await audit.record(client.catalog, audit_events.purged(each.name, each.id))
     return [Deleted(item.name, item.id) for item in found.values()]
 
 
 async def purge_all(client: Client) -> list[Deleted]:
     """Delete for good all that is not in use."""
     purged = await client.catalog.trash.purge_all()
-    return [Deleted(disks.trashed_file(item), item.id) for item in purged]
+    gone = [Deleted(disks.trashed_file(item), item.id) for item in purged]
+    await audit.record(client.catalog, *(audit_events.purged(each.name, each.id) for each in gone))
+    return gone

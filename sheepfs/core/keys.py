@@ -83,7 +83,7 @@ class Keys:
             *(self.layers, self.trash, self.snapshots, self.retired, self.requests, self.building),
             *(self.reclaim, self.reserved, self.pools, self.events),
             *(self.freezers, self.freeze_requests, self.frozen),
-            *map(self.counter, ("vdi", "layer", "event")),
+            *map(self.counter, ("vdi", "layer", "event", "audit")),
         )
 
     def node(self, node: int) -> str:
@@ -207,6 +207,10 @@ class Keys:
         """Key of a slot in the ring buffer of events."""
         return f"{self.events}{place}"
 
+    def audit_event(self, place: int) -> str:
+        """Key of a slot in the ring buffer of users' changes; older programs list these too."""
+        return f"{self.events}audit/{place}"
+
     def curve_point(self, span: str, place: int) -> str:
         """Key of a slot in a span's ring buffer of points."""
         return f"{self.curves}{span}/{place}"
@@ -220,5 +224,5 @@ class Keys:
         return f"{self.reserved}{item}"
 
     def counter(self, what: str) -> str:
-        """Key of the last number given out: `node`, `vdi`, `layer` or `event`."""
+        """Key of the last number given out: `node`, `vdi`, `layer`, `event` or `audit`."""
         return self.counters + what

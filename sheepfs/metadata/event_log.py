@@ -3,6 +3,7 @@
 Always holds:
 - Events come from the programs' logs: any line whose `event` field is in `KEPT`.
 - etcd keeps the last `CAPACITY` events: each new one takes the place of the oldest.
+- Users' changes (`AUDITED`) have a ring and a buffer of their own, so they displace no failure.
 - Logging never waits for etcd. While it is unreachable, the last `WAITING` events are buffered.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -18,12 +19,13 @@ import trio
 
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
+from sheepfs.metadata.audit_events import AUDITED
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 
-KEPT = frozenset(
+KEPT = AUDITED | frozenset(
     (
         *("started", "stopping", "address-changed", "mounted", "unmounting"),
         *("node", "full", "share", "accepted-loss"),
@@ -31,7 +33,6 @@ KEPT = frozenset(
         *("disk-read-errors", "stands-still"),
         *("recovery-begun", "recovery-ended"),
         *("fenced", "lost-writes", "stalled", "goes-on"),
-        "console",
     )
 )
 CAPACITY = 1000
@@ -42,6 +43,12 @@ ALIKE = 10
 GATHER_S = 1.0
 RETRY_S = 5.0
 LAST_WORDS_S = 1.0
+
+
+def position(event: EventRecord) -> tuple[int, int]:
+    """Return what orders the events of both rings, and tells them apart."""
+    audit = event.details.get("audit", "")
+    return event.number, int(audit) if audit.isdecimal() else 0
 
 
 class EventRecords:
@@ -65,12 +72,28 @@ class EventRecords:
 
         await self._records.commit(decide)
 
+    async def add_audit(self, events: Sequence[EventRecord]) -> None:
+        """Do as `add` for users' changes.
+
+        They repeat the last other event's number: taking one would skip a slot of that ring.
+        """
+        keys = self._records.keys
+
+        async def decide(draft: Draft) -> None:
+            last = await draft.last_number(keys.counter("event"))
+            first = await draft.next_number(keys.counter("audit"), len(events))
+            for audit, event in enumerate(events, first):
+                stored = replace(event, number=last, details={**event.details, "audit": str(audit)})
+                draft.put(keys.audit_event(audit % CAPACITY), stored)
+
+        await self._records.commit(decide)
+
     async def list(self) -> list[EventRecord]:
         """Return all that are kept, oldest first."""
         found = await self._records.read_all(
             self._records.keys.events, lambda kv: EventRecord.decode(kv.value)
         )
-        return sorted(found, key=lambda event: event.number)
+        return sorted(found, key=position)
 
 
 class EventLog(logging.Handler):
@@ -81,6 +104,7 @@ class EventLog(logging.Handler):
         self._events = EventRecords(records)
         self._source = source
         self._waiting: deque[EventRecord] = deque(maxlen=WAITING)
+        self._audited: deque[EventRecord] = deque(maxlen=CAPACITY)
         self._arrived = trio.Event()
         self._token = trio.lowlevel.current_trio_token()
 
@@ -92,7 +116,7 @@ class EventLog(logging.Handler):
             return
         details = {name: str(value) for name, value in values.items()}
         level = record.levelname.lower()
-        self._waiting.append(
+        (self._audited if event in AUDITED else self._waiting).append(
             EventRecord(0, record.created, self._source, event, level, record.getMessage(), details)
         )
         with suppress(trio.RunFinishedError):
@@ -113,16 +137,20 @@ class EventLog(logging.Handler):
 
     async def store(self) -> None:
         """Store pending events. On SheepError they stay pending, and may be stored twice."""
-        events = []
-        while self._waiting:
-            events.append(self._waiting.popleft())
-        if not events:
-            return
+        await _drain(self._waiting, lambda events: self._events.add(_without_floods(events)))
+        await _drain(self._audited, self._events.add_audit)
+
+
+async def _drain(
+    waiting: deque[EventRecord], add: Callable[[Sequence[EventRecord]], Awaitable[None]]
+) -> None:
+    for _ in range(0, len(waiting), WAITING):
+        events = [waiting.popleft() for _ in range(min(len(waiting), WAITING))]
         try:
-            await self._events.add(_without_floods(events))
+            await add(events)
         except SheepError:
-            room = WAITING - len(self._waiting)
-            self._waiting.extendleft(reversed(events[-room:] if room else []))
+            room = (waiting.maxlen or 0) - len(waiting)
+            waiting.extendleft(reversed(events[-room:] if room else []))
             raise
 
 

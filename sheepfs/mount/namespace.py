@@ -30,6 +30,8 @@ from sheepfs.core.backend import Attributes, Namespace
 from sheepfs.core.errors import UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.core.names import MAX_ATTRIBUTES_BYTES, MAX_NAME_BYTES
+from sheepfs.metadata import audit_events
+from sheepfs.monitoring import logs
 from sheepfs.mount.handles import Handle, Handles, code_of
 
 log = logging.getLogger(__name__)
@@ -107,6 +109,13 @@ def _interruptible(arguments: Sequence[object]) -> AbstractContextManager[None]:
 
 def _refuse(code: int) -> pyfuse3.FUSEError:
     return pyfuse3.FUSEError(code)
+
+
+def _audit(change: audit_events.Change, ctx: pyfuse3.RequestContext) -> None:
+    # Looking up a user's name may wait for the network, and all disks with it.
+    user = f"uid {ctx.uid}" if ctx.uid else "root"
+    extra = logs.fields(event=change.event, **change.details(user))
+    log.info("%s %s", user, change.text, extra=extra)
 
 
 def _text(raw: bytes) -> str:
@@ -233,7 +242,7 @@ class Directory(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         """Truncate or grow, chmod, chown, touch."""
         if fields.update_size:
-            await self._resize(inode, attr.st_size, fh)
+            await self._resize(inode, attr.st_size, fh, ctx)
         changes = (
             stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             attr.st_uid if fields.update_uid else None,
@@ -254,24 +263,31 @@ class Directory(pyfuse3.Operations):
             return self._entry(await self._namespace.set_attributes(inode, *changes))
         return await self.getattr(inode, ctx)
 
-    async def _resize(self, inode: int, size: int, fh: int | None) -> None:
+    async def _resize(
+        self, inode: int, size: int, fh: int | None, ctx: pyfuse3.RequestContext
+    ) -> None:
         if size > MAX_VDI_SIZE:
             raise _refuse(errno.EFBIG)
         if fh is not None:
-            await self._resize_open(self.handles.get(fh), size, asks=True)
+            await self._resize_open(self.handles.get(fh), size, ctx, asks=True)
             return
         handle = await self.handles.open(inode, os.O_RDWR)
         try:
-            await self._resize_open(handle, size)
+            await self._resize_open(handle, size, ctx)
         finally:
             # Closed by a task of its own: this one may have been interrupted.
             self.handles.release(handle.fh)
         await self.handles.wait_closed(inode)
 
-    async def _resize_open(self, handle: Handle, size: int, *, asks: bool = False) -> None:
+    async def _resize_open(
+        self, handle: Handle, size: int, ctx: pyfuse3.RequestContext, *, asks: bool = False
+    ) -> None:
         """`asks`: for a hand-over. `cp` or `>` onto the disk of an idle VM must not get one."""
         async with self.handles.changing(handle, asks=asks, is_durable=True) as volume:
+            old = volume.attributes()
             await volume.resize(size)
+        if old.size not in (0, size):  # Every new file begins empty.
+            _audit(audit_events.resized(old.name, old.id, old.size, size), ctx)
 
     @_replies
     async def statfs(self, ctx: pyfuse3.RequestContext) -> pyfuse3.StatvfsData:
@@ -349,9 +365,9 @@ class Directory(pyfuse3.Operations):
         if flags & os.O_TRUNC:
             try:
                 if handle.writable:
-                    await self._resize_open(handle, 0)
+                    await self._resize_open(handle, 0, ctx)
                 else:
-                    await self._resize(inode, 0, None)
+                    await self._resize(inode, 0, None, ctx)
             except BaseException:
                 self.handles.release(handle.fh)
                 raise
@@ -422,18 +438,20 @@ class Directory(pyfuse3.Operations):
 
     # -- rename and delete ----------------------------------------------------------------------
 
-    async def _wait_closed(self, name: str) -> None:
+    async def _wait_closed(self, name: str) -> Attributes:
         """Wait until a file that was just closed is released, so that it is not in use."""
-        vdi = (await self._namespace.lookup(name)).id
-        if not self.handles.is_open(vdi):
-            await self.handles.wait_closed(vdi)
+        found = await self._namespace.lookup(name)
+        if not self.handles.is_open(found.id):
+            await self.handles.wait_closed(found.id)
+        return found
 
     @_replies
     async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         """Delete a file or link."""
         path = await self._path(parent_inode, name)
-        await self._wait_closed(path)
+        found = await self._wait_closed(path)
         await self._namespace.delete(path)
+        _audit(audit_events.deleted(path, found.id), ctx)
 
     @_replies
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
@@ -461,7 +479,7 @@ class Directory(pyfuse3.Operations):
         replace = not flags & pyfuse3.RENAME_NOREPLACE
         if replace:
             try:
-                await self._wait_closed(new)
+                replaced = await self._wait_closed(new)
             except VdiNotFoundError:
                 replace = False
         try:
@@ -471,6 +489,8 @@ class Directory(pyfuse3.Operations):
                 # mv(1) takes EINVAL for a move of a directory into itself, and says so.
                 raise _refuse(errno.EPERM) from error
             raise
+        if replace:
+            _audit(audit_events.deleted(new, replaced.id), ctx)
 
     # -- listing --------------------------------------------------------------------------------
 

@@ -109,3 +109,14 @@ async def test_an_etcd_that_hangs_does_not_hold_up_the_end(
         fake_etcd.partition(silent=True)
         log.info("stopping", extra=fields(event="stopping"))
     assert trio.current_time() - began <= event_log.LAST_WORDS_S
+
+
+async def test_changes_displace_no_failure_and_keep_their_order(records, autojump_clock):
+    async with events_kept(records, "mount"):
+        log.warning("before", extra=fields(event="fenced"))
+        for number in range(1200):
+            log.info("%d", number, extra=fields(event="deleted"))
+            if number % 400 == 399:
+                await trio.sleep(2)
+        log.warning("after", extra=fields(event="fenced"))
+    assert await texts(records) == ["before", *map(str, range(200, 1200)), "after"]

@@ -53,6 +53,7 @@ from console.outlook import Outlook
 from console.pictures import Pictures
 from console.transfers import Transfers
 from console.uploads import Uploads
+from sheepfs.api import audit
 from sheepfs.api.analysis.history import pace
 from sheepfs.api.disks import say_cold_policy
 from sheepfs.api.schedules.manage import host_zone
@@ -507,7 +508,8 @@ class Web:
         try:
             form = await read_form(request)
             demand_right(form.get("token", ""), login)
-            with trio.fail_after(CHANGE_S):
+            # `tell` records every change of the console, in its own words.
+            with trio.fail_after(CHANGE_S), audit.acting_for(None):
                 done = await change(form)
             if isinstance(done, Later):
                 self._jobs.start(login.name, done)

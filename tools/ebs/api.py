@@ -26,6 +26,7 @@ from ebs.model import Model, load
 from ebs.query import parse_form, serialize, serialize_sts
 from ebs.resources import Call, Service
 from ebs.signature import Claim, Request, claim_of, verify
+from sheepfs.api import audit
 from sheepfs.core.errors import SheepError
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import fields
@@ -149,7 +150,8 @@ class Api:
                 f"You are not authorized to perform this operation: the key {claim.key} may only"
                 " read",
             )
-        result = await action.handler(self._service, call)
+        with audit.acting_for(f"key {(key and key.name) or claim.key}"):
+            result = await action.handler(self._service, call)
         if not action.writes:
             call.checked()
         elif action.is_logged:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.api import snapshots
+from sheepfs.api import audit, snapshots
 from sheepfs.api.backups.checkpoints import Checkpoint
 from sheepfs.api.backups.filling import fill
 from sheepfs.api.backups.index import SEGMENT_BYTES
@@ -48,6 +48,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import INTERNAL, check_tag, check_vdi_name
 from sheepfs.feedback import note
+from sheepfs.metadata import audit_events
 from sheepfs.units import format_size
 
 UPDATED = switching.UPDATED
@@ -177,11 +178,14 @@ async def update(
                     raise await _refusal(access, repository, disk, point)
                 keep_as = await free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
             data = await _switch(access, repository, disk, point, keep_as, deep)
+        if overwrite:
+            change = audit_events.rolled_back(disk.name, disk.vdi, f"the backup of {point}")
+            await audit.record(client.catalog, change)
         if is_replaced:
             await access.annotate(await access.find(disk.name, keep_as), {_REPLACED: "1"})
         for old in () if overwrite else local:
             if UPDATED in old.attributes or (is_replaced and _REPLACED in old.attributes):
-                with suppress(SnapshotProtectedError):
+                with suppress(SnapshotProtectedError), audit.unrecorded():
                     await snapshots.delete(client, old.snapshot, missing_ok=True)
     return Restored(point, name, data)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from sheepfs.api import snapshots
+from sheepfs.api import audit, snapshots
 from sheepfs.api.backups import history, in_use, targets
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
 from sheepfs.api.backups.points import Point, versions_of
@@ -88,14 +88,18 @@ async def run(
         try:
             done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
         except BaseException:
-            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+            with (
+                trio.move_on_after(_CLEAN_UP_S, shield=True),
+                suppress(SheepError),
+                audit.unrecorded(),
+            ):
                 await snapshots.delete(client, taken.id, keep_s=0)
             raise
         for old in await snapshots.list_all(client, found.id):
             if old.id < taken.id and old.record.attributes.get(TAKEN_FOR) == repository.name:
                 if await in_use.is_marked(client.catalog, old.id):
                     continue
-                with suppress(SnapshotProtectedError):
+                with suppress(SnapshotProtectedError), audit.unrecorded():
                     await snapshots.delete(client, old.id, missing_ok=True)
     return done
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import audit, snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.ebs.records import PENDING, PendingFacts, facts_of
 from sheepfs.cluster.birth import ORIGIN, Birth
@@ -174,7 +174,8 @@ class PendingSnapshots:
             if not await self._is_made(pending):
                 found = pending.record.attributes
                 attributes = {k: v for k, v in found.items() if k not in (PENDING, ORIGIN)}
-                await vdis.resize(self._client, vdi, facts.size, shrink=True)
+                with audit.unrecorded():
+                    await vdis.resize(self._client, vdi, facts.size, shrink=True)
                 tag, birth = self._ids.snapshot(facts.snapshot), Birth(facts.snapshot, attributes)
                 await snapshots.create(self._client, vdi, tag, birth=birth)
         except (VdiNotFoundError, VdiExistsError) as error:
@@ -204,7 +205,8 @@ class PendingSnapshots:
 
     async def _delete(self, pending: Pending) -> None:
         try:
-            await vdis.delete(self._client, pending.record.id, keep_s=0, missing_ok=True)
+            with audit.unrecorded():
+                await vdis.delete(self._client, pending.record.id, keep_s=0, missing_ok=True)
         except HeldElsewhereError as error:
             log.info("%s will be deleted later: %s", pending.name, error)
 

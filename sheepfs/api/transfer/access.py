@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import trio
 
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import audit, snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
@@ -259,7 +259,8 @@ class Access:
     async def delete(self, name: str) -> None:
         """Delete a VDI and all its snapshots at once: nothing goes to the trash."""
         found = await self.find(name)
-        await vdis.delete(self._client, found.vdi, keep_s=0, with_snapshots=True)
+        with audit.unrecorded():
+            await vdis.delete(self._client, found.vdi, keep_s=0, with_snapshots=True)
 
     @asynccontextmanager
     async def unlinked(self, name: str, volume: OpenVolume) -> AsyncIterator[None]:

@@ -15,7 +15,8 @@ AREA = Command(
 
     Nodes and mounts report events: they start and stop, a node is voted out, a
     disk fails, hangs or fills up, recovery begins and ends, a VDI stalls. The
-    cluster keeps the last 1,000. The programs' logs have more detail.
+    cluster keeps the last 1,000, and apart from them the last 1,000 changes:
+    who deleted, resized or rolled back what. The programs' logs have more.
     """,
     Argument(
         "--since",
