@@ -395,7 +395,7 @@ class Vdi(VdiInfo):
         return self._changed(vdis.flatten)
 
     def rollback(self, snapshot: Ref, *, now: bool = False) -> Vdi:
-        """Roll it back to a snapshot, given by its tag or its id; `now` skips the trash."""
+        """Roll it back to a snapshot, given by its tag, name or id; `now` skips the trash."""
         return self._changed(snapshots.rollback, snapshot, keep_s=0 if now else TRASH_KEEP_S)
 
     def space(self) -> SpaceUsed | None:
@@ -529,7 +529,7 @@ class Snapshot(SnapshotInfo):
         from sheepfs.api.transfer.backup import backup
 
         now = self.refresh()
-        base = None if since is None else f"{now.vdi_name}@{since}"
+        base = since if since is None or "@" in since else f"{now.vdi_name}@{since}"
         work = partial(backup, since=base, compress=compress, force=force)
         return self._connection._run(transfer, work, now.name, os.fspath(file))
 

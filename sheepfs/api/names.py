@@ -44,6 +44,20 @@ def snapshot_name(text: str) -> tuple[str, str]:
     return name, tag
 
 
+def tag_in(text: str, vdi_name: str) -> str:
+    """Return the tag where the VDI is known already: of `daily`, `@daily` or `vm1@daily.raw`.
+
+    Raises:
+        UsageError: it names another VDI.
+    """
+    if "@" not in text:
+        return text
+    name, tag = split_name(text)
+    if not text.startswith("@") and vdi_name not in candidates(name):
+        raise UsageError(f"{printable(text)} is not a snapshot of {printable(vdi_name)}")
+    return tag
+
+
 def check_snapshot_names(texts: Iterable[str]) -> None:
     """Refuse anything but snapshot names, before contacting the cluster (UsageError)."""
     for text in texts:

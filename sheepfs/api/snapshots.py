@@ -17,11 +17,12 @@ from sheepfs.api import audit, disks, vdis
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
-from sheepfs.api.names import find_snapshot, snapshot_name
+from sheepfs.api.names import find_snapshot, snapshot_name, tag_in
 from sheepfs.api.records import Deleted, RolledBack, SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.core.ebs_ids import SNAPSHOT, is_id
 from sheepfs.core.errors import (
     ConflictError,
     SheepError,
@@ -66,6 +67,28 @@ def _parts(text: str) -> tuple[str, str]:
 async def resolve(client: Client, text: str) -> SnapshotInfo:
     """Return a snapshot by a name as people type it: `vm1@daily` or `snap-0…`."""
     return await _described(client, await find_snapshot(client.catalog, text))
+
+
+async def resolve_either(client: Client, text: str) -> VdiInfo | SnapshotInfo:
+    """Return a disk or a snapshot by a name as people type it; a disk's name beats an id."""
+    if "@" not in text:
+        try:
+            return await vdis.resolve(client, text)
+        except VdiNotFoundError:
+            if not is_id(text, SNAPSHOT):
+                raise
+    return await resolve(client, text)
+
+
+async def resolve_of(client: Client, vdi_name: str, text: str) -> SnapshotInfo:
+    """Return a snapshot of a given disk by its tag, or by any of its names."""
+    tag = tag_in(text, vdi_name).removesuffix(".raw")
+    try:
+        return await _described(client, await client.catalog.snapshots.get(vdi_name, tag))
+    except SnapshotNotFoundError:
+        if is_id(text, SNAPSHOT) and (found := await resolve(client, text)).vdi_name == vdi_name:
+            return found
+        raise
 
 
 async def _described(client: Client, found: Snapshot) -> SnapshotInfo:
@@ -332,7 +355,7 @@ async def clone(
 async def rollback(
     client: Client, vdi: Ref, snapshot: Ref, *, keep_s: float = TRASH_KEEP_S
 ) -> VdiInfo:
-    """Roll a disk back to one of its snapshots, given by its tag or its id.
+    """Roll a disk back to one of its snapshots, given by its tag, name or id.
 
     Args:
         keep_s: how long `trash.restore` can undo it; 0: not at all.
@@ -347,6 +370,8 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
     """Do `rollback`, and also return which item of the trash undoes it."""
     vdis.check_ref(snapshot)
     found = await vdis.get(client, vdi)
+    if isinstance(snapshot, str):
+        snapshot = tag_in(snapshot, found.name)
     for each in await client.catalog.snapshots.of(found.id):
         if snapshot in (each.tag, each.record.id):
             async with client.connect() as cluster:

@@ -40,6 +40,10 @@ async def resolve(client: Client, text: str) -> TrashItem:
     found = [each for each in items if str(each.id) == text]
     names = (text, mount_name(text))
     found = found or [each for each in items if each.name in names]
+    ids = client.session.ids
+    found = found or [
+        each for each in items if text == (ids.snapshot if each.record.tag else ids.volume)(each.id)
+    ]
     rollbacks = [each for each in items if each.rollback_of and each.record.name in names]
     if rollbacks and not found:
         # Not taken for it: repeating the restore of a deleted disk must not change its contents.

@@ -105,8 +105,8 @@ def test_every_command_has_its_function_in_a_module_of_its_name() -> None:
 
 
 def test_every_command_explains_itself_with_an_example() -> None:
-    for path, parser in commands(build_parser()):
-        name = "sheepctl " + " ".join(path).replace("patience", "flapping")
+    for _, parser in commands(build_parser()):
+        name = parser.prog
         assert f"\n  {name}" in parser.format_help() or f'"$({name}' in parser.format_help()
 
 

@@ -17,6 +17,7 @@ from typing import Self
 from sheepfs.api.names import candidates
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.core.ebs_ids import SNAPSHOT, Ids, is_id
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import split_name
 from sheepfs.feedback import note
@@ -202,6 +203,8 @@ def _choose(
     chosen = []
     for text in texts:
         fitting = [point for point in early if point.id == text]
+        if is_id(text, SNAPSHOT):
+            fitting = [one for one in early if Ids(one.cluster).snapshot(one.snapshot) == text]
         if not fitting:
             name, tag = split_name(text)
             name = disk_name(points, name)

@@ -44,6 +44,7 @@ from sheepfs.core.names import (
     full_name,
     size_of,
     snapshot_file,
+    split_name,
     user_attributes,
 )
 from sheepfs.core.records import RetiredRecord, SnapshotRecord
@@ -129,6 +130,12 @@ class Access:
             return _found(await vdis.get(self._client, name))
         except UsageError as error:  # Callers rely on this class, and on its exit status.
             raise VdiNotFoundError(str(error)) from error
+
+    async def resolve(self, text: str) -> ImageInfo:
+        """Find a VDI or a snapshot by any of its names. Raises VdiNotFoundError."""
+        if self.exact_names or "@" in text:
+            return await self.find(*split_name(text))
+        return _found(await snapshots.resolve_either(self._client, text))
 
     async def find_again(self, found: ImageInfo) -> ImageInfo:
         """Return a VDI as it is now, under whatever name. Raises VdiNotFoundError."""

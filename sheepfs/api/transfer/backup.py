@@ -64,6 +64,7 @@ from sheepfs.api.transfer.switching import NewState, replacement, settle
 from sheepfs.api.transfer.verification import Unreadable
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.backend import OpenVolume
+from sheepfs.core.ebs_ids import SNAPSHOT, is_id
 from sheepfs.core.errors import CorruptError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.names import check_tag, split_name
@@ -119,7 +120,7 @@ async def backup(
         VdiNotFoundError, UsageError, SheepError: no file was made.
     """
     found = await _find_snapshot(access, source)
-    base = await _find_snapshot(access, since) if since is not None else None
+    base = await _find_base_snapshot(access, found, since) if since is not None else None
     if base is not None and (base.vdi != found.vdi or base.snapshot == found.snapshot):
         raise UsageError(f"--since {base}: this is not another snapshot of {found.name}")
     header = await _header(access, found, base, data_only)
@@ -186,10 +187,17 @@ async def _header(
 
 
 async def _find_snapshot(access: Access, text: str) -> ImageInfo:
-    name, tag = split_name(text)
-    if not tag:
-        raise UsageError(f"{text} names no snapshot: give NAME@TAG")
-    return await access.find(name, tag)
+    if ("@" in text or is_id(text, SNAPSHOT)) and (found := await access.resolve(text)).tag:
+        return found
+    raise UsageError(f"{text} names no snapshot: give NAME@TAG")
+
+
+async def _find_base_snapshot(access: Access, newer: ImageInfo, text: str) -> ImageInfo:
+    """As with `zfs send -i`, a tag alone is one of the same VDI."""
+    for each in await access.snapshots(newer):
+        if each.tag == text.removeprefix("@"):
+            return each
+    return await _find_snapshot(access, newer.name + text if text.startswith("@") else text)
 
 
 @asynccontextmanager

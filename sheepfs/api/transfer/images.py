@@ -47,7 +47,7 @@ from sheepfs.api.transfer.opening import with_access
 from sheepfs.api.transfer.qemu import require, write_image
 from sheepfs.api.transfer.sources import Piece as Piece
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError, VdiNotFoundError
-from sheepfs.core.names import check_copies, check_vdi_size, split_name
+from sheepfs.core.names import check_copies, check_vdi_size
 from sheepfs.core.wire import Buffer
 from sheepfs.feedback import Moved, note, progress
 from sheepfs.tasks import in_order
@@ -292,9 +292,8 @@ async def export_image(
         check_target(file, force)
         if image_format != "raw":
             require("qemu-nbd")
-    name, tag = split_name(source)
-    found = await access.find(name, tag)
-    if tag:
+    found = await access.resolve(source)
+    if found.tag:
         image = await access.image(found)
         return await _export(image, found, file, image_format)
     async with held(access, found) as volume:
@@ -443,7 +442,7 @@ async def diff(access: Access, older: str, newer: str) -> Differences:
     Raises:
         VdiNotFoundError, SheepError.
     """
-    found = [await access.find(*split_name(text)) for text in (older, newer)]
+    found = [await access.resolve(text) for text in (older, newer)]
     before, after = [await access.image(one) for one in found]
     changes: list[Change] = []
     data = zeros = 0

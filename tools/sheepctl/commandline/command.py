@@ -150,6 +150,9 @@ WATCH = Argument(
 )
 
 
+_SHORT_NAMES = {"list": ("ls",), "delete": ("rm",)}
+
+
 class Command:
     """One command.
 
@@ -175,7 +178,7 @@ class Command:
         self._text = dedent(text).strip()
         self._has_json = has_json
         self._arguments = arguments + ((flag("--json", "print JSON"),) if has_json else ())
-        self._aliases = aliases
+        self._aliases = aliases + _SHORT_NAMES.get(name, ())
         self._module = module
         self._parents = [where(defaults=False)] if asks_cluster else []
 

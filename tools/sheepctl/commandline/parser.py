@@ -28,6 +28,7 @@ from sheepctl.commandline import (
     schedule,
     scrub,
     snapshot,
+    status,
     top,
     trash,
     units,
@@ -37,7 +38,7 @@ from sheepctl.commandline.command import Area, where
 from sheepfs.service import Parser, add_version
 
 AREAS = (
-    *(quickstart, cluster, join, leave, host, node, scrub, top, events),
+    *(quickstart, status, cluster, join, leave, host, node, scrub, top, events),
     *(vdi, object, snapshot, trash, cold, backup, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )
@@ -101,6 +102,15 @@ def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Nam
     takes_names = isinstance(getattr(arguments, "names", None), list)
     if takes_names and not any(word.startswith("-") for word in rest):
         arguments.names = [*arguments.names, *rest]
+    elif _is_late_tag(arguments, rest):
+        arguments.tag = rest[-1]
     elif rest:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     return arguments
+
+
+def _is_late_tag(arguments: argparse.Namespace, rest: Sequence[str]) -> bool:
+    """In `vdi rollback vm1 --json daily`, argparse gives up on the optional tag at the option."""
+    lacks_tag = getattr(arguments, "verb", "") == "rollback" and arguments.tag is None
+    is_one = len(rest) == 1 + ("--" in rest)
+    return lacks_tag and is_one and not rest[-1].startswith("-")

@@ -3,13 +3,32 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import VDIS, Area, Argument, Command, flag, snapshot
-from sheepctl.commandline.vdi import HAVING, MISSING_OK, NAMING
+from sheepctl.commandline.vdi import HAVING, MISSING_OK, NAMING, ROLLING_BACK, TAKING
 
 ONE_VDI = Argument("vdi", metavar="VDI", nargs="?", help="only of this VDI", completer=VDIS)
 
 AREA = Area(
     "snapshot",
     "snapshots of VDIs",
+    Command(
+        "create",
+        """
+        Take snapshots, like sheepctl vdi snapshot.
+
+          sheepctl snapshot create vm1@daily
+          sheepctl snapshot create db@daily db-log@daily    as of the same moment
+        """,
+        *TAKING,
+    ),
+    Command(
+        "rollback",
+        """
+        Roll a VDI back, like sheepctl vdi rollback.
+
+          sheepctl snapshot rollback vm1@daily
+        """,
+        *ROLLING_BACK,
+    ),
     Command(
         "list",
         """
@@ -77,7 +96,7 @@ AREA = Area(
           sheepctl snapshot rename vm1@daily monday
         """,
         snapshot(),
-        Argument("new", metavar="NEWTAG"),
+        Argument("new", metavar="NEWTAG", help="or VDI@NEWTAG"),
         *NAMING,
     ),
     Command(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepctl.commandline.cold import AFTER, POOLS
 from sheepctl.commandline.command import (
+    VDIS,
     Area,
     Argument,
     Command,
@@ -38,6 +39,26 @@ def _attribute(help: str) -> Argument:
         "--attribute", metavar="KEY=VALUE", action="append", help=f"{help}; may be repeated"
     )
 
+
+TAKING = (
+    Argument("name", metavar="VDI[@TAG]", nargs="+", completer=VDIS),
+    Argument("--tag", metavar="TAG", help="its name (default: date and time)"),
+    Argument(
+        "--freeze",
+        metavar="AGENT_SOCKET",
+        help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
+        completer=files,
+    ),
+    _attribute("a user attribute, instead of those of the VDI"),
+    EXIST_OK,
+    *NAMING,
+)
+ROLLING_BACK = (
+    vdi_or_snapshot(),
+    Argument("tag", metavar="TAG", nargs="?", help="the snapshot, after a VDI"),
+    flag("--now", "drop what it held for good, not into the trash", generation=2),
+    *NAMING,
+)
 
 AREA = Area(
     "vdi",
@@ -80,11 +101,12 @@ AREA = Area(
     Command(
         "info",
         """
-        Show details of one VDI.
+        Show details of one VDI or snapshot.
 
           sheepctl vdi info vm1
+          sheepctl vdi info vm1@daily
         """,
-        vdi(),
+        vdi_or_snapshot(),
         *NAMING,
     ),
     Command(
@@ -177,7 +199,7 @@ AREA = Area(
         """
         Take a snapshot of a VDI, or of several as of the same moment.
 
-          sheepctl vdi snapshot vm1 --tag daily    the mount shows vm1@daily.raw
+          sheepctl vdi snapshot vm1@daily          the mount shows vm1@daily.raw
           sheepctl vdi snapshot vm1                the tag is the time
           sheepctl vdi snapshot db db-log          both disks of a VM
           sheepctl vdi snapshot vm1 --tag daily --freeze /run/vm1-agent.sock
@@ -192,17 +214,7 @@ AREA = Area(
         `virsh domfsfreeze VM` and `virsh domfsthaw VM`, or between
         `qm guest cmd ID fsfreeze-freeze` and `qm guest cmd ID fsfreeze-thaw`.
         """,
-        vdi(nargs="+"),
-        Argument("--tag", metavar="TAG", help="its name (default: date and time)"),
-        Argument(
-            "--freeze",
-            metavar="AGENT_SOCKET",
-            help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
-            completer=files,
-        ),
-        _attribute("a user attribute, instead of those of the VDI"),
-        EXIST_OK,
-        *NAMING,
+        *TAKING,
     ),
     Command(
         "clone",
@@ -229,15 +241,13 @@ AREA = Area(
         """
         Roll a VDI back to one of its snapshots.
 
+          sheepctl vdi rollback vm1@daily
           sheepctl vdi rollback vm1 daily
 
         What the VDI held stays in the trash for an hour: sheepctl trash restore
         undoes the rollback. All snapshots stay. A VDI in use is refused.
         """,
-        vdi(),
-        Argument("tag", metavar="TAG", help="of the snapshot"),
-        flag("--now", "drop what it held for good, not into the trash", generation=2),
-        *NAMING,
+        *ROLLING_BACK,
     ),
     Command(
         "flatten",

@@ -106,10 +106,9 @@ async def backup_run(arguments: Namespace) -> int:
     _check_names_or_all(arguments)
     _tune_malloc()
     async with open_client(arguments) as client, client.connected() as client:
-        found = [
-            await (snapshots.resolve if "@" in text else vdis.resolve)(client, text)
-            for text in arguments.names
-        ] or [disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)]
+        found = [await snapshots.resolve_either(client, text) for text in arguments.names] or [
+            disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)
+        ]
         disks = [each.vdi_id if isinstance(each, SnapshotInfo) else each.id for each in found]
         opening = _opened(arguments, client)
         async with sending.opened_for(client, arguments.target, disks, opening) as repository:

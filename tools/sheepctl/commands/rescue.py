@@ -77,7 +77,7 @@ def _choose(what: str, layers: dict[int, list[int]], named: Sequence[NamedMap]) 
         VdiNotFoundError: there is none.
         UsageError: several have that name.
     """
-    file = mount_name(what)
+    file = what if any(one.name == what for one in named) else mount_name(what)
     found = [one for one in named if one.name == file]
     living = [one for one in found if not one.trashed]
     if len(living or found) > 1:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from argparse import Namespace
 from typing import Any
 
@@ -12,10 +11,10 @@ from sheepctl.commands.addressing import (
     find_snapshot,
     wanted_attributes,
 )
-from sheepctl.commands.vdi import deletion
+from sheepctl.commands.snapshot_facts import protection, show_snapshot, snapshot_facts
+from sheepctl.commands.vdi import deletion, vdi_rollback, vdi_snapshot
 from sheepctl.output import (
     answer,
-    print_facts,
     print_json,
     print_list,
     report_done_on_error,
@@ -24,29 +23,22 @@ from sheepctl.output import (
 from sheepfs.api import snapshots
 from sheepfs.api.analysis.ancestry import draw
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.records import SnapshotInfo
+from sheepfs.api.names import tag_in
 from sheepfs.api.text import moment, printable
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError
-from sheepfs.core.names import check_tag
+from sheepfs.core.names import check_tag, full_name, split_name
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.units import format_size, parse_until
 
 NONE_YET = "No snapshots yet. Take one: sheepctl vdi snapshot vm1 --tag daily"
 
 
-def _facts(snapshot: SnapshotInfo) -> dict[str, Any]:
-    facts = snapshot.record.content()
-    del facts["maps"]
-    vdi = facts.pop("vdi")
-    names = {"name": snapshot.name, "vdi": snapshot.vdi_name, "tag": snapshot.tag, "vdi_id": vdi}
-    return {**names, **facts, "vdi_deleted": snapshot.vdi_deleted}
+async def snapshot_create(arguments: Namespace) -> int:
+    return await vdi_snapshot(arguments)
 
 
-def _protection(protected: bool, until: float) -> str:
-    """Describe how long a snapshot is protected; empty if it is not."""
-    if protected:
-        return "yes"
-    return f"until {moment(until)}" if until > time.time() else ""
+async def snapshot_rollback(arguments: Namespace) -> int:
+    return await vdi_rollback(arguments)
 
 
 async def snapshot_list(arguments: Namespace) -> int:
@@ -57,7 +49,7 @@ async def snapshot_list(arguments: Namespace) -> int:
         found = await snapshots.list_all(client, vdi, wanted, space=space)
     return print_list(
         arguments,
-        [_facts(one) | ({"exclusive": one.exclusive} if space else {}) for one in found],
+        [snapshot_facts(one) | ({"exclusive": one.exclusive} if space else {}) for one in found],
         "name" if arguments.names else None,
         "No snapshot has these attributes" if wanted else NONE_YET,
         (
@@ -69,7 +61,7 @@ async def snapshot_list(arguments: Namespace) -> int:
             *(one["name"], format_size(one["size"]), format_size(one["allocated"])),
             *([size_or_dash(one["exclusive"])] if space else []),
             *(one["copies"], moment(one["created"])),
-            _protection(one["protected"], one["locked_until"]),
+            protection(one["protected"], one["locked_until"]),
             "VDI deleted" if one["vdi_deleted"] else "",
         ),
     )
@@ -94,28 +86,7 @@ async def snapshot_tree(arguments: Namespace) -> int:
 async def snapshot_info(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         snapshot = await find_snapshot(client, arguments, arguments.name)
-        parent = "" if arguments.json else await snapshots.parent_name(client, snapshot)
-    record = snapshot.record
-    if arguments.json:
-        print_json(_facts(snapshot))
-        return 0
-    print_facts(
-        (
-            ("name", snapshot.name),
-            ("id", f"{record.id}, {client.session.ids.snapshot(record.id)}"),
-            ("of VDI", snapshot.vdi_name + (" (deleted)" if snapshot.vdi_deleted else "")),
-            ("size", f"{format_size(record.size)} ({record.size} bytes)"),
-            ("allocated", f"{format_size(record.allocated)} in each copy, shared parts included"),
-            ("copies", record.copies),
-            ("map", f"{record.map:#x} of family {record.family:#x}"),
-            ("made after", parent or "-"),
-            ("created", moment(record.created)),
-            ("protected", _protection(record.protected, record.lock.until) or "no"),
-            ("mode", f"{record.mode:o} uid {record.uid} gid {record.gid}"),
-            *((f"user.{key}", value) for key, value in sorted(snapshot.attributes.items())),
-        )
-    )
-    return 0
+        return await show_snapshot(client, snapshot, arguments.json)
 
 
 async def snapshot_delete(arguments: Namespace) -> int:
@@ -150,10 +121,11 @@ async def _to_delete(client: Client, arguments: Namespace, text: str) -> int | N
 
 async def snapshot_rename(arguments: Namespace) -> int:
     check_snapshots(arguments, [arguments.name])
-    check_tag(arguments.new)
+    if "@" in arguments.name or "@" not in arguments.new:
+        check_tag(tag_in(arguments.new, full_name(split_name(arguments.name)[0])))
     async with open_client(arguments) as client:
         old = await find_snapshot(client, arguments, arguments.name)
-        new = await snapshots.rename(client, old.name, arguments.new)
+        new = await snapshots.rename(client, old.name, tag_in(arguments.new, old.vdi_name))
         await snapshots.note_similar_tag(client, new)
     facts = {"name": new.name, "old_name": old.name}
     return answer(arguments, facts, f"{old.name} is {new.name} now")

@@ -10,13 +10,17 @@ from typing import Any
 
 from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.commands.addressing import (
+    check_snapshots,
     find_any,
     find_owner,
+    find_snapshot,
     find_vdi,
     given_attributes,
+    literal,
     new_name,
     wanted_attributes,
 )
+from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client, open_client
@@ -28,12 +32,12 @@ from sheepfs.api.disks import (
     vdi_facts,
     vdi_size,
 )
-from sheepfs.api.names import vdi_only
-from sheepfs.api.records import Deleted, SpaceUsed, VdiCold, VdiInfo
+from sheepfs.api.names import snapshot_name, tag_in
+from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, VdiCold, VdiInfo
 from sheepfs.api.text import command, moment, printable
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import UsageError, VdiNotFoundError
-from sheepfs.core.names import check_copies, check_tag, check_vdi_name, snapshot_file
+from sheepfs.core.names import check_copies, check_tag, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.units import format_size, is_relative, parse_new_size
@@ -80,7 +84,13 @@ async def vdi_list(arguments: Namespace) -> int:
 
 async def vdi_info(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        found = await vdis.details(client, (await find_vdi(client, arguments, arguments.name)).id)
+        if (ref := literal(arguments, arguments.name)) is None:
+            item = await snapshots.resolve_either(client, arguments.name)
+        else:
+            item = await snapshots.get_either(client, ref)
+        if isinstance(item, SnapshotInfo):
+            return await show_snapshot(client, item, arguments.json)
+        found = await vdis.details(client, item.id)
     vdi, record, space, openers = found.vdi, found.vdi.record, found.space, found.openers
     if arguments.json:
         print_json(
@@ -316,13 +326,23 @@ async def vdi_check(arguments: Namespace) -> int:
 # -- VDIs from VDIs -------------------------------------------------------------------------
 
 
+def _names_and_tag(arguments: Namespace) -> tuple[list[str], str]:
+    """Return the VDIs to snapshot, and their tag, from `VDI@TAG` and `--tag` (UsageError)."""
+    parts = [snapshot_name(text) if "@" in text else (text, "") for text in arguments.name]
+    tags = {tag for _, tag in parts if tag}
+    if arguments.tag:
+        tags.add(tag_in(arguments.tag, full_name(parts[0][0])))
+    if len(tags) > 1:
+        given = printable(" and ".join(sorted(tags)))
+        raise UsageError(f"snapshots that are taken together have one tag, not {given}")
+    check_tag(tag := tags.pop() if tags else snapshots.default_tag())
+    return [name for name, _ in parts], tag
+
+
 async def vdi_snapshot(arguments: Namespace) -> int:
-    tag, attributes = arguments.tag or snapshots.default_tag(), given_attributes(arguments)
-    check_tag(tag)
-    for name in arguments.name:
-        vdi_only(name)
+    (names, tag), attributes = _names_and_tag(arguments), given_attributes(arguments)
     async with open_client(arguments) as opened, opened.connected() as client:
-        group = [(await find_vdi(client, arguments, name)).id for name in arguments.name]
+        group = [(await find_vdi(client, arguments, name)).id for name in names]
         start = time.monotonic()
         made = await snapshots.create_group(
             client, group, tag, attributes=attributes, exist_ok=arguments.exist_ok,
@@ -364,14 +384,21 @@ async def vdi_clone(arguments: Namespace) -> int:
 
 
 async def vdi_rollback(arguments: Namespace) -> int:
-    tag = arguments.tag.removesuffix(".raw")
     keep_s = 0 if getattr(arguments, "now", False) else TRASH_KEEP_S
+    if arguments.tag is None:
+        check_snapshots(arguments, [arguments.name])
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
-        done = await snapshots.rollback_with_undo(client, vdi.id, tag, keep_s)
-    facts = {"name": vdi.name, "tag": tag, "size": done.vdi.size, "trash_id": done.trash_id}
+        if arguments.tag is None:
+            to = await find_snapshot(client, arguments, arguments.name)
+        else:
+            vdi = await find_vdi(client, arguments, arguments.name)
+            to = await snapshots.resolve_of(client, vdi.name, arguments.tag)
+        if to.vdi_deleted:
+            raise VdiNotFoundError(f"{to.vdi_name} is deleted: restore it, or clone {to.name}")
+        done = await snapshots.rollback_with_undo(client, to.vdi_id, to.id, keep_s)
+    facts = {"name": to.vdi_name, "tag": to.tag, "size": done.vdi.size, "trash_id": done.trash_id}
     undo = f": sheepctl trash restore {done.trash_id} undoes this" if done.trash_id else ""
-    return answer(arguments, facts, f"{vdi.name} is as {snapshot_file(vdi.name, tag)} again{undo}")
+    return answer(arguments, facts, f"{to.vdi_name} is as {to.name} again{undo}")
 
 
 async def vdi_flatten(arguments: Namespace) -> int:
