@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
@@ -148,7 +150,8 @@ class Snapshots:
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
                 kept = await self._sealed(volume.record, held) if keeps else None
-                await copy_maps(replicator, snapshot.map, target, snapshot.maps)
+                async with self._reading(snapshot):
+                    await copy_maps(replicator, snapshot.map, target, snapshot.maps)
                 await replicator.unflushed.make_durable()
 
             async def more(draft: Draft) -> None:
@@ -247,7 +250,7 @@ class Snapshots:
             await patiently(lambda: self._catalog.records.commit(decide))
 
     async def _copy_map(self, source: SnapshotRecord, target: int, vdi: int, token: int) -> None:
-        try:
+        async with self._reading(source):
             with plain_errors():
                 async with trio.open_nursery() as nursery:
                     replicator = Replicator(self._router, nursery, vdi, token, 0)
@@ -258,6 +261,11 @@ class Snapshots:
                     finally:
                         replicator.close()
                         nursery.cancel_scope.cancel()
+
+    @asynccontextmanager
+    async def _reading(self, source: SnapshotRecord) -> AsyncIterator[None]:
+        try:
+            yield
         except ObjectNotFoundError:
             # It is no loss if the snapshot was deleted meanwhile, and reclaim was faster.
             await self._catalog.snapshots.demand(source, Draft(self._catalog.store))

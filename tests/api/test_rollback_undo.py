@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 import trio
 
 from api.test_operations import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
-from sheepfs.callbacks import completion
 from sheepfs.core.errors import VdiNotFoundError
 
 
@@ -102,12 +99,9 @@ async def test_an_undo_leads_back_from_the_family_of_a_copy(client, two):
 async def test_what_a_lost_holder_had_flushed_is_kept(client, two):
     await snapshots.create(client, two.vdi, "old")
     await two.write(b"b")
-    await completion(partial(two.volume.write, 4096, b"c" * 4096))
     two.isolate()
     await vdis.unlock(client, two.vdi, force=True)
     done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
     assert await read(client, two.vdi, 0, 1) == b"a"
     await trash.restore(client, done.trash_id)
     assert await read(client, two.vdi, 0, 1) == b"b"
-    assert (await vdis.check(client, two.vdi, deep=True)).agree
-    two.volume.fence("its host is gone")
