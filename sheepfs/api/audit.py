@@ -17,6 +17,7 @@ from pathlib import Path
 
 import trio
 
+from sheepfs.api.client import with_catalog
 from sheepfs.api.session import owner_name
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
@@ -49,6 +50,7 @@ def unrecorded() -> Iterator[None]:
         yield
 
 
+@with_catalog
 async def record(catalog: Catalog, *changes: Change) -> None:
     """Add changes that were made to the event log; a failure is only a note."""
     user = _USER.get()
@@ -65,6 +67,7 @@ async def record(catalog: Catalog, *changes: Change) -> None:
         note(f"this may be missing from sheepctl events: {str(error) or 'etcd is slow'}")
 
 
+@with_catalog
 async def record_resize(catalog: Catalog, name: str, vdi: int, old: int, new: int) -> None:
     """Record a change of size, if it is one."""
     if new != old:

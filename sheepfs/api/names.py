@@ -54,7 +54,7 @@ def tag_in(text: str, vdi_name: str) -> str:
         return text
     name, tag = split_name(text)
     if not text.startswith("@") and vdi_name not in candidates(name):
-        raise UsageError(f"{printable(text)} is not a snapshot of {printable(vdi_name)}")
+        raise UsageError(f"{printable(text)} is no tag or snapshot of {printable(vdi_name)}")
     return tag
 
 

@@ -377,7 +377,7 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
             async with client.connect() as cluster:
                 kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
             change = audit_events.rolled_back(found.name, found.id, each.file)
-            await audit.record(client.catalog, change)
+            await audit.record(client, change)
             return RolledBack(await vdis.get(client, found.id), kept or None)
     if isinstance(snapshot, str):
         raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")
@@ -400,7 +400,7 @@ async def delete(
         return None
     client.on_change()
     change = audit_events.deleted(found.name, found.id, for_good=keep_s <= 0)
-    await audit.record(client.catalog, change)
+    await audit.record(client, change)
     return Deleted(found.name, found.id)
 
 

@@ -101,7 +101,7 @@ async def undo_rollback(client: Client, item: TrashItem) -> RolledBack | None:
         return None
     async with client.connect() as cluster:
         kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
-    await audit.record(client.catalog, audit_events.rolled_back(vdi.name, vdi.id, item.name))
+    await audit.record(client, audit_events.rolled_back(vdi.name, vdi.id, item.name))
     return RolledBack(await vdis.get(client, vdi.id), kept)
 
 
@@ -112,7 +112,7 @@ async def purge(client: Client, items: Sequence[int | str]) -> list[Deleted]:
         raise StillHeldError(f"{', '.join(used)}: in use; it moves to the trash once closed")
     for each in found.values():
         await client.catalog.trash.purge(each.id)
-        await audit.record(client.catalog, audit_events.purged(each.name, each.id))
+        await audit.record(client, audit_events.purged(each.name, each.id))
     return [Deleted(item.name, item.id) for item in found.values()]
 
 
@@ -120,5 +120,5 @@ async def purge_all(client: Client) -> list[Deleted]:
     """Delete for good all that is not in use."""
     purged = await client.catalog.trash.purge_all()
     gone = [Deleted(disks.trashed_file(item), item.id) for item in purged]
-    await audit.record(client.catalog, *(audit_events.purged(each.name, each.id) for each in gone))
+    await audit.record(client, *(audit_events.purged(each.name, each.id) for each in gone))
     return gone

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 
-from sheepfs.api import disks
+from sheepfs.api import audit, disks
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.names import find_vdi, vdi_only
@@ -38,6 +38,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.feedback import note, steps
+from sheepfs.metadata import audit_events
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import check_deletable
@@ -289,6 +290,7 @@ async def resize(
     async with client.connect() as cluster:
         # Another program may have grown it further meanwhile.
         await (cluster.resize if shrink else cluster.grow)(found.id, size)
+    await audit.record_resize(client, found.name, found.id, found.size, size)
     return await get(client, found.id)
 
 
@@ -297,8 +299,10 @@ async def grow(client: Client, vdi: int, size: int) -> VdiInfo:
 
     Unlike `resize`, it accepts a disk that is larger: another request may have overtaken it.
     """
+    found = await get(client, vdi)
     async with client.connect() as cluster:
         await cluster.grow(vdi, size)
+    await audit.record_resize(client, found.name, vdi, found.size, max(size, found.size))
     return await get(client, vdi)
 
 
@@ -394,6 +398,8 @@ async def _delete(client: Client, vdi: Ref, keep_s: float, with_snapshots: bool)
         name, number = found.name, found.id
         before = await catalog.snapshots.of(number) if with_snapshots else []
         await delete_vdi(catalog, name, keep_s, vdi=number, with_snapshots=with_snapshots)
+    change = audit_events.deleted(name, number, for_good=keep_s <= 0, snapshots=len(before))
+    await audit.record(catalog, change)
     left = await catalog.snapshots.of(number)
     if not with_snapshots:
         return Deleted(name, number, kept_snapshots=tuple(each.file for each in left))

@@ -180,7 +180,7 @@ async def update(
             data = await _switch(access, repository, disk, point, keep_as, deep)
         if overwrite:
             change = audit_events.rolled_back(disk.name, disk.vdi, f"the backup of {point}")
-            await audit.record(client.catalog, change)
+            await audit.record(client, change)
         if is_replaced:
             await access.annotate(await access.find(disk.name, keep_as), {_REPLACED: "1"})
         for old in () if overwrite else local:
