@@ -11,12 +11,13 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from math import inf
 
 import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
-from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
+from sheepfs.core.errors import ObjectNotFoundError, RecoveringError, SnapshotExistsError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.names import check_tag, check_vdi_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
@@ -31,6 +32,9 @@ from sheepfs.volume.capture import Captured, copy_maps
 from sheepfs.volume.mapping import prepare_seal, replace_map, seal_map
 from sheepfs.volume.together import ALONE, Together
 from sheepfs.volume.volume import Volume
+
+RESYNC_STALL_S = 20.0
+"""A rollback waits no longer for the trash's sake: it may be the way out of a full cluster."""
 
 
 class Snapshots:
@@ -149,7 +153,8 @@ class Snapshots:
 
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
-                kept = await self._sealed(volume.record, held) if keeps else None
+                if keeps:
+                    kept = await self._sealed(volume, held, inf if keep_as else RESYNC_STALL_S)
                 async with self._reading(snapshot):
                     await copy_maps(replicator, snapshot.map, target, snapshot.maps)
                 await replicator.unflushed.make_durable()
@@ -180,9 +185,17 @@ class Snapshots:
             await volume.as_holder(lambda held: replace_map(held, partial(make, held), commit))
         return kept.id if kept else 0
 
-    async def _sealed(self, vdi: VdiRecord, held: Attached) -> SnapshotRecord:
+    async def _sealed(self, volume: Volume, held: Attached, patience_s: float) -> SnapshotRecord:
         """Return the record of a snapshot that takes over a map which is being replaced."""
-        sealed, ident = await seal_map(held), await self._catalog.vdis.new_id()
+        try:
+            sealed = await seal_map(held, patience_s)
+        except trio.TooSlowError:
+            raise RecoveringError(
+                f"{volume.name} is unchanged: its contents cannot go into the trash, because their"
+                " resync after a crash waits for space or for a node (see sheepctl cluster status)."
+                " sheepctl vdi rollback --now drops them for good"
+            ) from None
+        vdi, ident = volume.record, await self._catalog.vdis.new_id()
         kept = _frozen(vdi, sealed, ident, vdi.mode & 0o444)
         return dataclasses.replace(kept, attributes=AS_USUAL.attributes_after(kept.attributes))
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from math import inf
 
 import trio
 
@@ -76,13 +77,19 @@ async def prepare_seal(held: Attached) -> None:
         await held.crash_resync.wait(held.crash_resync.end_is_clear)
 
 
-async def seal_map(held: Attached) -> Captured:
+async def seal_map(held: Attached, patience_s: float = inf) -> Captured:
     """Make the stored map fit for a snapshot, within `replace_map`. Raises SheepError.
 
     Unlike `capture` it copies nothing and waits for no repair, so what is lost just stays lost.
+    Raises trio.TooSlowError if the resync after a crash makes no progress for `patience_s`.
     """
     if not held.replicator.is_resynced:
-        await resync_all(held.map, held.replicator)
+        with trio.fail_after(patience_s) as scope:
+
+            def extend() -> None:
+                scope.deadline = trio.current_time() + patience_s
+
+            await resync_all(held.map, held.replicator, extend)
     with suppress(CorruptError, ObjectNotFoundError):
         await held.flusher.store(held.flusher.begin())
     allocated = max(held.live.allocated, 0)

@@ -8,7 +8,8 @@ import trio
 from api.test_operations import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
-from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.cluster import snapshots as cluster_snapshots
+from sheepfs.core.errors import RecoveringError, VdiNotFoundError
 
 
 async def write(client, offset, data):
@@ -105,3 +106,30 @@ async def test_what_a_lost_holder_had_flushed_is_kept(client, two):
     assert await read(client, two.vdi, 0, 1) == b"a"
     await trash.restore(client, done.trash_id)
     assert await read(client, two.vdi, 0, 1) == b"b"
+
+
+async def crash_in_a_write(client, two):
+    """Leave a write on two of three nodes, after the snapshot `old`."""
+    await snapshots.create(client, two.vdi, "old")
+    await two.write(b"b")
+    two.world.network.cut("mount", "n3")
+    two.volume.write(4096, b"c" * MIB, lambda *outcome: None)
+    await trio.sleep(0.2)
+    two.isolate()
+    await vdis.unlock(client, two.vdi, force=True)
+    two.volume.fence("its host is gone")
+
+
+@simulated
+async def test_a_resync_without_room_does_not_hang_a_rollback(client, two):
+    await crash_in_a_write(client, two)
+    for node in two.world.nodes:
+        node.disk.fill(0)
+    await trio.sleep(3)
+    with pytest.MonkeyPatch.context() as patch, trio.fail_after(20):
+        patch.setattr(cluster_snapshots, "RESYNC_STALL_S", 2.0)
+        with pytest.raises(RecoveringError, match="rollback --now"):
+            await snapshots.rollback(client, two.vdi, "old")
+        assert not await trash.list_all(client)
+        await snapshots.rollback(client, two.vdi, "old", keep_s=0)
+    assert await read(client, two.vdi, 0, 1) == b"a"
