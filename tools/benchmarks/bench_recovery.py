@@ -33,6 +33,7 @@ PATIENCE_S = 3600.0
 LOOK_EVERY_S = 0.5
 NO_ANSWER_S = 30.0
 RAMP_S = 2
+CALM_LOOKS = 4
 COPIES = 3
 CODE = Code(2, 1)
 HOT_BYTES = 32 << 20
@@ -163,6 +164,15 @@ class Bench:
             if now > deadline:
                 raise StartError("recovery does not end")
 
+    def wait_balanced(self) -> None:
+        """Wait for the moves that follow a recovery: they would raise the quiet latency."""
+        calm, deadline = 0, time.monotonic() + PATIENCE_S
+        while calm < CALM_LOOKS:
+            is_moving = any(pool["joining"] for pool in self.observer.next()["pools"])
+            calm = 0 if is_moving else calm + 1
+            if time.monotonic() > deadline:
+                raise StartError("rebalancing does not end")
+
     def load(self, seconds: float) -> subprocess.Popen[str]:
         """Start fio: 4 KiB random reads and writes, at a steady rate; the first do not count."""
         depth = 4 if self._iops else 32
@@ -241,6 +251,7 @@ def measure(bench: Bench, nodes: int, quiet_s: float) -> dict[str, Any]:
     if not quiet_s:
         return results
     say(f"{idle.mb_per_s:,.0f} MB/s; now clients, without recovery")
+    bench.wait_balanced()
     with in_use(bench.file):
         return results | _beside_clients(bench, nodes, quiet_s, idle)
 
