@@ -76,7 +76,8 @@ def differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
     return [
         n
         for n in blocks
-        if entries[n] != theirs[n] or (addresses[n], entries[n], sources[n]) == LOST_SLOT
+        if entries[n] != theirs[n]
+        or (entries[n] == UNKNOWN_SUM and (addresses[n], entries[n], sources[n]) == LOST_SLOT)
     ]
 
 

@@ -39,7 +39,9 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
     table = await when_ready(lambda: store.stored(oid) if store.has(oid) else absent)
     if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
         return
+    turn = Turn()
     blocks, unsent = _blocks(table, patch)
+    await turn.give_way()
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended))
         blocks = {n: block for n, block in blocks.items() if n not in mended}
@@ -71,21 +73,31 @@ async def _create(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -
 
     Returns False if relatives have some of its blocks, which it must share (I18).
     """
-    first, turn = min(patch.differs), Turn()
-    data = memoryview(bytearray(len(patch.differs) * BLOCK_SIZE))
-    for start, end, piece in patch.steps:
-        data[(start - first) * BLOCK_SIZE : (end - first) * BLOCK_SIZE] = piece or b""
-        await turn.give_way()
+    data = await _joined(patch)
     sums, layer = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), layer_of(oid)
     with store.segments.keep_addresses():
         found = await store.relatives(oid, {n: (layer, s) for n, s in enumerate(sums) if s})
     if found.held:
         return False
-    row = rows.Write(oid, first * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
+    row = rows.Write(oid, min(patch.differs) * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
     await _change(store, row, floor, len(data) // BLOCK_SIZE)
     store.segments.kin.note(oid)
     store.directory.catalog.judge(store.comparable(oid), OK)
     return True
+
+
+async def _joined(patch: Patch) -> memoryview:
+    """Return the data of a patch without gaps. It grows in steps, since fresh memory is slow."""
+    first, data, turn = min(patch.differs), bytearray(), Turn()
+    for start, end, piece in patch.steps:
+        at = (start - first) * BLOCK_SIZE
+        if at == len(data):
+            data += piece or b""
+        else:  # Later pulls fill gaps and replace blocks.
+            data += bytes(max(0, at - len(data)))
+            data[at : (end - first) * BLOCK_SIZE] = piece or b""
+        await turn.give_way()
+    return memoryview(data)
 
 
 async def put(store: SegmentObjects, row: rows.Patch, floor: Floor) -> None:

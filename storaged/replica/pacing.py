@@ -7,7 +7,7 @@ waits long, and rests in proportion to the time that they took.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from enum import Enum, auto
 from math import inf
 
@@ -15,6 +15,7 @@ import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.poller import handlers_first
 from storaged.replica.pace import Bandwidth, DutyCycle, Moment
 
 PIECE = 512 << 10
@@ -81,7 +82,9 @@ class Pacer:
         """Wait for the turn of a piece of work, and charge the time that it takes."""
         began = await self._rest(work)
         try:
-            yield
+            # Pieces end their rests together, and a request would wait for them all.
+            with handlers_first() if self.piece_bytes == PIECE else nullcontext():
+                yield
         finally:
             self._charge(work, began)
 

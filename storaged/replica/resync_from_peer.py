@@ -51,8 +51,8 @@ log = logging.getLogger(__name__)
 
 MISSED_EVERY_S = 0.002
 """How often a sync member is polled for a change that is in flight to it."""
-SMALL = 512 << 10
-"""Replies up to this size are processed in the loop: a thread would take longer."""
+SMALL = 516 << 10
+"""Replies up to a paced piece and its bitmaps are processed in the loop: a thread takes longer."""
 
 
 class FirstInDoubtError(InDoubtError):

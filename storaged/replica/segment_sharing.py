@@ -81,11 +81,13 @@ class SegmentSharing:
             last = await _if_any(oid, layout) if patch.size else None
             return patch._replace(origins=_origins(oid, last)) if last else patch
         last = await layout() if first.sources.layers else first
-        origins, packed, table = _origins(oid, last), last.packed(), _ALL.unpack(patch.table)
+        gone = set(filter(is_pack, first.sources.layers)).difference(last.sources.layers)
+        origins, table = _origins(oid, last), _ALL.unpack(patch.table)
+        packed = last.packed() if gone else {}
         for n, name in enumerate(first.names()):
             if not name or n in patch.differs:
                 continue
-            if not is_pack(name) or name in last.sources.layers:
+            if name not in gone:
                 origins[n] = name
             elif n in packed and packed[n].checksum == table[n]:
                 origins[n] = packed[n].base

@@ -11,7 +11,8 @@ from collections import deque
 from math import gcd
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import pg_of, place_of
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pg_of, place_of
+from storaged.segments import lookup
 from storaged.segments.keys import (
     BUCKETS,
     FAMILY,
@@ -28,6 +29,7 @@ from storaged.segments.state import State
 from storaged.segments.tasks import Task
 
 _STEP = 256
+_FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
 
 
 def stat_of(record: Record) -> Stat:
@@ -39,8 +41,9 @@ def stat_of(record: Record) -> Stat:
 
 def table_of(state: State, name: int) -> Table:
     """Return where an object's blocks are. Raises as `State.record`."""
-    record = state.record(name)
-    return Table(stat_of(record), *zip(*record.table(state.cache), strict=True))
+    stat = stat_of(state.record(name))
+    fields = _FIELDS.unpack(lookup.run(state, name, 0, BLOCKS_PER_OBJECT))
+    return Table(stat, fields[::3], fields[1::3], fields[2::3])
 
 
 class _Cursor:

@@ -537,6 +537,27 @@ async def test_a_busy_object_is_fetched_once_and_its_gaps_cost_no_pieces(tmp_pat
         assert on_disk(cluster, 3, length=OBJECT_SIZE) == on_disk(cluster, 1, length=OBJECT_SIZE)
 
 
+async def test_holes_that_are_filled_during_a_fetch_arrive_in_their_places(tmp_path, monkeypatch):
+    async with holding(tmp_path) as (cluster, _, holder):
+        node, ask, late = cluster.nodes[3], Transfer.ask, [1, 2, 5]
+        node.stop()
+        cluster.publish([1, 2])
+        await holder.create(OID, bytes(3 * BLOCK) + b"abc" * 100 * BLOCK)
+        await node.start()
+
+        async def ask_and_write(transfer, *args, **part):
+            reply = await ask(transfer, *args, **part)
+            while late:
+                await holder.write(OID, bytes(late[-1:]) * BLOCK, offset=late.pop() * BLOCK)
+            return reply
+
+        monkeypatch.setattr(Transfer, "ask", ask_and_write)
+        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
+        cluster.publish([1, 2], [3])
+        await wait_until(lambda: node.replica.counters.pulled_objects == 1)
+        assert on_disk(cluster, 3, length=OBJECT_SIZE) == on_disk(cluster, 1, length=OBJECT_SIZE)
+
+
 async def test_groups_are_fetched_from_all_sync_members_alike(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, _, _):
         peers = cluster.nodes[3].replica.peers
