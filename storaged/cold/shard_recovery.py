@@ -208,6 +208,11 @@ class ShardRecovery:
             "recovery": self._progress.status(trio.current_time()),
         }
 
+    def _stripe(self, number: int, pg: int) -> Stripe | None:
+        """Return None if the pool is deleted, or a restored map lacks the split that added it."""
+        pool = self._gate.map.cold.get(number)
+        return pool.stripes[pg] if pool and pg < len(pool.stripes) else None
+
     def _stripes(self) -> dict[Group, Stripe]:
         """Return this node's stripes, and those of which it may have strays."""
         pools = self._gate.map.cold
@@ -319,8 +324,8 @@ class ShardRecovery:
         self._to_count.discard(group)
         self._unsettled.add(group)
         cluster_map, repair = self._gate.map, self._repair
-        if group[0] not in cluster_map.cold:
-            raise RetryableError(f"cold pool {group[0]} is gone")
+        if self._stripe(*group) is None:
+            raise RetryableError(f"stripe {group[1]} of cold pool {group[0]} is gone")
         damaged = {name for name in repair.damaged if name.group == group}
         found = await list_stripe(self.client, cluster_map, self._gate.node, group, state.sources)
         self._take_surprises()
@@ -369,7 +374,7 @@ class ShardRecovery:
         """Get what this node's slot lacks, and give up what is another's; return whether done."""
         state = self._states[group]
         async with state.lock:
-            if (pool := self._gate.map.cold.get(group[0])) is None:
+            if (stripe := self._stripe(*group)) is None:
                 return True
             events, state.waits, state.settled = state.events, "", None
             try:
@@ -377,7 +382,6 @@ class ShardRecovery:
                 await self._settle(found, lacking, state)
             except SheepError as error:
                 self._failed(f"stripe {group}", error)
-                stripe = pool.stripes[group[1]]
                 if state.missing or (self._is_filling(stripe) and state.filled != stripe):
                     state.waits, state.is_withheld = str(error), isinstance(error, WithheldError)
                 return False
@@ -492,10 +496,8 @@ class ShardRecovery:
 
     async def check(self, pg: int, pack: int) -> int:
         """Verify this node's shard of a pack on the disk; return the bytes read (DiskError)."""
-        pool, size = self._gate.map.cold.get(pool_of_pack(pack)), 0
-        # A restored map may lack a split, and with it the stripe.
-        slots = pool.stripes[pg].slots if pool and pg < len(pool.stripes) else ()
-        for index, slot in enumerate(slots):
+        stripe, size = self._stripe(pool_of_pack(pack), pg), 0
+        for index, slot in enumerate(stripe.slots if stripe else ()):
             if self._gate.node in (slot.node, slot.holder):
                 name = ShardName(pg, pack, index)
                 try:

@@ -354,3 +354,15 @@ async def test_a_check_excuses_a_voted_out_node_only_if_the_other_shards_are_goo
         assert not await checked(cold)
         shards.remove(1)
         assert f"shard 0 on node {away} is out of reach" in await checked(cold)
+
+
+@told()
+async def test_shards_may_come_and_go_in_a_stripe_that_a_restored_map_lacks(world, cold):
+    await cold.pack()
+    ((number, pool),) = world.map().cold.items()
+    shards, group = cold.at(cold.members[0]).shards, (number, len(pool.stripes))
+    shards.server.store._surprises.append((group, False))
+    shards.status()
+    await cold.until("it has looked", lambda: not shards._to_count)
+    assert await shards.settle(*group)
+    await cold.check_reads()
