@@ -43,5 +43,5 @@ class Together:
         self._all_here = trio.Event()
 
 
-ALONE = Together(1)
+ALONE: Together = Together(1)
 """A barrier for a single task, which never waits."""
