@@ -1,4 +1,4 @@
-"""Three booted hosts go from Debian 12 to 13 by the steps of docs/upgrade.md, beside a guest."""
+"""From Debian 12 to 13 by the steps of docs/upgrade.md: one system, and a cluster under guests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,16 @@ DPkg::Options { "--force-confold"; };
 // Cached packages of the same programs may be of an earlier commit.
 APT::Get::Allow-Downgrades "true";
 """
+UPGRADED = """
+grep ^13 /etc/debian_version
+for program in sheepctl sheepfs sheepfs-storaged; do $program --version; done
+/usr/lib/sheepfs/bin/python -B -c 'import grpc, pyfuse3'
+for file in sheepfs etcd; do grep '# mine' /etc/default/$file; done
+for unit in storaged@disk1 mount@mnt-vdis; do systemctl is-enabled sheepfs-$unit; done
+"""
 ETCD = "etcd-server etcd-client"
+WITHOUT_OURS = "apt-get dist-upgrade python3"
+"""On a real host, other packages need the new Python. Here apt might keep it back."""
 
 
 def documented():
@@ -37,9 +46,9 @@ def documented():
     return "\n".join(stop), update, upgrade
 
 
-@pytest.fixture
-def hosts():
-    """Hosts with Debian 12 that have downloaded 13, since they reach no mirror once booted."""
+@pytest.fixture(scope="module")
+def trees():
+    """A Debian 12 that has downloaded 13, since a booted host reaches no mirror."""
     if reason := debian_hosts.missing() or partition.missing():
         pytest.skip(reason)
     directory = Path(SCRATCH, f"sheepfs-debian-upgrade-{os.getpid()}")
@@ -53,14 +62,27 @@ def hosts():
             for package in debian_hosts.packages("trixie", directory / "build").glob("*.deb"):
                 shutil.copy(package, layer.root / "root")
             run_in_tree(layer.root, f"sed -i s/bookworm/trixie/ /etc/apt/sources.list; {update}")
-            for command in ("apt-get dist-upgrade", upgrade, of_our_share(upgrade)):
+            for command in (WITHOUT_OURS, upgrade, of_our_share(upgrade)):
                 run_in_tree(layer.root, f"cd /root; {command} --download-only")
         finally:
             layer.unmount()
-        with made_of([layer.changes, *old], NAMES) as made:
-            yield made
+        yield [layer.changes, *old]
     finally:
         shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def hosts(trees):
+    with made_of(trees, NAMES) as made:
+        yield made
+
+
+@pytest.fixture
+def root(trees):
+    """A system that is not booted."""
+    layer = debian_hosts.Layer(Path(SCRATCH, f"sheepfs-upgraded-{os.getpid()}"), *trees)
+    yield layer.root
+    layer.remove()
 
 
 def of_our_share(upgrade):
@@ -83,20 +105,33 @@ def upgrade_host(host, *, wholly):
 
 
 @in_soak
+def test_apt_upgrades_the_packages_with_the_system_and_does_not_remove_them(root):
+    run_in_tree(root, "echo '# mine' | tee -a /etc/default/sheepfs /etc/default/etcd")
+    run_in_tree(root, "systemctl enable sheepfs-storaged@disk1 sheepfs-mount@mnt-vdis")
+    before = (root / "var/lib/dpkg/status").read_text()
+    with pytest.raises(AssertionError, match="would remove sheep"):
+        run_in_tree(root, WITHOUT_OURS)
+    assert (root / "var/lib/dpkg/status").read_text() == before
+
+    with_proc = "mount -t proc proc /proc; trap 'umount /proc' EXIT"
+    run_in_tree(root, f"{with_proc}; cd /root; {documented()[2]}\n{UPGRADED}")
+    assert os.listdir(root / "usr/lib/sheepfs/lib") == ["python3.13"]
+    # apt must work without the hook, too.
+    run_in_tree(root, "apt-get remove sheepfs sheepctl; apt-get remove etcd-client")
+
+
+@in_soak
 def test_hosts_go_from_debian_12_to_13_one_at_a_time(hosts):
     first, second, third = hosts
     for host in hosts:
         host.boot()
+    first.type("echo STORAGED_OPTIONS=--pgs=32 >/etc/default/sheepfs-storaged-disk1")
     join = typed(first, read_steps().init).splitlines()[-1]
     for host in (second, third):
         typed(host, join)
     wait_healthy(first, read_steps())
     old_guest = Writer(third, "guest")
     old_guest.wait_commits()
-
-    before = first.type("dpkg --list")
-    assert "would remove sheep" in first.type(f"{UNATTENDED}; ! apt-get dist-upgrade")
-    assert first.type("dpkg --list") == before
 
     upgrade_host(first, wholly=True)
     old_guest.wait_commits()
@@ -112,5 +147,3 @@ def test_hosts_go_from_debian_12_to_13_one_at_a_time(hosts):
     third.type("systemctl stop guest; sheepctl vdi check host3 --deep")
     assert len(json.loads(second.type("sheepctl snapshot list --json"))) == 1
     second.type("sheepctl cluster token && systemctl start sheepfs-export sheepfs-upkeep")
-    # apt must work without the hook, too.
-    third.type(f"{UNATTENDED}; apt-get remove sheepfs sheepctl; apt-get remove etcd-client")
