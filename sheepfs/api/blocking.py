@@ -453,9 +453,12 @@ class Vdi(VdiInfo):
         """Back it up to a target as it is now, as `sheepctl backup run` does."""
         return _back_up(self, target, full)
 
-    def unlock(self, *, holder: str | None = None, force: bool = False) -> Unlocked:
-        """Take it from its holder: only from the host `holder`, or with `force` from any."""
-        return self._connection._run(vdis.unlock, self.id, force=force, holder=holder)
+    def unlock(
+        self, *, holder: str | None = None, force: bool = False, if_silent: bool = False
+    ) -> Unlocked:
+        """Take it from the host `holder`, from one that nobody hears, or with `force` from any."""
+        how = {"force": force, "if_silent": if_silent}
+        return self._connection._run(vdis.unlock, self.id, holder=holder, **how)
 
     def delete(
         self, *, now: bool = False, with_snapshots: bool = False, missing_ok: bool = False

@@ -7,7 +7,7 @@
 # - No code here touches the mount in the caller's process: a mount without a process blocks.
 #   Inherited methods do, for ISO images for example; Proxmox VE activates the storage first.
 # - A new disk or snapshot is new. Nothing that exists is adopted or replaced.
-# - No disk is taken from its holder.
+# - A disk is taken only from a holder that nobody hears, and not for the guest of another node.
 # - Sizes, names and paths that are returned are untainted: the daemons run with `perl -T`.
 package PVE::Storage::Custom::SheepfsPlugin;
 
@@ -25,6 +25,8 @@ use POSIX ();
 use Storable ();
 use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
 
+use PVE::Cluster ();
+use PVE::INotify ();
 use PVE::Tools ();
 
 use base qw(PVE::Storage::Plugin);
@@ -39,6 +41,7 @@ our $MOUNT_S = 10;      # for any other answer of the mount, such as a listing
 our $SHOWN_S = 5;       # until the mount shows a change
 our $RELEASE_S = 10;    # until a guest that has just stopped has let go of its disk
 our $SHEEPCTL_S = 40;
+our $LOCK_S = 600;      # for the storage lock, in place of 10 s
 
 push @PVE::Storage::Plugin::SHARED_STORAGE, 'sheepfs';
 
@@ -287,6 +290,11 @@ sub check_config ($class, @arguments) {
     return $config;
 }
 
+# Calls that come at once queue: clones of one template must take turns to hold it anyway.
+sub cluster_lock_storage ($class, $storeid, $shared, $timeout_s, @work) {
+    return $class->SUPER::cluster_lock_storage($storeid, $shared, $timeout_s || $LOCK_S, @work);
+}
+
 sub get_identity (@) {
     return checked('cluster id', sheepctl('cluster', 'status')->{uuid}, qr/[0-9a-f-]+/);
 }
@@ -350,9 +358,25 @@ sub filesystem_path ($class, $scfg, $volname, $snap = undef, @) {
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
+# A node that is cut off looks dead, but HA moves a guest only after it has fenced the node.
+my sub take_from_dead_node ($path, $vmid) {
+    my $guests = (PVE::Cluster::get_vmlist() // {})->{ids} // {};
+    # A disk whose owner does not exist may be used by any guest, if there is one.
+    return if %$guests && ($guests->{$vmid} // { node => '' })->{node} ne PVE::INotify::nodename();
+    # If this mount was restarted, an open waits until it holds its guests' disks again.
+    in_mount($path, $MOUNT_S, sub { open(my $disk, '<', $path) or die "cannot open it: $!\n" });
+    my $done = sheepctl('vdi', 'unlock', name_of($path), '--exact', '--if-silent');
+    warn "sheepfs: took '$path' from $done->{taken_from}\n" if $done->{taken_from};
+    return;
+}
+
 sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    comes_to(scalar($class->filesystem_path($scfg, $volname, $snap)), sub ($facts) { $facts })
+    my ($path, $vmid, $vtype) = $class->filesystem_path($scfg, $volname, $snap);
+    comes_to($path, sub ($facts) { $facts })
         or die "volume '$storeid:$volname" . ($snap ? "\@$snap" : '') . "' does not exist\n";
+    return if $snap || $vtype ne 'images' || ($class->parse_volname($volname))[5];
+    # The guest can start all the same: its first write takes the disk, too.
+    eval { take_from_dead_node($path, $vmid); 1 } or warn "cannot check who holds '$volname': $@";
     return;
 }
 
@@ -386,6 +410,8 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, @rest) {
 }
 
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $size_kib, @) {
+    # Asked for as qcow2 on every storage with a path. Proxmox VE goes by the name that it gets.
+    $format = 'raw' if $format eq 'qcow2' && $name && $name =~ s/-cloudinit\K\.qcow2\z/.raw/;
     die "sheepfs stores only raw disks, not '$format'\n" if $format ne 'raw';
     my @how = (bytes_of($size_kib, 1024), copies_of($scfg), '--exact');
     my $create = sub ($path) { attempt(['vdi', 'create', name_of($path), @how]) };

@@ -45,6 +45,10 @@ sub call ($method, $arguments, $variables) {
 
 sub is_shared (@) { return scalar(grep { $_ eq 'sheepfs' } @PVE::Storage::Plugin::SHARED_STORAGE) }
 
+sub locked ($class, $timeout_s, $method) {
+    return $class->cluster_lock_storage('vdis', 1, $timeout_s, $class->can($method), $class);
+}
+
 die "run this with perl -T\n" if !${^TAINT};
 $ENV{PATH} = untainted($ENV{PATH});
 delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};

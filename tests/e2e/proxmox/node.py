@@ -80,9 +80,15 @@ class Node:
     def alloc(self, vmid, size_kib, name=None, **how):
         return self.call("alloc_image", vmid, "raw", name, size_kib, **how)[0]
 
+    def activate(self, volname, snapshot=None, *, guest_is):
+        """Activate a volume while Proxmox VE has its guest on the node `here`, or another."""
+        guests = {"PVE::Cluster::GUESTS": {volname.partition("/")[0]: {"node": guest_is}}}
+        self.call("activate_volume", volname, snapshot, timeouts={**PATIENT, **guests})
+
     def file(self, volname, snapshot=None):
         """Activate a volume and return its path, as Proxmox VE does before it uses one."""
-        self.call("activate_volume", volname, snapshot)
+        # As for an incoming migration, which costs no start of sheepctl.
+        self.activate(volname, snapshot, guest_is="elsewhere")
         return Path(self.raw_call("path", self.config, volname, STORE, snapshot)[0])
 
     def sizes(self, vmid=None, volids=None):

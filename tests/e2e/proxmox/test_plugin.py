@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import struct
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -24,6 +24,9 @@ HANDOVER = "user.sheepfs.handover"
 INACTIVE = [0, 0, 0, 0]
 AS_SHIPPED = {}
 """The plugin's own timeouts."""
+with_stand_in = pytest.mark.skipif(
+    bool(REAL_LIBS), reason="not applicable: only the stand-in can be changed"
+)
 
 
 @pytest.fixture(scope="module")
@@ -86,12 +89,57 @@ def test_the_path_is_plain_and_absolute(nodes):
             checked(path)
 
 
-@pytest.mark.skipif(
-    bool(REAL_LIBS), reason="not applicable: only the stand-in's version can be changed"
-)
+@with_stand_in
 @pytest.mark.parametrize(("host", "claimed"), [(11, 11), (15, 15), (16, 15)])
 def test_the_api_is_the_hosts_up_to_the_newest_tested(nodes, host, claimed):
     assert nodes[0].raw_call("api", variables={"PVE::Storage::VERSION_OF_API": host}) == [claimed]
+
+
+@with_stand_in
+def test_a_change_waits_for_a_long_queue_at_the_storage_lock(nodes):
+    queue = {"PVE::Storage::Plugin::LOCK_TAKEN_S": 300}
+    assert nodes[0].raw_call("main::locked", None, "type", variables=queue) == ["sheepfs"]
+    with pytest.raises(PluginError, match="no lock in time"):
+        nodes[0].raw_call("main::locked", 5, "type", variables=queue)
+
+
+def test_a_cloud_init_drive_is_raw_though_qcow2_is_asked_for(nodes):
+    a = nodes[0]
+    (drive,) = a.call("alloc_image", 200, "qcow2", "vm-200-cloudinit.qcow2", 4 * KIB)
+    assert drive == "200/vm-200-cloudinit.raw"
+    assert a.call("volume_size_info", drive)[:2] == [4 * MIB, "raw"]
+
+
+@with_stand_in
+def test_activation_takes_a_disk_only_from_a_dead_node_whose_guest_has_moved(
+    shared_cluster, nodes, tmp_path
+):
+    cluster, b = shared_cluster.cluster, nodes[1]
+    disk = b.alloc(210, KIB)
+    cluster.mount(tmp_path)
+    guest = os.open(tmp_path / "pve/images" / disk, os.O_RDWR)
+    try:
+        os.write(guest, b"o")
+        b.activate(disk, guest_is="here")
+        assert not b.warnings
+        os.write(guest, b"ld")
+        os.fsync(guest)
+    finally:
+        cluster.kill_mount(tmp_path)
+        with suppress(OSError):
+            os.close(guest)
+    cluster.sheepctl("host", "await-locks", str(tmp_path))
+
+    b.activate(disk, guest_is="elsewhere")
+    assert not b.warnings
+    only_another_guest = {"PVE::Cluster::GUESTS": {"211": {"node": "here"}}}
+    b.call("activate_volume", disk, timeouts={**PATIENT, **only_another_guest})
+    assert not b.warnings
+    b.activate(disk, guest_is="here")
+    assert "took" in b.warnings[0]
+    b.call("volume_snapshot", disk, "daily")
+    assert start_of(b.file(disk, "daily")) == b"old"
+    b.call("free_image", disk)
 
 
 def test_features_depend_on_the_kind_of_volume(nodes):
@@ -227,6 +275,7 @@ def test_a_template_stays_while_a_qcow2_clone_may_need_it(nodes):
     ("call", "reason"),
     [
         (("alloc_image", 160, "qcow2", None, KIB), "only raw"),
+        (("alloc_image", 160, "qcow2", "vm-160-disk-0.qcow2", KIB), "only raw"),
         (("alloc_image", 160, "subvol", None, 0), "only raw"),
         (("alloc_image", 160, "raw", "vm-161-disk-0.raw", KIB), "illegal name"),
         (("alloc_image", 160, "raw", "vm-160-/../x.raw", KIB), "illegal name"),

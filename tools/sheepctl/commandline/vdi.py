@@ -178,6 +178,7 @@ AREA = Area(
             metavar="HOST",
             help="take it from this host, dead or not, and spare any other holder",
         ),
+        flag("--if-silent", "force it only if neither etcd nor any node hears it", generation=2),
         *NAMING,
     ),
     Command(

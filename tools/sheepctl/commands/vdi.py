@@ -291,10 +291,13 @@ async def vdi_get(arguments: Namespace) -> int:
 async def vdi_unlock(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         vdi = await find_vdi(client, arguments, arguments.name)
-        done = await vdis.unlock(client, vdi.id, force=arguments.force, holder=arguments.holder)
+        how = {"force": arguments.force, "if_silent": arguments.if_silent}
+        done = await vdis.unlock(client, vdi.id, holder=arguments.holder, **how)
     text = f"{vdi.name} is not locked: nothing to do"
     if done.taken_from:
         text = f"{vdi.name} was taken from {done.taken_from}; any mount can open it for writing now"
+    elif done.held_by and arguments.if_silent:
+        text = f"{vdi.name} stays with {done.held_by}, which may be alive"
     elif done.held_by:
         text = f"{vdi.name} is held by {done.held_by}, not by {arguments.holder}: nothing to do"
     return answer(arguments, asdict(done), text)

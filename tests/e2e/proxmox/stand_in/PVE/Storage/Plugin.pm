@@ -7,6 +7,13 @@ our @SHARED_STORAGE;
 
 my %FOLDERS = (images => 'images', iso => 'template/iso');
 
+our $LOCK_TAKEN_S = 0;    # How long others would keep the storage lock.
+
+sub cluster_lock_storage ($class, $storeid, $shared, $timeout_s, $work, @arguments) {
+    die "no lock in time\n" if $LOCK_TAKEN_S > ($timeout_s || 10);
+    return scalar($work->(@arguments));
+}
+
 sub check_config ($class, $storeid, $config, @) { return {%$config} }
 
 # Returns: kind, name, owner, template's name, template's owner, whether a template, format.

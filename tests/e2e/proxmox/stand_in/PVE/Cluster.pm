@@ -1,0 +1,9 @@
+package PVE::Cluster;
+
+use v5.36;
+
+our $GUESTS = {};
+
+sub get_vmlist () { return { ids => $GUESTS } }
+
+1;
