@@ -67,7 +67,7 @@ def test_snapshot_clone_rollback_flatten_and_export(site, tmp_path):
     assert site.space("clone")["inherited"] > 9 * MIB
     expect(site, {"vm": second, "vm@first": first, "vm@second": second, "clone": cloned})
 
-    site.ask("vdi rollback vm first")
+    site.ask("vdi rollback vm first --now")
     expect(site, {"vm": first, "vm@second": second})
     site.ask("vdi export vm@second", tmp_path / "out.raw")
     assert digest((tmp_path / "out.raw").read_bytes()) == digest(second)
