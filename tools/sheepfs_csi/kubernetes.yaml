@@ -118,7 +118,8 @@ spec:
       containers:
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.1.0
-          args: [--csi-address=/driver/csi.sock, --leader-election, --timeout=60s]
+          # Its 100 workers by default could take all 64 threads of the driver from kubelet.
+          args: [--csi-address=/driver/csi.sock, --leader-election, --timeout=60s, --worker-threads=10]
           volumeMounts: &socket
             - {name: driver, mountPath: /driver}
           securityContext: &unprivileged

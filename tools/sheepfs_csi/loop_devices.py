@@ -83,7 +83,7 @@ class LoopDevice:
                 os.preadv(device, [page], 0)
                 return (_SYSFS / self.name / "loop/autoclear").read_text().strip() == "0"
         except OSError as error:
-            if error.errno not in (errno.EIO, errno.ENXIO):
+            if error.errno not in (errno.EIO, errno.ENXIO, errno.ENOSPC):
                 raise
             return False
 

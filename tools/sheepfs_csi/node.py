@@ -1,7 +1,9 @@
 """The Node service: volumes as loop devices and mounts of this host.
 
 Always holds:
-- It keeps no state. Each call reads the kernel's devices and mounts, and does what is missing.
+- Each call reads the kernel's devices and mounts, and does what is missing. Its only state of its
+  own is the file `RESTAGING`.
+- No pod is given a volume that has failed: it is staged anew, once no other pod has it.
 - A volume is marked as used before anybody can write to it, and is never formatted after that.
 - A device is not detached while it is mounted: its name would soon be that of another volume.
 """
@@ -35,6 +37,8 @@ log = logging.getLogger(__name__)
 
 STAGED = "volume"
 """The mount's name in the staging directory, which is kubelet's; see `mount_table.remove`."""
+RESTAGING = "restaging"
+"""A file beside it: kubelet takes the volume for staged, though it may be unmounted for repair."""
 VISIBLE_S = 30.0
 """The mount caches names and sizes for a second or two."""
 POLL_S = 0.1
@@ -63,28 +67,35 @@ class Node:
         path, name = _staged_path(request), volume_name(self._folder, request.volume_id)
         access = _node_access(request)
         with self._in_flight.claim(name):
-            vdi = self._run(vdis.get, name)
-            if access.shared and not platform_volumes.is_shared(vdi):
-                raise _precondition(f"{name} was not created for ReadWriteMany")
-            if mount_table.at(path) and not self._mounted(name, path):
-                raise CallError(StatusCode.ALREADY_EXISTS, f"another volume is staged at {path}")
-            devices = loop_devices.find(self._mountpoint, name)
-            if not all(device.is_usable() for device in devices):
-                log.warning("%s was lost by this host; it is staged anew", name)
-                self._unstage(name, path)
-                devices = []
-            if devices and not devices[0].shows(vdi.id):
-                raise _precondition(f"{devices[0].path} has another disk that was called {name}")
-            device = devices[0] if devices else self._attach(vdi, access)
-            try:
-                self._stage(vdi, device, access, path)
-            except Exception:
-                # kubelet does not unstage after a failure, and the lock would stay for ever.
-                if not mount_table.at(path):
-                    with suppress(CallError):
-                        self._unstage(name, path)
-                raise
+            self._ensure_staged(name, access, path)
         return {}
+
+    def _ensure_staged(self, name: str, access: Access, path: Path) -> None:
+        vdi = self._run(vdis.get, name)
+        if access.shared and not platform_volumes.is_shared(vdi):
+            raise _precondition(f"{name} was not created for ReadWriteMany")
+        if mount_table.at(path) and not self._mounted(name, path):
+            raise CallError(StatusCode.ALREADY_EXISTS, f"another volume is staged at {path}")
+        devices = loop_devices.find(self._mountpoint, name)
+        if any(_has_failed(device, access, path) for device in devices):
+            log.warning("%s has failed on this host; it is staged anew", name)
+            try:
+                self._unstage(name, path)
+            except CallError as error:
+                advice = "end all pods that use it here"
+                raise _precondition(f"{name} has failed on this host: {advice} ({error})") from None
+            devices = []
+        if devices and not devices[0].shows(vdi.id):
+            raise _precondition(f"{devices[0].path} has another disk that was called {name}")
+        device = devices[0] if devices else self._attach(vdi, access)
+        try:
+            self._stage(vdi, device, access, path)
+        except Exception:
+            # kubelet does not unstage after a failure, and the lock would stay for ever.
+            if not mount_table.at(path):
+                with suppress(CallError):
+                    self._unstage(name, path)
+            raise
 
     def _attach(self, vdi: VdiInfo, access: Access) -> LoopDevice:
         file = self._visible_file(vdi)
@@ -116,27 +127,31 @@ class Node:
                     raise CallError(StatusCode.ALREADY_EXISTS, f"{vdi.name} is staged otherwise")
             else:
                 mount_table.remove(path)
-                self._prepare(vdi, device, claim, access.filesystem)
+                self._prepare(vdi, device, claim, access, path)
                 if access.filesystem:
                     filesystems.mount(
                         access.filesystem, device.path, claim, path, access.mount_flags
                     )
                 else:
                     mount_table.bind(device.path, path)
-            if access.filesystem and not access.read_only and "ro" not in access.mount_flags:
+            if access.filesystem and _is_writable(access):
                 try:
                     # A clone may be larger than its source, and nobody asks to expand it.
                     filesystems.grow(access.filesystem, claim, path)
                 except OSError as error:
                     log.warning("the file system of %s keeps its size: %s", vdi.name, error)
 
-    def _prepare(self, vdi: VdiInfo, device: LoopDevice, claim: int, filesystem: str) -> None:
-        if filesystem:
+    def _prepare(
+        self, vdi: VdiInfo, device: LoopDevice, claim: int, access: Access, path: Path
+    ) -> None:
+        if filesystem := access.filesystem:
             filesystems.require_mkfs(filesystem)
             os.fsync(claim)
             if self._run(platform_volumes.begin_formatting, vdi.id):
                 log.info("formatting the new volume %s with %s", vdi.name, filesystem)
                 filesystems.make(filesystem, device.path, claim)
+            elif _is_writable(access):
+                filesystems.check(filesystem, device.path, claim, path)
         self._run(platform_volumes.mark_used, vdi.id)
 
     def node_unstage_volume(self, request: Message) -> Reply:
@@ -145,6 +160,7 @@ class Node:
         path, name = _staged_path(request), volume_name(self._folder, request.volume_id)
         with self._in_flight.claim(name):
             self._unstage(name, path)
+            path.with_name(RESTAGING).unlink(missing_ok=True)
         return {}
 
     def _unstage(self, name: str, path: Path) -> None:
@@ -180,21 +196,38 @@ class Node:
             raise _precondition("staging_target_path is missing")
         path, name = _staged_path(request), volume_name(self._folder, request.volume_id)
         with self._in_flight.claim(name):
-            if not (found := self._mounted(name, path)):
-                self._run(vdis.get, name)  # NOT_FOUND goes first.
-                raise _precondition(f"{name} is not staged at {path}")
-            staged, device = found
-            if _filesystem_of(staged, device) != access.filesystem:
-                raise _precondition(f"{name} is staged otherwise")
-            if published := mount_table.at(target):
-                wanted = (staged.device, staged.root, read_only or staged.read_only)
-                if (published.device, published.root, published.read_only) != wanted:
-                    raise CallError(StatusCode.ALREADY_EXISTS, f"{target} is published otherwise")
-            elif device.is_usable():
+            if not mount_table.at(target):
+                staged = self._working_mount(name, access, path)
+                if _filesystem_of(*staged) != access.filesystem:
+                    raise _precondition(f"{name} is staged otherwise")
                 mount_table.bind(path, target, read_only=read_only)
-            else:
-                raise _precondition(f"{name} was lost by this host: end all pods that use it here")
+                return {}
+            # Also if the volume has failed: after an error kubelet might never unpublish it.
+            published = self._mounted(name, target)
+            if published and _filesystem_of(*published) != access.filesystem:
+                raise _precondition(f"{name} is staged otherwise")
+            if not published or published[0].read_only != (read_only or not _is_writable(access)):
+                raise CallError(StatusCode.ALREADY_EXISTS, f"{target} is published otherwise")
         return {}
+
+    def _working_mount(self, name: str, access: Access, path: Path) -> tuple[Mount, LoopDevice]:
+        """Return a staged volume, which is staged anew if it has failed or was unmounted.
+
+        kubelet stages only once while any pod of this host wants a volume, whatever fails later.
+        """
+        note = path.with_name(RESTAGING)
+        found = self._mounted(name, path)
+        if not found and (mount_table.at(path) or not (note.exists() or path.exists())):
+            self._run(vdis.get, name)  # NOT_FOUND goes first.
+            raise _precondition(f"{name} is not staged at {path}")
+        if not found or _has_failed(found[1], access, path):
+            note.touch()
+            self._ensure_staged(name, access, path)
+            found = self._mounted(name, path)
+            if not found or _has_failed(found[1], access, path):
+                raise _precondition(f"{name} has failed on this host again")
+        note.unlink(missing_ok=True)
+        return found
 
     def node_unpublish_volume(self, request: Message) -> Reply:
         """Take a volume from a pod."""
@@ -262,6 +295,26 @@ def _node_access(request: Message) -> Access:
         return access_of(capability)
     except UsageError as error:
         raise _precondition(str(error)) from None
+
+
+def _is_writable(access: Access) -> bool:
+    return not access.read_only and "ro" not in ",".join(access.mount_flags).split(",")
+
+
+def _has_failed(device: LoopDevice, access: Access, staged: Path) -> bool:
+    """Return whether a device, or the file system on it, is of no use until it is set up anew."""
+    if not device.is_usable():
+        return True
+    # Pods' mounts count too: they keep a failed file system alive, and a new mount would join it.
+    number = device.path.stat().st_rdev
+    return any(
+        filesystems.has_failed(
+            mount.path,
+            writable=_is_writable(access) and (mount.path == staged or not mount.read_only),
+        )
+        for mount in mount_table.read()
+        if mount.device == number
+    )
 
 
 def _filesystem_of(mount: Mount, device: LoopDevice) -> str:

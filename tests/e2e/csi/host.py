@@ -119,6 +119,11 @@ class Host:
         fields = self.staging(volume, capability)
         self._repeat("NodeStageVolume", fields, lambda error: "is in use by" in error.details())
 
+    def publish(self, volume, capability):
+        """Repeat as `stage` does: a volume that has failed is taken anew."""
+        fields = self.publishing(volume, capability)
+        self._repeat("NodePublishVolume", fields, lambda error: "is in use by" in error.details())
+
     def use(self, volume, capability):
         self.stage(volume, capability)
         self.call("NodePublishVolume", **self.publishing(volume, capability))

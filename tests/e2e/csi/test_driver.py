@@ -23,14 +23,11 @@ from e2e.csi.host import (
     WAIT_S,
     XFS,
     Host,
-    connect,
-    missing_for_driver,
     order,
-    served_here,
     start_of,
     write,
 )
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api import platform_volumes, snapshots, vdis
 from sheepfs_csi import filesystems, loop_devices, mount_table
@@ -42,29 +39,6 @@ from sheepfs_csi.server import endpoint_in, method_of
 pytestmark = slow
 
 INVALID, PRECONDITION = "INVALID_ARGUMENT", "FAILED_PRECONDITION"
-
-
-@pytest.fixture(scope="module")
-def cluster(request):
-    if reason := missing_for_driver():
-        pytest.skip(reason)
-    with connect(request.getfixturevalue("shared_cluster").cluster) as connection:
-        yield connection
-
-
-@pytest.fixture(scope="module")
-def a(cluster, shared_cluster, tmp_path_factory):
-    where = (shared_cluster.path, tmp_path_factory.mktemp("a"))
-    with served_here(shared_cluster.cluster, cluster, *where) as host:
-        yield host
-
-
-@pytest.fixture(scope="module")
-def b(cluster, shared_cluster, tmp_path_factory):
-    mount, directory = tmp_path_factory.mktemp("mnt"), tmp_path_factory.mktemp("b")
-    shared_cluster.cluster.mount(mount)
-    with served_here(shared_cluster.cluster, cluster, mount, directory) as host:
-        yield host
 
 
 @pytest.fixture
@@ -172,6 +146,20 @@ def test_bad_requests_get_the_codes_of_the_specification(a):
     ]
     assert [case for case in cases if a.code(case[1], **case[2]) != case[0]] == []
     assert "x" not in [entry.volume.volume_id for entry in a.call("ListVolumes").entries]
+
+
+@in_soak
+def test_the_claims_of_all_the_provisioners_workers_are_served_at_once(a):
+    a.create("golden")
+
+    def claim(number):
+        source = of_volume("golden") if number % 2 else {}
+        return a.create(f"burst-{number}", **source).volume_id
+
+    with ThreadPoolExecutor(10) as pool:
+        volumes = set(pool.map(claim, range(50)))
+        assert len(volumes) == 50
+        list(pool.map(lambda volume: a.call("DeleteVolume", volume_id=volume), volumes))
 
 
 def test_only_what_a_volume_can_do_is_confirmed(a):
@@ -298,7 +286,6 @@ def test_a_fenced_file_system_is_staged_anew_with_its_data(cluster, a, formatted
     a.call("NodeUnpublishVolume", volume_id="fenced", target_path=str(path))
     cluster.run(vdis.unlock, disk(cluster, "fenced").id, force=True)
     wait_for(lambda: not a.devices("fenced")[0].is_usable(), WAIT_S, "the fence")
-    assert a.code("NodePublishVolume", **a.publishing("fenced", EXT4)) == PRECONDITION
     with a.using("fenced", EXT4):
         assert (path / "file").read_bytes() == b"synced"
     assert len(formatted) == 1
