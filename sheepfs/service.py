@@ -27,7 +27,8 @@ SETTINGS_FILE = "/etc/default/sheepfs"
 """Settings for all programs of a host; systemd passes them to the services."""
 _T = TypeVar("_T")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-_PR_SET_IO_FLUSHER, _PR_GET_IO_FLUSHER = 57, 58
+_PR_SET_IO_FLUSHER, _PF_MEMALLOC_NOIO = 57, 0x80000
+_CAPABILITY_VERSION_3, _CAP_SYS_RESOURCE = 0x20080522, 24
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 
@@ -95,9 +96,34 @@ def become_io_flusher() -> None:
     _prctl(_PR_SET_IO_FLUSHER, 1)
 
 
+def drop_resource_capability() -> None:
+    """Give up CAP_SYS_RESOURCE, before any thread is started; an I/O flusher stays one.
+
+    With it a program overruns quotas, and fills the blocks that ext4 reserves for root.
+    Source: capset(2).
+    """
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
+    if libc.capget(header, sets) == 0 and sets[0] >> _CAP_SYS_RESOURCE & 1:
+        # Effective, permitted and inheritable; the ambient set follows.
+        sets[:3] = [each & ~(1 << _CAP_SYS_RESOURCE) for each in sets[:3]]
+        if libc.capset(header, sets):
+            logging.getLogger(__name__).warning("cannot give up CAP_SYS_RESOURCE")
+
+
+def is_io_flusher(task: Path = Path("/proc/self")) -> bool:
+    """Read a thread's flags: PR_GET_IO_FLUSHER would need the capability."""
+    with suppress(OSError):
+        flags = (task / "stat").read_bytes().rpartition(b")")[2].split()[6]
+        return bool(int(flags) & _PF_MEMALLOC_NOIO)
+    return False
+
+
 def log_unless_io_flusher() -> None:
     """Say so if `become_io_flusher` was refused; for a program that has started."""
-    if _prctl(_PR_GET_IO_FLUSHER, 0) != 1:
+    if not is_io_flusher():
         logging.getLogger(__name__).info(
             "without CAP_SYS_RESOURCE, loop devices of this host may stall when memory is short"
         )

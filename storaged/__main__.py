@@ -30,6 +30,7 @@ from sheepfs.service import (
     argument_type,
     become_io_flusher,
     calm_garbage_collector,
+    drop_resource_capability,
     find_cluster,
     find_identity,
     keep_freed_memory,
@@ -200,6 +201,7 @@ def main() -> None:
             args.weight, args.pgs, args.metrics, args.device_class, args.rack or "",
         )  # fmt: skip
         become_io_flusher()
+        drop_resource_capability()
         poller.run(_main, Daemon(options), Standstill(args.data_dir))
     except UsageError as error:
         print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)

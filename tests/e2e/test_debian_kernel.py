@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e import guest, lone_node, power
+from e2e import guest, lone_node, power, writeback
 from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import in_soak, slow
 
@@ -23,8 +23,11 @@ IMPORTS = (
     "import fakes.memory_mount, mount.test_without_resend, e2e.lone_node, storaged.__main__,"
     " sheepctl.commands.vdi, sheepfs.cluster.connecting, sheepfs.mount.__main__"
 )
-SOURCES = "sheepfs", "storaged", "tools/sheepctl", "tests/e2e", "tests/fakes", "tests/mount"
-PROGRAMS = "etcd", "losetup", "mkfs.ext4", "mount", "umount"
+SOURCES = (
+    *("sheepfs", "storaged", "systemd", "tools/sheepctl"),
+    *("tests/e2e", "tests/fakes", "tests/mount"),
+)
+PROGRAMS = "etcd", "losetup", "mkfs.ext4", "mount", "setpriv", "umount"
 ALWAYS = (
     "test_a_write_that_was_just_read_is_carried_out_by_the_next_process",
     "test_a_write_that_was_just_answered_never_covers_newer_data",
@@ -54,6 +57,13 @@ import os, pathlib, sys
 from e2e import lone_node
 
 getattr(lone_node, sys.argv[1])(pathlib.Path("/tmp"))
+print("PASSED", sys.argv[1], "on Linux", os.uname().release)
+"""
+RUN_WRITEBACK = """
+import os, sys
+from e2e import writeback
+
+getattr(writeback, sys.argv[1])(writeback.Host())
 print("PASSED", sys.argv[1], "on Linux", os.uname().release)
 """
 
@@ -99,8 +109,8 @@ def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Pat
     for file in {python, *needed}:
         if file.is_file() and not file.is_relative_to(root):
             copy(file, root / file.relative_to("/"))
-    for number, module in enumerate(guest.module_closure(["fuse", "loop"])):
-        (root / "modules" / f"{number}.ko").write_bytes(guest.read_module(module))
+    for number, module in enumerate(guest.module_closure(["fuse", "loop", *guest.MODULES])):
+        (root / "modules" / f"{number:02}.ko").write_bytes(guest.read_module(module))
     (root / "run_tests.py").write_text(script)
     (root / "init").write_text(INIT.format(python=python, tests=" ".join(tests)))
     (root / "init").chmod(0o755)
@@ -113,7 +123,7 @@ def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Pat
     return initramfs
 
 
-def run_in_guest(directory: Path, script: str, tests: tuple[str, ...]) -> None:
+def run_in_guest(directory: Path, script: str, tests: tuple[str, ...], *options: str) -> None:
     if reason := guest.missing_for_guest() or missing_for_mount():
         pytest.skip(reason)
     initramfs = build_initramfs(directory, script, tests)
@@ -122,11 +132,13 @@ def run_in_guest(directory: Path, script: str, tests: tuple[str, ...]) -> None:
         *("-accel", "tcg", "-icount", "shift=0,sleep=off"),
         *("-m", "2048", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
         *("-kernel", str(guest.kernel_image()), "-initrd", str(initramfs)),
-        *("-append", f"{guest.OPTIONS} mitigations=off"),
+        *("-append", f"{guest.OPTIONS} mitigations=off init_on_alloc=0"),
+        *options,
     ]
-    console = subprocess.check_output(
-        argv, stdin=subprocess.DEVNULL, text=True, errors="replace", timeout=1800
-    )
+    # A file, so that a guest that hangs leaves its last words.
+    with (directory / "console").open("wb") as file:
+        subprocess.run(argv, stdin=subprocess.DEVNULL, stdout=file, check=True, timeout=1800)
+    console = (directory / "console").read_text(errors="replace")
     initramfs.unlink()
     print(console)
     assert all(f"PASSED {name}" in console for name in tests)
@@ -140,6 +152,16 @@ def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak:
 @in_soak
 def test_a_node_survives_a_power_cut_on_debians_kernel(tmp_path: Path) -> None:
     run_in_guest(tmp_path, RUN_NODE, ("survives_a_power_cut",))
+
+
+@in_soak
+@pytest.mark.parametrize("story", ["cgroup_v1", "cgroup_v2"])
+def test_writeback_goes_on_when_memory_is_short(tmp_path: Path, story: str) -> None:
+    with (tmp_path / "drive").open("wb") as drive:
+        drive.truncate(4 << 30)
+    backend = f"file={drive.name},format=raw,if=none,id=drive,cache=unsafe"
+    device = f"virtio-blk-pci,drive=drive,serial={writeback.SERIAL}"
+    run_in_guest(tmp_path, RUN_WRITEBACK, (story,), "-drive", backend, "-device", device)
 
 
 @slow
