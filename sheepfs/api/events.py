@@ -12,7 +12,7 @@ from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
 from sheepfs.feedback import note
-from sheepfs.metadata.event_log import EventRecords, events_kept, position
+from sheepfs.metadata.event_log import EventRecords, events_kept
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,17 +46,17 @@ async def follow_events(
 ) -> None:
     """Report the events from a time on, each once, until cancelled. Outlasts an etcd outage."""
     records = EventRecords(session.catalog.records)
-    last = (0, 0)
+    last = 0
     async with session.store.watch(session.keys.events) as hints:
         async for _ in hints:
             try:
                 kept = await records.list()
-                new = [event for event in kept if position(event) > last and event.at >= since]
+                new = [event for event in kept if event.number > last and event.at >= since]
                 found = await _described(session, new)
             except SheepError as error:
                 note(f"{error}; trying again")
                 continue
-            last = max([last, *map(position, kept)])
+            last = max([last, *(event.number for event in kept)])
             on_events(found)
 
 

@@ -20,7 +20,7 @@ import trio
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
 from sheepfs.metadata.audit_events import AUDITED
-from sheepfs.metadata.transactions import Draft, Records
+from sheepfs.metadata.transactions import FIRST_NUMBER, Draft, Records
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
@@ -45,12 +45,6 @@ RETRY_S = 5.0
 LAST_WORDS_S = 1.0
 
 
-def position(event: EventRecord) -> tuple[int, int]:
-    """Return what orders the events of both rings, and tells them apart."""
-    audit = event.details.get("audit", "")
-    return event.number, int(audit) if audit.isdecimal() else 0
-
-
 class EventRecords:
     """The events of one cluster."""
 
@@ -67,24 +61,22 @@ class EventRecords:
 
         async def decide(draft: Draft) -> None:
             first = await draft.next_number(keys.counter("event"), len(events))
+            # The numbers that went to the other ring must skip no slot of this one.
+            skipped = await draft.last_number(keys.counter("audit")) + 1 - FIRST_NUMBER
             for number, event in enumerate(events, first):
-                draft.put(keys.event(number % CAPACITY), replace(event, number=number))
+                draft.put(keys.event((number - skipped) % CAPACITY), replace(event, number=number))
 
         await self._records.commit(decide)
 
     async def add_audit(self, events: Sequence[EventRecord]) -> None:
-        """Do as `add` for users' changes.
-
-        They repeat the last other event's number: taking one would skip a slot of that ring.
-        """
+        """Do as `add` for users' changes. Both rings share one sequence of numbers."""
         keys = self._records.keys
 
         async def decide(draft: Draft) -> None:
-            last = await draft.last_number(keys.counter("event"))
-            first = await draft.next_number(keys.counter("audit"), len(events))
-            for audit, event in enumerate(events, first):
-                stored = replace(event, number=last, details={**event.details, "audit": str(audit)})
-                draft.put(keys.audit_event(audit % CAPACITY), stored)
+            first = await draft.next_number(keys.counter("event"), len(events))
+            slot = await draft.next_number(keys.counter("audit"), len(events))
+            for n, event in enumerate(events):
+                draft.put(keys.audit_event((slot + n) % CAPACITY), replace(event, number=first + n))
 
         await self._records.commit(decide)
 
@@ -93,7 +85,7 @@ class EventRecords:
         found = await self._records.read_all(
             self._records.keys.events, lambda kv: EventRecord.decode(kv.value)
         )
-        return sorted(found, key=position)
+        return sorted(found, key=lambda event: event.number)
 
 
 class EventLog(logging.Handler):

@@ -120,3 +120,15 @@ async def test_changes_displace_no_failure_and_keep_their_order(records, autojum
                 await trio.sleep(2)
         log.warning("after", extra=fields(event="fenced"))
     assert await texts(records) == ["before", *map(str, range(200, 1200)), "after"]
+    numbers = [event.number for event in await event_log.EventRecords(records).list()]
+    assert len(set(numbers)) == len(numbers), "programs follow the log by these"
+
+
+async def test_a_whole_ring_of_changes_skips_no_slot_of_the_other(records, autojump_clock):
+    async with events_kept(records, "mount"):
+        log.warning("before", extra=fields(event="fenced"))
+        for _ in range(event_log.CAPACITY - 1):
+            log.info("change", extra=fields(event="deleted"))
+    async with events_kept(records, "mount"):
+        log.warning("after", extra=fields(event="fenced"))
+    assert await texts(records) == ["before", *["change"] * (event_log.CAPACITY - 1), "after"]

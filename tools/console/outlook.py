@@ -252,8 +252,8 @@ class Outlook:
     async def _read_events(self) -> Sequence[Event]:
         """Read all events, but only if there is a new one."""
         catalog = self.session.catalog
-        counters = [catalog.keys.counter(ring) for ring in ("event", "audit")]
-        last = b" ".join(kv.value for kv in (await catalog.store.read(counters, (), 0)).found)
+        counter = await catalog.store.get(catalog.keys.counter("event"))
+        last = counter.value if counter else b""
         if last != self._last_event:
             self._events = (await list_events(self.session))[::-1]
             self._last_event = last
