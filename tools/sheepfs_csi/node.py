@@ -150,7 +150,7 @@ class Node:
             if self._run(platform_volumes.begin_formatting, vdi.id):
                 log.info("formatting the new volume %s with %s", vdi.name, filesystem)
                 filesystems.make(filesystem, device.path, claim)
-            elif _is_writable(access):
+            elif _is_writable(access) and not any(m.is_of(device.path) for m in mount_table.read()):
                 filesystems.check(filesystem, device.path, claim, path)
         self._run(platform_volumes.mark_used, vdi.id)
 

@@ -151,3 +151,14 @@ def test_damage_that_needs_a_decision_is_left_to_the_operator(cluster, a):
     assert subprocess.run(["e2fsck", "-y", a.mount / name], check=False).returncode == 1
     with a.using("damaged", EXT4) as path:
         assert [each.read_bytes() for each in (path / "lost+found").iterdir()] == [b"synced"]
+
+
+def test_a_file_system_that_a_pod_has_mounted_is_not_checked(a):
+    a.create("busy")
+    write(a.use("busy", EXT4) / "file", b"synced")
+    unmount_staged(a, "busy")
+    second = a.directory / "beside"
+    a.call("NodePublishVolume", **a.publishing("busy", EXT4) | {"target_path": str(second)})
+    assert (second / "file").read_bytes() == b"synced"
+    a.call("NodeUnpublishVolume", volume_id="busy", target_path=str(second))
+    a.release("busy")
