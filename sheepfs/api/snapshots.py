@@ -368,6 +368,8 @@ async def rollback(
 
 async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: float) -> RolledBack:
     """Do `rollback`, and also return which item of the trash undoes it."""
+    from sheepfs.cluster.snapshots import CannotKeepError
+
     vdis.check_ref(snapshot)
     found = await vdis.get(client, vdi)
     if isinstance(snapshot, str):
@@ -375,7 +377,12 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
     for each in await client.catalog.snapshots.of(found.id):
         if snapshot in (each.tag, each.record.id):
             async with client.connect() as cluster:
-                kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
+                try:
+                    kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
+                except CannotKeepError as error:
+                    # Programs rely on a rollback in a full cluster, and know of no way to insist.
+                    note(f"this rollback cannot be undone: {error}")
+                    kept = await cluster.rollback(found.id, each.record)
             change = audit_events.rolled_back(found.name, found.id, each.file)
             await audit.record(client, change)
             return RolledBack(await vdis.get(client, found.id), kept or None)

@@ -37,6 +37,10 @@ RESYNC_STALL_S = 20.0
 """A rollback waits no longer for the trash's sake: it may be the way out of a full cluster."""
 
 
+class CannotKeepError(RecoveringError):
+    """What a rollback would replace cannot go into the trash now. Nothing has changed."""
+
+
 class Snapshots:
     """One mount's snapshot, clone and rollback operations."""
 
@@ -190,10 +194,9 @@ class Snapshots:
         try:
             sealed = await seal_map(held, patience_s)
         except trio.TooSlowError:
-            raise RecoveringError(
-                f"{volume.name} is unchanged: its contents cannot go into the trash, because their"
-                " resync after a crash waits for space or for a node (see sheepctl cluster status)."
-                " sheepctl vdi rollback --now drops them for good"
+            raise CannotKeepError(
+                f"the contents of {volume.name} cannot go into the trash, because their resync"
+                " after a crash waits for space or for a node (see sheepctl cluster status)"
             ) from None
         vdi, ident = volume.record, await self._catalog.vdis.new_id()
         kept = _frozen(vdi, sealed, ident, vdi.mode & 0o444)

@@ -9,7 +9,7 @@ from api.test_operations import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.cluster import snapshots as cluster_snapshots
-from sheepfs.core.errors import RecoveringError, VdiNotFoundError
+from sheepfs.core.errors import VdiNotFoundError
 
 
 async def write(client, offset, data):
@@ -128,8 +128,9 @@ async def test_a_resync_without_room_does_not_hang_a_rollback(client, two):
     await trio.sleep(3)
     with pytest.MonkeyPatch.context() as patch, trio.fail_after(20):
         patch.setattr(cluster_snapshots, "RESYNC_STALL_S", 2.0)
-        with pytest.raises(RecoveringError, match="rollback --now"):
-            await snapshots.rollback(client, two.vdi, "old")
-        assert not await trash.list_all(client)
-        await snapshots.rollback(client, two.vdi, "old", keep_s=0)
+        notes = []
+        patch.setattr(snapshots, "note", notes.append)
+        done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
+    assert (done.trash_id, await trash.list_all(client)) == (None, [])
+    assert "cannot be undone" in notes[0]
     assert await read(client, two.vdi, 0, 1) == b"a"
