@@ -145,12 +145,11 @@ class Reader:
                     await punch(start, end - start)
                 for start, end in _places(job.segment, self._good_runs(job), size):
                     for first, last in chunks(start, end):
-                        data = blocks.get(first % SEGMENT_BYTES, last - first)
+                        data = blocks.take(first % SEGMENT_BYTES, last - first)
                         if hasher:
                             hasher.add(first, data)
                         await write(first, data)
                     total += end - start
-                blocks.release(job.ready[1])
                 # Without digests, a later attempt would not notice what this one has skipped.
                 if reached and not (self.skipped and self._point.digests is None):
                     end = job.segment * SEGMENT_BYTES + job.ready[1] * BLOCK_SIZE
@@ -226,12 +225,11 @@ class Reader:
 
 
 class _Blocks:
-    """The objects of a segment that are being put together; after a full backup, one at a time."""
+    """The runs of a segment's blocks that wait for the rest of their objects."""
 
     def __init__(self) -> None:
-        self._objects: dict[int, memoryview] = {}
-        # Never cleared: only blocks that a piece has just covered are taken from them.
-        self._spare: list[memoryview] = []
+        self._runs: dict[int, bytes] = {}
+        """By offset. They are copies, so that a few blocks do not keep a whole piece."""
 
     def add(self, owners: bytes, owner: int, contents: bytes) -> None:
         """Take the blocks that a piece owns."""
@@ -245,24 +243,16 @@ class _Blocks:
 
     def _put(self, offset: int, data: memoryview) -> None:
         for number, within, length in split(offset, len(data)):
-            if length == OBJECT_SIZE:
-                self._objects[number] = data[:length]
-            else:
-                if number not in self._objects:
-                    spare = self._spare or [memoryview(bytearray(OBJECT_SIZE))]
-                    self._objects[number] = spare.pop()
-                self._objects[number][within : within + length] = data[:length]
+            self._runs[number * OBJECT_SIZE + within] = bytes(data[:length])
             data = data[length:]
 
-    def get(self, offset: int, length: int) -> bytes:
-        """Return bytes of one object."""
-        number, within = divmod(offset, OBJECT_SIZE)
-        return bytes(self._objects[number][within : within + length])
-
-    def release(self, end: int) -> None:
-        """Forget the objects below a block."""
-        done = [number for number in self._objects if number * BLOCKS_PER_OBJECT < end]
-        self._spare += [each for each in map(self._objects.pop, done) if not each.readonly]
+    def take(self, offset: int, length: int) -> bytes:
+        """Remove and return adjacent runs of one object; the disk's end may cut the last."""
+        runs, end = [], offset + length
+        while offset < end:
+            runs.append(self._runs.pop(offset)[: end - offset])
+            offset += len(runs[-1])
+        return b"".join(runs)
 
 
 def _only(owner: int) -> bytes:
