@@ -63,8 +63,11 @@ class EventRecords:
             first = await draft.next_number(keys.counter("event"), len(events))
             # The numbers that went to the other ring must skip no slot of this one.
             skipped = await draft.last_number(keys.counter("audit")) + 1 - FIRST_NUMBER
+            # Older programs do skip, and would overwrite new events in the same slots.
+            start = CAPACITY if skipped else 0
             for number, event in enumerate(events, first):
-                draft.put(keys.event((number - skipped) % CAPACITY), replace(event, number=number))
+                slot = start + (number - skipped) % CAPACITY
+                draft.put(keys.event(slot), replace(event, number=number))
 
         await self._records.commit(decide)
 
@@ -85,7 +88,9 @@ class EventRecords:
         found = await self._records.read_all(
             self._records.keys.events, lambda kv: EventRecord.decode(kv.value)
         )
-        return sorted(found, key=lambda event: event.number)
+        events = sorted(found, key=lambda event: event.number)
+        outdated = set([each.number for each in events if each.event not in AUDITED][:-CAPACITY])
+        return [each for each in events if each.number not in outdated]
 
 
 class EventLog(logging.Handler):

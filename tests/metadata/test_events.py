@@ -132,3 +132,22 @@ async def test_a_whole_ring_of_changes_skips_no_slot_of_the_other(records, autoj
     async with events_kept(records, "mount"):
         log.warning("after", extra=fields(event="fenced"))
     assert await texts(records) == ["before", *["change"] * (event_log.CAPACITY - 1), "after"]
+
+
+async def test_an_event_of_an_older_program_lasts_as_long_as_any(records, monkeypatch):
+    monkeypatch.setattr(event_log, "CAPACITY", 3)
+    events, keys = event_log.EventRecords(records), records.keys
+
+    def event(text, kind="fenced", number=0):
+        return event_log.EventRecord(number, 0.0, "mount", kind, "info", text, {})
+
+    async def as_released(draft):
+        number = await draft.next_number(keys.counter("event"))
+        draft.put(keys.event(number % 3), event("old", number=number))
+
+    await events.add_audit([event("change", "deleted")])
+    await records.commit(as_released)
+    await events.add([event("a"), event("b")])
+    assert await texts(records) == ["change", "old", "a", "b"]
+    await events.add([event("c")])
+    assert await texts(records) == ["change", "a", "b", "c"]
