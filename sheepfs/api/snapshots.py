@@ -358,7 +358,8 @@ async def rollback(
     """Roll a disk back to one of its snapshots, given by its tag, name or id.
 
     Args:
-        keep_s: how long `trash.restore` can undo it; 0: not at all.
+        keep_s: how long `trash.restore` can undo it; 0: not at all. Nothing is kept of a crashed
+            disk whose resync stalls; `rollback_with_undo` tells.
 
     Raises:
         HeldElsewhereError: the disk is in use.
@@ -383,7 +384,8 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
                     # Programs rely on a rollback in a full cluster, and know of no way to insist.
                     note(f"this rollback cannot be undone: {error}")
                     kept = await cluster.rollback(found.id, each.record)
-            change = audit_events.rolled_back(found.name, found.id, each.file)
+            to = each.file if kept else f"{each.file} for good"
+            change = audit_events.rolled_back(found.name, found.id, to)
             await audit.record(client, change)
             return RolledBack(await vdis.get(client, found.id), kept or None)
     if isinstance(snapshot, str):
