@@ -50,6 +50,8 @@ ALL_EVERY_S = 86400.0
 """How often the notes are dropped, so that all maps are read and all nodes told again."""
 AGAIN_S = 60.0
 """Delay before a family is retried because a node was down or resyncing."""
+HELD_S = 15.0
+"""Likewise because an object was held. If for a repair, health reports its damage until then."""
 RETRY_S = 2.0
 """The least delay after an error, and between two looks at the trash."""
 FAMILIES_PER_ROUND = 32
@@ -265,7 +267,8 @@ class Reclaimer:
                     notes.ordered[order.layer] = after
 
     def _retry_later(self, family: int, layer: int, outcome: Outcome, epoch: int) -> None:
-        at = trio.current_time() + (RETRY_S if layer in outcome.failed else AGAIN_S)
+        delay_s = HELD_S if layer in outcome.left else AGAIN_S
+        at = trio.current_time() + (RETRY_S if layer in outcome.failed else delay_s)
         retry = _Retry(at, 0 if layer in outcome.failed or layer in outcome.left else epoch)
         known = self._again.get(family, retry)
         self._again[family] = _Retry(min(known.at, retry.at), min(known.epoch, retry.epoch))
