@@ -171,7 +171,9 @@ def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table
         name, before = pick(world, role), world.map()
         getattr(world.network, table).update(dict.fromkeys(links_of(world, name), value))
         await until(lambda: world.map().epoch != before.epoch, LONGEST_WAIT_S)
-        assert vm.sick == {name}
+        assert {n.name for n in world.nodes if world.state_of(n.name) is NodeState.DOWN} == {name}
+        # Three lost pings in a row vote it out before any verdict.
+        assert vm.sick == {name} or (table == "loss" and not vm.sick)
         await until(lambda: world.leader() and world.leader().name != name, 1)
         assert await vm.is_fast()
         heal(world)
