@@ -1,4 +1,4 @@
-"""Released import paths of what is now `sheepctl.quickstart`."""
+"""The entry of `tools/quickstart`; the cluster itself is in `sheepctl.quickstart`."""
 
 from sheepfs.aliases import redirect
 
