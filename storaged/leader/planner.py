@@ -5,6 +5,7 @@ Always holds:
   a candidate, so neither its death nor its return computes anything.
 - No decision waits for a plan. Until it is ready, groups lose and regain members as ever, but get
   no other nodes.
+- Joins restart a plan only a few times. Then it is finished, and serves one decision.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from sheepfs.turns import Turn
 
 AT_ONCE = 1536
 """A pool with at most so many copies or shards of groups is placed within the decision."""
+RESTARTS = 3
 
 
 Plans = Callable[[Hashable], Plan]
@@ -31,6 +33,16 @@ class _Plan:
     question: tuple[Mapping[int, AnyCandidate], int, int]
     previous: Rows
     targets: Rows | None = None
+    attempt: int = 1
+    """Counts the plans since one was last used; 0 once this one is."""
+
+    def is_valid(self, nodes: Mapping[int, AnyCandidate], copies: int, count: int) -> bool:
+        """Return whether its targets are allowed, though other ones may be more even."""
+        return self.question[1:] == (copies, count) and all(
+            (new := nodes.get(n))
+            and (new.zone, new.rack, new.weight > 0) == (old.zone, old.rack, old.weight > 0)
+            for n, old in self.question[0].items()
+        )
 
 
 class Planner:
@@ -38,7 +50,7 @@ class Planner:
 
     def __init__(self, on_ready: Callable[[], None]) -> None:
         self.made = 0
-        """How many plans have been computed."""
+        """Grows with each plan, and whenever else a decision is due."""
         self._on_ready = on_ready
         self._plans: dict[Hashable, _Plan] = {}
         self._asked = trio.Event()
@@ -61,8 +73,14 @@ class Planner:
             return plan_now(nodes, copies, count, previous)
         known = self._plans.get(name)
         if known is None or known.question != (nodes, copies, count):
-            known = self._plans[name] = _Plan((nodes, copies, count), previous())
-            self._asked.set()
+            if not (known and known.attempt > RESTARTS and known.is_valid(nodes, copies, count)):
+                attempt = known.attempt + 1 if known else 1
+                known = self._plans[name] = _Plan((nodes, copies, count), previous(), None, attempt)
+                self._asked.set()
+            elif known.targets is not None:
+                self._announce()  # The next decision asks anew, and counts what this one begins.
+        if known.targets is not None:
+            known.attempt = 0
         return known.targets
 
     async def run(self) -> None:
@@ -82,5 +100,8 @@ class Planner:
                 return
             plan.targets = targets
         plan.previous = ()
+        self._announce()
+
+    def _announce(self) -> None:
         self.made += 1
         self._on_ready()

@@ -150,3 +150,16 @@ async def test_a_report_waits_only_a_while_and_not_at_all_if_writes_do(cluster):
     assert cluster.loads()[0] == 2
     cluster.step(min(_expected(cluster.map)))
     assert cluster.loads()[0] == 3
+
+
+async def test_constant_joins_do_not_hold_up_a_rebuild(cluster):
+    await cluster.settle(3, 4, groups=GroupsRecord(auto=False))
+    del cluster.alive[4]
+    cluster.more["overdue"] = [4]
+    for node in range(5, 13):
+        cluster.start(node)
+        cluster.step(*_expected(cluster.map))
+        await trio.testing.wait_all_tasks_blocked()
+    assert all(len(group.sync) >= 3 for group in cluster.map.pools[3])
+    await cluster.settle()
+    assert cluster.loads() == dict.fromkeys(cluster.alive, 8)
