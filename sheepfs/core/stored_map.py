@@ -18,7 +18,6 @@ from sheepfs.core.geometry import (
     BLOCKS_PER_OBJECT,
     MAP_ENTRIES_PER_BLOCK,
     MAP_ENTRIES_PER_OBJECT,
-    MAP_ENTRY_SIZE,
     OBJECT_SIZE,
     describe_oid,
     index_of,
@@ -53,17 +52,14 @@ async def filled_blocks(objects: Objects, oid: int) -> int:
     return int.from_bytes(data, "little")
 
 
-async def _read(objects: Objects, layer: int, offset: int, length: int) -> bytes:
+async def read_pages(objects: Objects, layer: int, first: int, count: int) -> bytes:
+    """Read neighbouring pages of one map object, which exists."""
+    offset, length = first * BLOCK_SIZE, count * BLOCK_SIZE
     oid = map_object(layer, offset // OBJECT_SIZE)
     data = await objects.fetch(oid, offset % OBJECT_SIZE, length)
     if len(data) != length:
         raise ProtocolError(f"{describe_oid(oid)}: {len(data)} bytes instead of {length}")
     return data
-
-
-async def read_pages(objects: Objects, layer: int, first: int, count: int) -> bytes:
-    """Read neighbouring pages of one map object, which exists."""
-    return await _read(objects, layer, first * BLOCK_SIZE, count * BLOCK_SIZE)
 
 
 async def page_runs(objects: Objects, layer: int, number: int) -> list[tuple[int, int]]:
@@ -98,5 +94,5 @@ async def is_named(objects: Objects, layer: int, maps: int, oid: int) -> bool:
     index = index_of(oid)
     if entry_holder(layer, maps, oid) is None:
         return is_map_object(oid) and layer_of(oid) == layer and bool(maps >> index & 1)
-    entry = await _read(objects, layer, index * MAP_ENTRY_SIZE, MAP_ENTRY_SIZE)
-    return int.from_bytes(entry, "little") == layer_of(oid)
+    page, entry = divmod(index, MAP_ENTRIES_PER_BLOCK)
+    return parse_pages(await read_pages(objects, layer, page, 1))[entry] == layer_of(oid)

@@ -49,3 +49,11 @@ async def test_single_objects():
     absent = data_object(LAYER, MAP_ENTRIES_PER_OBJECT)
     for oid in (data_object(6, 513), absent, map_object(LAYER, 1), map_object(5, 0)):
         assert not await is_named(Source(), LAYER, MAPS, oid)
+
+
+async def test_an_impossible_layer_is_an_error_for_every_reader(monkeypatch):
+    monkeypatch.setitem(ENTRIES, 513, 1 << 60)
+    with pytest.raises(ProtocolError):
+        await entries(Source())
+    with pytest.raises(ProtocolError):
+        await is_named(Source(), LAYER, MAPS, data_object(5, 513))
