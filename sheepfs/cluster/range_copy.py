@@ -134,7 +134,7 @@ class RangeCopies:
         async with self._sharing, leased(store) as lease:
             await self._catalog.layers.begin_sharing(layer, lease)
             try:
-                yield partial(self._catalog.layers.end_sharing, layer)
+                yield partial(self._catalog.layers.end_sharing, layer, target.record.id)
             finally:
                 with trio.move_on_after(ABANDON_S, shield=True):
                     try:

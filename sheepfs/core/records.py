@@ -300,6 +300,8 @@ class HolderRecord(Record):
     """Programs write to the VDI, and outlive the mount's process: its next one goes on."""
     features: str = field(default="", metadata=LATER)
     """Those of the mount that a cluster may come to require."""
+    shared: int = field(default=0, metadata=LATER)
+    """The revision in which its last finished sharing began. Losing it only costs reclaim reads."""
 
 
 @dataclass(frozen=True, slots=True)

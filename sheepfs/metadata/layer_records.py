@@ -19,7 +19,7 @@ from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE, copies_of, first_tag, make_layer, tag_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_copies
-from sheepfs.core.records import LayerRecord
+from sheepfs.core.records import HolderRecord, LayerRecord
 from sheepfs.metadata.roots import RECORDS_AT_ONCE
 from sheepfs.metadata.serials import Serials
 from sheepfs.metadata.store import LeaseGoneError
@@ -167,13 +167,20 @@ class LayerRecords:
 
         await self._records.commit(decide)
 
-    async def end_sharing(self, layer: int) -> None:
-        """Announce that the changed map is stored.
+    async def end_sharing(self, layer: int, vdi: int = 0) -> None:
+        """Announce that the changed map is stored; with its `vdi`, to later leaders too.
 
         Raises:
             LeaseGoneError: reclaim may have freed objects that only this map names.
         """
-        await self._records.commit(lambda draft: self.finish(layer, draft))
+
+        async def decide(draft: Draft) -> None:
+            await self.finish(layer, draft)
+            begun = await draft.read(self._keys.layer(layer))
+            if begun and (holder := await draft.get(key := self._keys.holder(vdi), HolderRecord)):
+                draft.put(key, replace(holder, shared=begun.mod_revision))
+
+        await self._records.commit(decide)
 
     async def all_building(self) -> dict[int, int]:
         """Return the layers whose map is being made -> their family."""

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import snapshot_file
-from sheepfs.core.records import LayerRecord, SnapshotRecord, TrashRecord, VdiRecord
+from sheepfs.core.records import HolderRecord, LayerRecord, SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.store import Revision
 
 
@@ -39,6 +42,10 @@ class Entry(NamedTuple):
     maps: int = 0
     what: str = ""
     vdi: VdiRecord | None = None
+    is_rewritten: bool = False
+    """The record of a layer has changed since its creation."""
+    digest: int = 0
+    """Of the whole record."""
 
     @property
     def open(self) -> set[int]:
@@ -98,7 +105,8 @@ class RootIndex:
         self.layer_counts: Counter[int] = Counter()
         self.on_change: Callable[[Revision, list[Entry], list[Entry]], None] | None = None
         self._entries: dict[str, Entry] = {}
-        self._locks: set[str] = set()
+        self._claims: dict[str, KeyValue] = {}
+        """The keys of locks and holders."""
         self._unreadable: dict[str, str] = {}
 
     def check(self) -> None:
@@ -123,10 +131,36 @@ class RootIndex:
 
     def is_locked(self, vdi: int) -> bool:
         """Return whether a VDI has a holder."""
-        return self.keys.lock(vdi) in self._locks
+        return self.keys.lock(vdi) in self._claims
+
+    def may_be_sharing(self, vdi: VdiRecord) -> bool:
+        """Return whether a holder may yet store copied references, even without its lease."""
+        entry = self.layer(vdi.map)
+        if vdi.clean or not (entry and entry.is_rewritten):
+            return False
+        holder = self._claims.get(self.keys.holder(vdi.id))
+        if holder and holder.create_revision > entry.revision:
+            return False  # It was detached cleanly since.
+        with suppress(ProtocolError):
+            return not holder or HolderRecord.decode(holder.value).shared != entry.revision
+        return True
+
+    def known_keys(self) -> set[str]:
+        """Return the keys whose deletion would change the index."""
+        return {*self._entries, *self._claims, *self._unreadable}
+
+    def has(self, kv: KeyValue) -> bool:
+        """Return whether adding a key would change nothing."""
+        if entry := self._entries.get(kv.key):
+            return (entry.revision, entry.digest) == (kv.mod_revision, xxh3_64_intdigest(kv.value))
+        keys = self.keys
+        kept = keys.layers, keys.building, keys.vdis, keys.snapshots, keys.trash
+        return self._claims.get(kv.key) == kv or not kv.key.startswith(
+            (*kept, keys.locks, keys.holders)
+        )
 
     def apply(self, revision: Revision) -> None:
-        """Take the next revision."""
+        """Take the next revision, or the net change of several."""
         keys = (*revision.deleted, *(kv.key for kv in revision.put))
         removed = list(filter(None, map(self._remove, keys)))
         added = list(filter(None, map(self.add, revision.put)))
@@ -136,8 +170,8 @@ class RootIndex:
 
     def add(self, kv: KeyValue) -> Entry | None:
         """Take a new key of any kind."""
-        if kv.key.startswith(self.keys.locks):
-            self._locks.add(kv.key)
+        if kv.key.startswith((self.keys.locks, self.keys.holders)):
+            self._claims[kv.key] = kv
         try:
             entry = entry_of(self.keys, kv)
         except (ProtocolError, ValueError) as error:
@@ -153,7 +187,7 @@ class RootIndex:
         return entry
 
     def _remove(self, key: str) -> Entry | None:
-        self._locks.discard(key)
+        self._claims.pop(key, None)
         self._unreadable.pop(key, None)
         if entry := self._entries.pop(key, None):
             self.families[entry.family].remove(key, entry)
@@ -167,11 +201,20 @@ class RootIndex:
 
 def entry_of(keys: Keys, kv: KeyValue) -> Entry | None:
     """Return None for a key that keeps nothing alive. Raises ProtocolError, ValueError."""
-    key = kv.key
+    key, revision, digest = kv.key, kv.mod_revision, xxh3_64_intdigest(kv.value)
     for prefix, kind in ((keys.layers, Kind.LAYER), (keys.building, Kind.BUILDING)):
         if key.startswith(prefix):
             layer, born = int(key.removeprefix(prefix)), LayerRecord.decode(kv.value)
-            return Entry(kind, born.family, born.vdi, layer, kv.mod_revision)
+            is_rewritten = revision != kv.create_revision
+            return Entry(
+                kind,
+                born.family,
+                born.vdi,
+                layer,
+                revision,
+                is_rewritten=is_rewritten,
+                digest=digest,
+            )
     record: VdiRecord | SnapshotRecord
     if key.startswith(keys.vdis):
         record, what = VdiRecord.decode(kv.value), f"VDI {key.removeprefix(keys.vdis)}"
@@ -185,4 +228,6 @@ def entry_of(keys: Keys, kv: KeyValue) -> Entry | None:
     else:
         return None
     disk, vdi = (record.id, record) if isinstance(record, VdiRecord) else (record.vdi, None)
-    return Entry(Kind.MAP, record.family, disk, record.map, kv.mod_revision, record.maps, what, vdi)
+    return Entry(
+        Kind.MAP, record.family, disk, record.map, revision, record.maps, what, vdi, digest=digest
+    )

@@ -3,7 +3,8 @@
 Always holds:
 - Roots are read all at one revision of etcd, and all of them or none: an unreadable record blocks
   all removal (I4).
-- All records are listed once. From then on only etcd's changes are read (change_feed.py).
+- All records are listed once. From then on only etcd's changes are read (change_feed.py). Where
+  the history cannot be read, they are found by comparing a new listing with the index.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ import trio
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Put, Unchanged
+from sheepfs.core.kv import KeyValue, Put, Unchanged
 from sheepfs.metadata.change_feed import ChangeFeed
 from sheepfs.metadata.root_index import Entry, Kind, RootIndex
-from sheepfs.metadata.store import Store
+from sheepfs.metadata.store import Revision, Store
 from sheepfs.turns import Turn, in_turns
 
 RECORDS_AT_ONCE = 100
 """Records decoded before other tasks get their turn: some milliseconds."""
+CHANGES_AT_ONCE = 5000
+"""The changes of a gap in the history are applied in one step; more need a new index."""
 IDLE_S = 600.0
 BUILDING_PATIENCE_S = 5.0
 BUILDING_POLL_S = 0.2
@@ -104,26 +107,39 @@ class RootReader:
         self._index: RootIndex | None = None
         self._used_at = 0.0
         self._turn = trio.Lock()
+        self.lacks_history = False
+        """The last changes took a listing. They always do if etcd's user may not read all keys."""
 
     @asynccontextmanager
     async def current(self) -> AsyncIterator[RootIndex]:
         """Bring the index up to date, and keep it as it is during the block.
 
-        After a gap in etcd's history it is a new object.
+        After a restore, or a long gap in etcd's history, it is a new object.
 
         Raises:
             ProtocolError: a record cannot be read.
         """
         async with self._turn:
+            revision = self._feed.revision
             if self._index is None or not await self._feed.advance(self._index.apply):
-                self._index = None
-                found = await self._feed.begin(self._keys.root)
-                index = RootIndex(self._keys, self._feed.revision)
-                await in_turns(index.add, found)
-                self._index = index
+                known, self._index = self._index, None
+                self._index = await self._list(known)
+                self.lacks_history = self._index is known
+            elif self._feed.revision != revision:
+                self.lacks_history = False
             self._used_at = trio.current_time()
             self._index.check()
             yield self._index
+
+    async def _list(self, known: RootIndex | None) -> RootIndex:
+        voucher = self._feed.voucher
+        found = await self._feed.begin(self._keys.root)
+        revision = self._feed.revision
+        if known and voucher == self._feed.voucher and await _catch_up(known, found, revision):
+            return known
+        index = RootIndex(self._keys, revision)
+        await in_turns(index.add, found)
+        return index
 
     def release_if_idle(self) -> None:
         """Free the memory of an index that nobody has used for a while."""
@@ -206,6 +222,22 @@ class RootReader:
             # It lasts, whether the oldest disks are deleted first or the newest.
             {pool: sorted(families)[len(families) // 2] for pool, families in users.items()},
         )
+
+
+async def _catch_up(index: RootIndex, listing: list[KeyValue], revision: int) -> bool:
+    """Apply what differs in a listing. False: that is too much, or etcd went back."""
+    put, deleted, turn = [], index.known_keys(), Turn()
+    for kv in listing:
+        deleted.discard(kv.key)
+        if kv.mod_revision > index.revision:
+            put.append(kv)
+        elif not index.has(kv):
+            return False
+        await turn.give_way()
+    if revision <= index.revision or len(put) + len(deleted) > CHANGES_AT_ONCE:
+        return False
+    index.apply(Revision(revision, put, sorted(deleted)))
+    return True
 
 
 def root_map(index: RootIndex, entry: Entry) -> RootMap:

@@ -1,11 +1,12 @@
 """The leader's notes for reclaim: which disks need a look, and which may name each layer.
 
-A *disk* is a VDI with its snapshots. The notes live in memory and follow every revision of etcd;
+A *disk* is a VDI with its snapshots. The notes live in memory and follow the index of records;
 new ones know nothing, so they have all maps of a family read.
 
 Always holds:
-- If a map names a layer, its disk is among the layer's `users`, or the map is `unread`. For a map
-  gains only its own open layers, unless its layer's record is rewritten (`begin_sharing`).
+- If a map names a layer, its disk is among the layer's `users`, is the disk that the layer was made
+  for, or the map is `unread` or `lapsed`. For a map gains only its own open layers, unless its
+  layer's record is rewritten (`begin_sharing`).
 - `pending` and `due` only say where to look first. They never make an object dead.
 """
 
@@ -25,6 +26,7 @@ from sheepfs.turns import in_turns
 
 ROUTINE_S = 3600.0
 """A disk that changes gets a look this often: overwriting frees objects without a request."""
+DUE_AT_ONCE = 1024
 FEW_DISKS = 8
 """So many are looked at together. In a family that has no more, these are all."""
 
@@ -50,7 +52,7 @@ class FamilyLedger:
         self.unread: dict[int, int] = {}
         """Map -> the revision since which it may name anything."""
         self.lapsed: set[int] = set()
-        """Maps whose lease for sharing ended: entries may arrive late, so each look reads them."""
+        """Maps whose sharing has not finished: entries may arrive late, so each look reads them."""
         self.escapes = 0
         """Maps that were deleted unread; others may have copied from them."""
         self.users: dict[int, set[int]] = {}
@@ -83,8 +85,18 @@ class FamilyLedger:
             self.note_use(entry.disk, (layer, *entry.open))
         elif layer in self.maps:
             self.unread[layer] = self.index.revision
+        self._check_sharing(layer)
 
-    def remove(self, entry: Entry) -> None:
+    def _check_sharing(self, layer: int) -> None:
+        vdis = (each.vdi for each in self.maps.get(layer, ()) if each.vdi)
+        if any(map(self.index.may_be_sharing, vdis)):
+            self.lapsed.add(layer)
+        elif layer in self.lapsed:
+            self.lapsed.remove(layer)
+            if layer in self.maps:
+                self.unread[layer] = self.index.revision
+
+    def remove(self, entry: Entry, is_gap: bool = False) -> None:
         """Take the end of a record."""
         layer = entry.layer
         if entry.kind is Kind.MAP:
@@ -100,10 +112,13 @@ class FamilyLedger:
         elif entry.kind is Kind.BUILDING:
             if not self.index.is_building(layer):
                 self.building.discard(layer)
+                # Within a gap, its map may have been published, copied and deleted.
+                self.escapes += is_gap and layer not in self.maps and layer not in self.open
         elif self.index.layer(layer) is None:
             self.ordered.pop(layer, None)
             for disk in self.users.pop(layer, ()):
                 self.used[disk].discard(layer)
+        self._check_sharing(layer)
 
     def is_frozen(self, layer: int) -> bool:
         """Return whether a layer gets no new objects."""
@@ -154,15 +169,14 @@ class Ledger:
         for family, entries in index.families.items():
             for disk in entries.disks:
                 self.look_later(family, disk)
+        self._revision = index.revision
         index.on_change = self._follow
 
     async def of(self, family: int) -> FamilyLedger:
         """Return a family's notes. The index must not change meanwhile."""
         notes = self.families.get(family)
         if notes is None or (notes.wants_all and not notes.pending):
-            lapsed = notes.lapsed if notes else set()
             notes = FamilyLedger(self.index, family)
-            notes.lapsed = lapsed
             if known := self.index.families.get(family):
                 await in_turns(notes.add, (entry for _, entry in known.items()))
                 notes.pending = dict.fromkeys(known.disks, inf)
@@ -180,17 +194,16 @@ class Ledger:
         return [*self.abandoned, *islice(routine, most)]
 
     def _follow(self, revision: Revision, added: list[Entry], removed: list[Entry]) -> None:
+        is_gap, self._revision = revision.number > self._revision + 1, revision.number
         for entry in added:
             self.look_later(entry.family, entry.disk)
             if notes := self.families.get(entry.family):
                 notes.add(entry)
         for entry in removed:
             if notes := self.families.get(entry.family):
-                notes.remove(entry)
+                notes.remove(entry, is_gap)
             if entry.kind is Kind.BUILDING and not revision.put:
                 self.abandoned.add((entry.family, entry.disk))
-                if notes and entry.layer in notes.maps:
-                    notes.lapsed.add(entry.layer)
             if entry.family not in self.index.families:
                 self.families.pop(entry.family, None)
                 self._due.pop((entry.family, entry.disk), None)
@@ -199,6 +212,10 @@ class Ledger:
             if family != kv.key and family.isdecimal():
                 causes = [each for each in (*added, *removed) if each.family == int(family)]
                 self._requested(int(family), kv.value, causes)
+                # A family has one key, so a gap shows only the last of its requests.
+                for due, disk in self.due(DUE_AT_ONCE) if is_gap else ():
+                    if due == int(family):
+                        self._requested(due, b"%d" % disk, [])
 
     def _is_covered(self, family: int, disk: int) -> bool:
         """Return whether a snapshot keeps all that a VDI overwrites: its holder asks in vain."""

@@ -103,7 +103,7 @@ class Reclaimer:
         self._ledger: Ledger | None = None
         self._basis = 0, 0
         """The leader's term and the last outage, for which the ledger holds."""
-        self._all_at = self._trash_at = 0.0
+        self._all_at = self._trash_at = self._idle_until = 0.0
         self._failed: dict[int, tuple[int, float]] = {}
         """Family whose maps could not be read -> its request's revision, and when to retry."""
         self._again: dict[int, _Retry] = {}
@@ -171,6 +171,9 @@ class Reclaimer:
         catalog = self._catalog
         # Requests first: then the ledger has seen what they are about.
         wanted = dict(await catalog.reclaim.all())
+        if not wanted and catalog.roots.lacks_history and trio.current_time() < self._idle_until:
+            return False  # Each look would list all records (I16).
+        self._idle_until = 0.0 if wanted else trio.current_time() + AGAIN_S
         async with catalog.roots.current() as index:
             ledger = self._ledger_of(index)
             ready = self._ready(ledger, wanted)

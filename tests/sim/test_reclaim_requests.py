@@ -2,7 +2,9 @@
 
 import trio
 
+from fakes.memory_etcd import FakeEtcd
 from sheepfs.core.geometry import data_object, map_object
+from sheepfs.core.kv import Put, Transaction
 from sim.test_stories import MIB, change, tell
 from storaged.space import delivery
 from storaged.space.removal import Removal
@@ -42,3 +44,37 @@ def test_a_deletion_takes_one_request_to_each_node_that_has_its_objects(monkeypa
     monkeypatch.setattr(Removal, "remove_all", noted)
     monkeypatch.setattr(delivery, "CALM_S", 0)
     tell(story, nodes=5)
+
+
+def test_space_is_freed_on_a_busy_shared_etcd_whose_history_is_denied(monkeypatch):
+    listed, read, list_all = [], FakeEtcd.read, FakeEtcd.list
+
+    async def denied(self, first, last):
+        return []
+
+    async def busy(self, *args, **more):
+        self.server.commit(Transaction([], [Put("/other/tenant", b"")]))
+        return await read(self, *args, **more)
+
+    async def noted(self, prefix):
+        listed.append(prefix)
+        return await list_all(self, prefix)
+
+    async def story(world, cluster):
+        catalog = cluster.catalog
+        vdi = await catalog.vdis.create("v1.raw", 16 * MIB, 2)
+        await change(cluster, "v1.raw", 0, b"x" * 4096)
+        await cluster.snapshot(vdi.id, "a")
+        gone = await catalog.snapshots.delete("v1.raw", "a", 0)
+        with trio.fail_after(30):
+            while await catalog.reclaim.all():
+                await trio.sleep(0.1)
+        assert await catalog.layers.family_of(gone.map) is None
+        await trio.sleep(6)
+        listed.clear()
+        await trio.sleep(11)
+        assert catalog.keys.root not in listed
+
+    for name, method in {"replay": denied, "read": busy, "list": noted}.items():
+        monkeypatch.setattr(FakeEtcd, name, method)
+    tell(story)

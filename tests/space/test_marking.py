@@ -13,7 +13,7 @@ from fakes.counting_etcd import CountingEtcd
 from fakes.snapshot_taker import KEYS
 from sheepfs.core.geometry import make_layer
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.records import LayerRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.records import HolderRecord, LayerRecord, SnapshotRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from storaged.space import ledger, marking
 from storaged.space.families import FamilyReading
@@ -114,6 +114,15 @@ class Family:
             pass
 
 
+@pytest.fixture(params=["history", "no history"])
+def any_etcd(request, monkeypatch):
+    async def denied(self, first, last):
+        return []
+
+    if request.param == "no history":
+        monkeypatch.setattr(CountingEtcd, "replay", denied)
+
+
 @pytest.fixture(autouse=True)
 def every_family_is_large(monkeypatch):
     for module in (ledger, marking):
@@ -145,7 +154,7 @@ async def test_a_deletion_costs_the_same_among_ten_times_the_clones():
     assert await cost_among(4) == await cost_among(40)
 
 
-async def test_a_reference_that_flees_from_clone_to_clone_is_found():
+async def test_a_reference_that_flees_from_clone_to_clone_is_found(any_etcd):
     family = Family()
     family.write(first := family.clone(), 0)
     family.frozen(first)
@@ -161,7 +170,7 @@ async def test_a_reference_that_flees_from_clone_to_clone_is_found():
     assert len(holders) == 5
 
 
-async def test_a_stream_of_snapshots_does_not_hold_it_up(autojump_clock):
+async def test_a_stream_of_snapshots_does_not_hold_it_up(any_etcd, autojump_clock):
     family = Family()
     family.write(disk := family.clone(), 0)
     family.frozen(disk)
@@ -175,8 +184,14 @@ async def test_a_stream_of_snapshots_does_not_hold_it_up(autojump_clock):
     assert family.objects == family.named()
 
 
-@pytest.mark.parametrize("seed", range(12))
-async def test_exactly_what_no_map_names_goes_whatever_happens_meanwhile(seed, autojump_clock):
+@pytest.mark.parametrize(
+    ("seed", "any_etcd"),
+    list(enumerate(["history"] * 12 + ["no history"] * 3)),
+    indirect=["any_etcd"],
+)
+async def test_exactly_what_no_map_names_goes_whatever_happens_meanwhile(
+    seed, any_etcd, autojump_clock
+):
     rng, family = random.Random(seed), Family()
     lasting = family.clone()
 
@@ -212,17 +227,57 @@ async def test_exactly_what_no_map_names_goes_whatever_happens_meanwhile(seed, a
     assert {each for each in family.objects if each[0] not in opened} <= family.named()
 
 
-async def test_references_stored_after_the_lease_of_a_copy_has_ended_count():
+async def copying():
+    """Return a family in which an attached disk has begun to copy from another."""
     family = Family()
     family.write(source := family.clone(), 0)
-    target = family.records[family.clone()]
+    target = replace(family.records[key := family.clone()], clean=False)
+    family.put(key, target, Put(KEYS.holder(target.id), HolderRecord(1, "me").encode()))
     await family.reclaim()
-    _, lease_ends = family.begin(target.id, target.map)
+    await family.catalog.layers.begin_sharing(target.map, 0)
+    return family, source, target
+
+
+@pytest.mark.parametrize("is_new_leader", [False, True])
+async def test_references_stored_after_the_lease_of_a_copy_has_ended_count(is_new_leader, any_etcd):
+    family, source, target = await copying()
     entries = family.frozen(source)
-    family.commit(lease_ends)
+    family.commit(Delete(KEYS.building_layer(target.map)))
+    if is_new_leader:
+        family.catalog, family.ledger = Catalog(family.etcd, KEYS), None
     await family.catalog.reclaim.add(FAMILY, target.id)
     await family.reclaim()
     family.maps[target.map] = entries  # The holder dies before it takes them back.
     family.delete(source)
     await family.reclaim()
+    assert family.objects == family.named()
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_a_finished_copy_costs_no_leader_any_reads(is_older, any_etcd):
+    family, _, target = await copying()
+    await family.catalog.layers.end_sharing(target.map, 0 if is_older else target.id)
+    if is_older:  # An older mount records no end, so that takes a clean detach.
+        key, holder = KEYS.vdi(str(target.id)), KEYS.holder(target.id)
+        family.put(key, replace(target, clean=True), Delete(holder))
+        family.put(key, target, Put(holder, HolderRecord(2, "me").encode()))
+    for _ in range(2):
+        await family.reclaim()
+        family.reads = 0
+        await family.look()
+        assert not family.reads
+        family.ledger = None
+
+
+async def test_a_reference_that_flees_through_a_short_lived_snapshot(any_etcd, autojump_clock):
+    family = Family()
+    family.write(disk := family.clone(), 0)
+    snapshot = family.begin_snapshot(disk)
+    family.write(disk, 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(family.reclaim)
+        await trio.sleep(0.5)
+        family.publish()
+        family.clone(snapshot)
+        family.delete(snapshot)
     assert family.objects == family.named()
