@@ -43,7 +43,7 @@ EPILOG = (
     " `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
-    " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
+    " workloads` large, snapshotted and uncached disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
     " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes: see"

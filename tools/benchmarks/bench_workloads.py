@@ -1,4 +1,4 @@
-"""Measure requests on large, snapshotted, empty and cold disks, on a cluster of its own.
+"""Measure requests on large, snapshotted, empty and uncached disks, on a cluster of its own.
 
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
 A run in which the hypervisor took the processors away is repeated. After a job's turns, one more

@@ -1,4 +1,4 @@
-"""The jobs of `tools/bench workloads`: requests on large, snapshotted, empty or cold disks."""
+"""The jobs of `tools/bench workloads`: I/O on large, snapshotted, empty or uncached disks."""
 
 from __future__ import annotations
 
@@ -305,10 +305,10 @@ WORKLOADS = (
         "batches", "16 writes, then fsync", Testbed.full, f"--rw=randwrite --fsync=16 {_AGAIN}"
     ),
     Workload("many-commits", f"commits on {DISKS} disks at once", Testbed.several, _COMMITS),
-    Workload("cold-reads", "cold reads, depth 32", Testbed.full, _EACH_ONCE, is_cold=True),
+    Workload("cold-reads", "uncached reads, depth 32", Testbed.full, _EACH_ONCE, is_cold=True),
     Workload(
         "remote-reads",
-        "cold reads, depth 32, not local",
+        "uncached reads, depth 32, not local",
         lambda testbed: testbed.full("far", mount=testbed.far),
         _EACH_ONCE,
         is_cold=True,
