@@ -132,6 +132,8 @@ want_build() {
 }
 
 want_test_tools() {
+    want git has_command git
+    want etcd-client has_command etcdctl
     want fio has_command fio
     # On any processor, for the machines of tests that boot nothing.
     want qemu-system-x86 has_command qemu-system-x86_64
