@@ -90,6 +90,9 @@ SHRINK_S = 120.0
 _RACES = 5
 _USERS_CHANGED = "revision of auth store is old"
 _CORRUPT = "corrupt cluster"
+_NO_PASSWORD = b"\x1a\x02\x08\x01"
+"""`options { no_password: true }`, which etcd3's messages lack. Without it, a user that is added
+through a member of etcd 3.5 gets the empty password on members of 3.4."""
 _NEEDS_LEADER = (("hasleader", "true"),)
 
 _T = TypeVar("_T")
@@ -330,6 +333,8 @@ class Etcd:
 
         def call(member: Member, client: Any, timeout_s: float) -> None:
             request = getattr(etcdrpc, f"{name}Request")(**fields)
+            if what == "UserAdd":
+                request.MergeFromString(_NO_PASSWORD)
             getattr(etcdrpc.AuthStub(client.channel), what)(request, timeout_s)
 
         await self._run(call)

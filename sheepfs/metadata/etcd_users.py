@@ -1,7 +1,7 @@
 """Etcd's own users: one per identity, with only the permissions that its role needs.
 
 Always holds:
-- Etcd knows its users by the common names of their certificates; nobody knows their passwords.
+- Etcd knows its users by the common names of their certificates; no password lets anybody in.
 - Storage daemons and admins may do everything: they add members, and sign certificates.
 """
 
@@ -70,5 +70,6 @@ class EtcdUsers:
 
     async def _add(self, user: str, role: str) -> None:
         with suppress(UsageError):  # Already exists.
+            # Only an etcd before 3.4 keeps the password: it knows no users without one.
             await self._etcd.administer("UserAdd", name=user, password=secrets.token_hex())
         await self._etcd.administer("UserGrantRole", user=user, role=role)

@@ -6,6 +6,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,6 +20,8 @@ from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import DeniedError, Etcd
+from sheepfs.metadata.etcd_member import etcdrpc, grpc
+from sheepfs.metadata.etcd_users import EtcdUsers
 from sheepfs.metadata.identities import Identities
 
 
@@ -137,6 +140,24 @@ async def test_each_role_does_what_it_needs_until_it_is_revoked(
                 for _ in range(2):
                     await identities.resign(describe(tmp_path / "monitor").id)
                 assert await may(monitor, keys.map) == (False, False)
+    finally:
+        process.stop()
+
+
+async def test_users_have_no_password(tmp_path, monkeypatch):
+    monkeypatch.setattr("sheepfs.metadata.etcd_users.secrets", Mock(token_hex=lambda: "known"))
+    process = EtcdProcess(tmp_path)
+    process.start()
+    try:
+        async with Etcd(process.endpoint, deadline_s=DEADLINE_S) as etcd:
+            users = EtcdUsers(etcd, Keys("default"))
+            await users.make_roles()
+            await users.require()
+        with grpc.insecure_channel(process.endpoint) as channel:
+            for password in ("known", ""):
+                request = etcdrpc.AuthenticateRequest(name="root", password=password)
+                with pytest.raises(grpc.RpcError, match="authentication failed"):
+                    etcdrpc.AuthStub(channel).Authenticate(request, DEADLINE_S)
     finally:
         process.stop()
 
