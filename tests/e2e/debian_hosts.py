@@ -47,6 +47,8 @@ def missing() -> str:
     for program, package in (("debootstrap",) * 2, ("systemd-nspawn", "systemd-container")):
         if shutil.which(program) is None:
             return f"needs {program}: apt-get install {package}"
+    if shutil.which("git") is None or not (REPOSITORY / ".git").exists():
+        return "needs git and a clone, from which the packages are made"
     return "" if Path("/dev/fuse").exists() else "needs /dev/fuse"
 
 
