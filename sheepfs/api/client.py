@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from sheepfs.api import session as sessions
 from sheepfs.api.session import Session, Where
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.net.link import connect_node
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
@@ -54,7 +55,8 @@ class Client:
             config: None will do for disks and snapshots, which need only the cluster's id.
         """
         config = config or ClusterConfig(cluster.router.map.cluster)
-        session = Session.over(cluster.catalog, config)
+        connect = partial(connect_node, network=cluster.router.network)
+        session = replace(Session.over(cluster.catalog, config), connect=connect)
         return cls(session, lambda: nullcontext(cluster), cluster.names_changed, checks_etcd=False)
 
     @property

@@ -133,7 +133,7 @@ class Session:
 
         async def ask(node: Node, nursery: trio.Nursery) -> None:
             with suppress(SheepError):
-                async with connect_node(node.address, self.config.cluster) as link:
+                async with self.connect(node.address, self.config.cluster) as link:
                     witnesses.append((f"node {node.id}", link.seen))
                     nursery.cancel_scope.cancel()
 

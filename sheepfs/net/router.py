@@ -105,7 +105,7 @@ class Router:
         self.feed = MapFeed(self, is_daemon=bool(skip_node))
         self._fetch_map = fetch_map
         self._skip_node = skip_node
-        self._network = network
+        self.network = network
         self._nursery: trio.Nursery | None = None
         self._contacts: dict[int, _Contact] = {}
         self._also_watched: Collection[int] = ()
@@ -362,7 +362,7 @@ class Router:
                 self.client,
                 timeout_s=CONNECT_TIMEOUT_S,
                 maps=self.feed.greeting_for(node),
-                network=self._network,
+                network=self.network,
             )
         except SheepError as error:
             log.debug("node %d: %s", node.id, error)
@@ -440,7 +440,7 @@ class Router:
             return False
         answered_bytes = link.answered_bytes
         try:
-            async with connect_node(node.address, self.map.cluster, network=self._network) as new:
+            async with connect_node(node.address, self.map.cluster, network=self.network) as new:
                 # An older version refuses it, but only once all of it has arrived.
                 with suppress(UsageError):
                     await new.call(Op.PROBE, bytes(probe_bytes))

@@ -19,6 +19,7 @@ from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid
+from sheepfs.net.link import connect_node
 
 BLOCK = 4096
 A, B = b"a" * BLOCK, b"b" * BLOCK
@@ -44,7 +45,9 @@ async def check(cluster: StaticCluster, mount: StaticMount, *, deep: bool) -> Re
     async def cluster_map() -> ClusterMap:
         return cluster.map
 
-    session = SimpleNamespace(config=SimpleNamespace(cluster=cluster.uuid), cluster_map=cluster_map)
+    session = SimpleNamespace(
+        config=SimpleNamespace(cluster=cluster.uuid), cluster_map=cluster_map, connect=connect_node
+    )
     with trio.fail_after(30):
         return await Checker(cast(Session, session), mount.etcd.record, deep).run()
 

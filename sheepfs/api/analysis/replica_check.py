@@ -42,7 +42,7 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import Op
-from sheepfs.net.link import Link, connect_node
+from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import for_each, gather
 
@@ -117,7 +117,7 @@ class Checker:
             for node in self._map.nodes.values():
                 try:
                     self._links[node.id] = await stack.enter_async_context(
-                        connect_node(node.address, self._session.config.cluster)
+                        self._session.connect(node.address, self._session.config.cluster)
                     )
                 except SheepError as error:
                     if any(node.id in g.sync for pool in self._map.pools.values() for g in pool):
