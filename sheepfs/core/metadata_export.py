@@ -280,6 +280,8 @@ class NamedMap:
     size: int
     copies: int
     family: int
+    id: int = 0
+    is_snapshot: bool = False
 
 
 def named_maps(export: Export) -> list[NamedMap]:
@@ -309,8 +311,9 @@ def named_maps(export: Export) -> list[NamedMap]:
 
 def _named(name: str, trashed: bool, record: VdiRecord | SnapshotRecord) -> NamedMap:
     return NamedMap(
-        name, trashed, record.map, record.maps, record.size, record.copies, record.family
-    )
+        name, trashed, record.map, record.maps, record.size, record.copies, record.family,
+        record.id, isinstance(record, SnapshotRecord),
+    )  # fmt: skip
 
 
 def _records(export: Export, prefix: str, kind: type[_R]) -> list[tuple[str, _R]]:

@@ -143,6 +143,14 @@ def test_a_vdi_is_rebuilt_by_its_name_and_a_snapshot_too(place: Place) -> None:
     assert place.out.read_bytes() == image({0: FROZEN, 3: FROZEN}, SIZE - 5000)
 
 
+def test_every_name_that_sheepctl_prints_is_accepted(place: Place) -> None:
+    snapshot = ("snap-0cccccccc00000008", "vm1.raw@daily", "vm1@daily.raw")
+    names = dict.fromkeys(snapshot, "vm1@daily.raw") | {"vol-0cccccccc00000007": "vm1.raw"}
+    for given, name in names.items():
+        code, report = place.rescue(given, "--metadata", place.export)
+        assert (code, report["name"]) == (0, name)
+
+
 @pytest.mark.parametrize("number", [hex(MAP), str(MAP)])
 def test_without_metadata_a_map_is_rebuilt_by_its_number(place: Place, number: str) -> None:
     code, report = place.rescue(number)

@@ -15,6 +15,7 @@ from sheepctl.progress_bar import progress
 from sheepfs.api.names import mount_name
 from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.api.transfer.foreign_files import check_target, new_file
+from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, tag_of
 from sheepfs.core.metadata_export import NamedMap, named_maps
@@ -42,7 +43,7 @@ async def rescue(arguments: Namespace) -> int:
                 say(f"{directory.path / where} cannot be read: {why}")
         if arguments.list:
             return _list(salvage, layers, named, arguments.json)
-        chosen = _choose(what, layers, named)
+        chosen = _choose(what, layers, named, Ids(directories[0].superblock.cluster))
         return await _rebuild(salvage, chosen, layers, arguments)
 
 
@@ -70,8 +71,10 @@ async def _named(path: str | None, directories: Sequence[OfflineDirectory]) -> l
     return named_maps(export)
 
 
-def _choose(what: str, layers: dict[int, list[int]], named: Sequence[NamedMap]) -> NamedMap:
-    """Find a VDI or snapshot by its name, or a map by its number.
+def _choose(
+    what: str, layers: dict[int, list[int]], named: Sequence[NamedMap], ids: Ids
+) -> NamedMap:
+    """Find a VDI or snapshot by its name or EBS id, or a map by its number.
 
     Raises:
         VdiNotFoundError: there is none.
@@ -79,6 +82,9 @@ def _choose(what: str, layers: dict[int, list[int]], named: Sequence[NamedMap]) 
     """
     file = what if any(one.name == what for one in named) else mount_name(what)
     found = [one for one in named if one.name == file]
+    if not found and (is_id(what, SNAPSHOT) or is_id(what, VOLUME)):
+        file = what
+        found = [n for n in named if what == (ids.snapshot if n.is_snapshot else ids.volume)(n.id)]
     living = [one for one in found if not one.trashed]
     if len(living or found) > 1:
         maps = ", ".join(f"{one.map:#x}" for one in found)
