@@ -15,7 +15,7 @@ from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, sna
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
-from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
+from sheepfs.metadata.trash_records import TRASH_KEEP_S, rollback_of
 from sheepfs.units import (
     format_duration,
     format_size,
@@ -174,7 +174,7 @@ def trash_facts(item: TrashRecord, in_use: bool) -> dict[str, Any]:
         record = kind.decode(item.record.encode())
     except ProtocolError:
         record = None
-    replaced = replaced_by_rollback(item)
+    rolled_back = rollback_of(item)
     return {
         "id": item.id,
         "name": trashed_file(item),
@@ -184,7 +184,7 @@ def trash_facts(item: TrashRecord, in_use: bool) -> dict[str, Any]:
         "deleted": item.deleted,
         "until": None if in_use else item.until,
         "in_use": in_use,
-        **({"rollback_of": replaced.vdi} if replaced else {}),
+        **({"rollback_of": rolled_back} if rolled_back else {}),
     }
 
 

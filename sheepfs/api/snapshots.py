@@ -358,8 +358,7 @@ async def rollback(
     """Roll a disk back to one of its snapshots, given by its tag, name or id.
 
     Args:
-        keep_s: how long `trash.restore` can undo it; 0: not at all. Nothing is kept of a crashed
-            disk whose resync stalls; `rollback_with_undo` tells.
+        keep_s: how long `trash.restore` can undo it; 0: not at all.
 
     Raises:
         HeldElsewhereError: the disk is in use.
@@ -369,8 +368,6 @@ async def rollback(
 
 async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: float) -> RolledBack:
     """Do `rollback`, and also return which item of the trash undoes it."""
-    from sheepfs.cluster.snapshots import CannotKeepError
-
     vdis.check_ref(snapshot)
     found = await vdis.get(client, vdi)
     if isinstance(snapshot, str):
@@ -378,12 +375,7 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
     for each in await client.catalog.snapshots.of(found.id):
         if snapshot in (each.tag, each.record.id):
             async with client.connect() as cluster:
-                try:
-                    kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
-                except CannotKeepError as error:
-                    # Programs rely on a rollback in a full cluster, and know of no way to insist.
-                    note(f"this rollback cannot be undone: {error}")
-                    kept = await cluster.rollback(found.id, each.record)
+                kept = await cluster.rollback(found.id, each.record, keep_s=keep_s)
             to = each.file if kept else f"{each.file} for good"
             change = audit_events.rolled_back(found.name, found.id, to)
             await audit.record(client, change)

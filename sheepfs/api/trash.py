@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from sheepfs.api import audit, disks, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.names import mount_name
-from sheepfs.api.records import Deleted, RolledBack, TrashItem
+from sheepfs.api.records import Deleted, RolledBack, TrashItem, VdiInfo
 from sheepfs.api.text import printable
 from sheepfs.api.vdis import check_ref, check_text
 from sheepfs.core.errors import StillHeldError, UsageError, VdiNotFoundError
+from sheepfs.core.records import Purpose
+from sheepfs.feedback import note
 from sheepfs.metadata import audit_events
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
 
@@ -68,7 +70,7 @@ async def restore(client: Client, item: int | str, name: str | None = None) -> s
     """Bring an item back, under another name if one is given. Returns its name.
 
     What a rollback has replaced goes back into its disk (`undo_rollback`). With a name, or if the
-    disk is deleted, it becomes a snapshot.
+    disk is deleted, it becomes a snapshot or a disk, as its `kind` says.
 
     Raises:
         VdiExistsError: the name is taken.
@@ -92,17 +94,40 @@ async def undo_rollback(client: Client, item: TrashItem) -> RolledBack | None:
     Raises:
         HeldElsewhereError: the disk is in use.
     """
-    record = replaced_by_rollback(item.record)
-    if record is None:
+    if item.rollback_of is None:
         return None
     try:
-        vdi = await vdis.get(client, record.vdi)
+        vdi = await vdis.get(client, item.rollback_of)
     except VdiNotFoundError:
         return None
-    async with client.connect() as cluster:
-        kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
+    if record := replaced_by_rollback(item.record):
+        async with client.connect() as cluster:
+            kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
+    else:
+        kept = await _undo_with_resync(client, item, vdi)
     await audit.record(client, audit_events.rolled_back(vdi.name, vdi.id, item.name))
     return RolledBack(await vdis.get(client, vdi.id), kept)
+
+
+async def _undo_with_resync(client: Client, item: TrashItem, vdi: VdiInfo) -> int:
+    """Restore crashed contents as a disk, so that they cannot expire, and roll to its snapshot."""
+    catalog = client.catalog
+    async with client.connect() as cluster:
+        # The rollback would refuse it too, but only after all the work.
+        lock = await catalog.store.get(catalog.keys.lock(vdi.id))
+        await catalog.claims.check(vdi.name, vdi.record, lock, Purpose.WORK)
+        await catalog.claims.check_not_open(vdi.name, vdi.id)
+        name = await catalog.trash.restore(item.id)
+        cluster.names_changed()
+        note(
+            f"resyncing after a crash; if this is interrupted, the contents are in the disk {name}"
+        )
+        await cluster.snapshot(item.id, "resynced")
+        record = await catalog.snapshots.delete(name, "resynced")
+        kept = await cluster.rollback(vdi.id, record, keep_s=TRASH_KEEP_S, is_undo=True)
+    with audit.unrecorded():
+        await vdis.delete(client, item.id, keep_s=0)
+    return kept
 
 
 async def purge(client: Client, items: Sequence[int | str]) -> list[Deleted]:

@@ -404,7 +404,7 @@ class Cluster:
 
         Args:
             keep_as: the tag of a snapshot that keeps what the VDI held, even if it is damaged.
-            keep_s: without such a tag, the trash keeps that snapshot for so long.
+            keep_s: without such a tag, the trash keeps that for so long.
             is_undo: `snapshot` is such an item of the trash, and leaves it.
 
         Returns:

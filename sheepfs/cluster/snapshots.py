@@ -11,13 +11,12 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from math import inf
 
 import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
-from sheepfs.core.errors import ObjectNotFoundError, RecoveringError, SnapshotExistsError
+from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.names import check_tag, check_vdi_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
@@ -29,16 +28,9 @@ from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import plain_errors
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured, copy_maps
-from sheepfs.volume.mapping import prepare_seal, replace_map, seal_map
+from sheepfs.volume.mapping import give_resync_time, prepare_seal, replace_map, seal_map
 from sheepfs.volume.together import ALONE, Together
 from sheepfs.volume.volume import Volume
-
-RESYNC_STALL_S = 20.0
-"""A rollback waits no longer for the trash's sake: it may be the way out of a full cluster."""
-
-
-class CannotKeepError(RecoveringError):
-    """What a rollback would replace cannot go into the trash now. Nothing has changed."""
 
 
 class Snapshots:
@@ -148,9 +140,9 @@ class Snapshots:
         # A `cp` may have moved the VDI to another family while it was empty.
         family = snapshot.family if snapshot.maps else old_family
         keeps = bool(keep_as) or keep_s > 0
-        kept: SnapshotRecord | None = None
+        kept: SnapshotRecord | VdiRecord | None = None
         if keeps:
-            await volume.as_holder(prepare_seal)
+            await volume.as_holder(prepare_seal if keep_as else give_resync_time)
         async with self._transactions.new_layers() as layers:
             copies = copies_of(snapshot.map)
             target, layer = await layers.make(vdi, family, copies, 2, snapshot.size)
@@ -158,7 +150,8 @@ class Snapshots:
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
                 if keeps:
-                    kept = await self._sealed(volume, held, inf if keep_as else RESYNC_STALL_S)
+                    is_snapshot = bool(keep_as) or replicator.is_resynced
+                    kept = await self._sealed(volume, held, is_snapshot)
                 async with self._reading(snapshot):
                     await copy_maps(replicator, snapshot.map, target, snapshot.maps)
                 await replicator.unflushed.make_durable()
@@ -173,7 +166,9 @@ class Snapshots:
                 else:
                     await catalog.snapshots.demand(snapshot, draft)
                 draft.put(catalog.keys.reclaim_family(old_family))
-                if kept is not None and keep_as:
+                if isinstance(kept, VdiRecord):
+                    catalog.trash.put_crashed(vdi, kept, keep_s, draft)
+                elif kept is not None and keep_as:
                     await catalog.snapshots.add(keep_as, kept, draft)
                 elif kept is not None:
                     catalog.trash.put_replaced(volume.name, kept, keep_s, draft)
@@ -189,16 +184,20 @@ class Snapshots:
             await volume.as_holder(lambda held: replace_map(held, partial(make, held), commit))
         return kept.id if kept else 0
 
-    async def _sealed(self, volume: Volume, held: Attached, patience_s: float) -> SnapshotRecord:
-        """Return the record of a snapshot that takes over a map which is being replaced."""
-        try:
-            sealed = await seal_map(held, patience_s)
-        except trio.TooSlowError:
-            raise CannotKeepError(
-                f"the contents of {volume.name} cannot go into the trash, because their resync"
-                " after a crash waits for space or for a node (see sheepctl cluster status)"
-            ) from None
+    async def _sealed(
+        self, volume: Volume, held: Attached, is_snapshot: bool
+    ) -> SnapshotRecord | VdiRecord:
+        """Return the record that takes over a map which is being replaced.
+
+        A snapshot needs equal replicas. An unclean VDI leaves that to its next holder (I2).
+        """
+        sealed = await seal_map(held, resyncs=is_snapshot)
         vdi, ident = volume.record, await self._catalog.vdis.new_id()
+        if not is_snapshot:
+            return dataclasses.replace(
+                held.attachment.record, id=ident, clean=False, size=sealed.size, maps=sealed.maps,
+                allocated=sealed.allocated,
+            )  # fmt: skip
         kept = _frozen(vdi, sealed, ident, vdi.mode & 0o444)
         return dataclasses.replace(kept, attributes=AS_USUAL.attributes_after(kept.attributes))
 

@@ -20,7 +20,14 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.names import DELETED, check_tag, check_vdi_name, snapshot_file, split_name
+from sheepfs.core.names import (
+    DELETED,
+    check_tag,
+    check_vdi_name,
+    full_name,
+    snapshot_file,
+    split_name,
+)
 from sheepfs.core.records import (
     AgesRecord,
     NameRecord,
@@ -37,6 +44,7 @@ TRASH_KEEP_S = 3600
 """How long a deleted VDI or snapshot can be restored."""
 PARTIAL_KEEP_S = 3 * 86400
 """How long an interrupted restore from a backup can be resumed: over a weekend."""
+_ROLLBACK_OF = "sheepfs.rollback-of"
 
 
 def _parse(kv: KeyValue) -> tuple[TrashRecord, int]:
@@ -49,7 +57,7 @@ def rollback_tag(item: int) -> str:
 
 
 def replaced_by_rollback(item: TrashRecord) -> SnapshotRecord | None:
-    """Return what a rollback has put into the trash; None for any other item.
+    """Return the snapshot that a rollback has put into the trash; None for any other item.
 
     It is a snapshot that was deleted at the instant of its creation, so older programs need no new
     field. Once it has been restored as a snapshot, it is an ordinary one, also if deleted again.
@@ -58,6 +66,17 @@ def replaced_by_rollback(item: TrashRecord) -> SnapshotRecord | None:
         with suppress(ProtocolError):
             record = SnapshotRecord.decode(item.record.encode())
             return record if record.created == item.deleted else None
+    return None
+
+
+def rollback_of(item: TrashRecord) -> int | None:
+    """Return the VDI whose rollback made an item: such a snapshot, or a VDI (`put_crashed`)."""
+    if snapshot := replaced_by_rollback(item):
+        return snapshot.vdi
+    if not item.tag and item.name == full_name(rollback_tag(item.id)):
+        with suppress(ProtocolError, KeyError, ValueError):
+            record = VdiRecord.decode(item.record.encode())
+            return int(record.attributes[_ROLLBACK_OF]) if record.created == item.deleted else None
     return None
 
 
@@ -112,6 +131,13 @@ class TrashRecords:
         now = self._records.clock()
         record = dataclasses.replace(record, created=now)
         self._put(name, rollback_tag(record.id), record, now, keep_s, draft)
+
+    def put_crashed(self, vdi: int, record: VdiRecord, keep_s: float, draft: Draft) -> None:
+        """Like `put_replaced`, for contents that need a resync: they become a deleted VDI."""
+        now = self._records.clock()
+        # No other attributes: platforms and schedules find their disks by them.
+        record = dataclasses.replace(record, created=now, attributes={_ROLLBACK_OF: str(vdi)})
+        self._put(full_name(rollback_tag(record.id)), "", record, now, keep_s, draft)
 
     def _put(
         self,

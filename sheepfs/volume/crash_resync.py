@@ -111,9 +111,7 @@ class CrashResync:
         self.ended.set()
 
 
-async def resync_all(
-    vdi_map: VdiMap, replicator: Replicator, on_progress: Callable[[], None] = lambda: None
-) -> bool:
+async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
     """Open every object that the map names; return whether all replicas are equal now.
 
     Objects created meanwhile are equal from the start.
@@ -125,7 +123,6 @@ async def resync_all(
     async def open_one(oid: int) -> None:
         nonlocal good
         good = await _open(replicator, oid) and good
-        on_progress()
 
     for map_index in vdi_map.stored_objects:
         for number in range(map_index * PAGES_PER_OBJECT, (map_index + 1) * PAGES_PER_OBJECT):
@@ -133,7 +130,6 @@ async def resync_all(
             try:
                 if number not in vdi_map.pages:
                     await vdi_map.load(base)
-                    on_progress()
             except SheepError as error:
                 log.error("VDI %d: page %d of the map: %s", replicator.vdi, number, error)
                 good = False

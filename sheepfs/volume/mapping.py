@@ -12,7 +12,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from math import inf
 
 import trio
 
@@ -42,6 +41,7 @@ Progress = Callable[[int, int], None]
 
 PARALLEL_COPIES = 8
 CLEAR_END_S = 10.0
+RESYNC_S = 5.0
 
 
 async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
@@ -77,19 +77,20 @@ async def prepare_seal(held: Attached) -> None:
         await held.crash_resync.wait(held.crash_resync.end_is_clear)
 
 
-async def seal_map(held: Attached, patience_s: float = inf) -> Captured:
+async def give_resync_time(held: Attached) -> None:
+    """Wait a moment for the resync after a crash; a small VDI needs no longer."""
+    with trio.move_on_after(RESYNC_S):
+        await held.crash_resync.ended.wait()
+
+
+async def seal_map(held: Attached, *, resyncs: bool = True) -> Captured:
     """Make the stored map fit for a snapshot, within `replace_map`. Raises SheepError.
 
     Unlike `capture` it copies nothing and waits for no repair, so what is lost just stays lost.
-    Raises trio.TooSlowError if the resync after a crash makes no progress for `patience_s`.
+    Without `resyncs`, replicas may still differ after a crash: then it suits only an unclean VDI.
     """
-    if not held.replicator.is_resynced:
-        with trio.fail_after(patience_s) as scope:
-
-            def extend() -> None:
-                scope.deadline = trio.current_time() + patience_s
-
-            await resync_all(held.map, held.replicator, extend)
+    if resyncs and not held.replicator.is_resynced:
+        await resync_all(held.map, held.replicator)
     with suppress(CorruptError, ObjectNotFoundError):
         await held.flusher.store(held.flusher.begin())
     allocated = max(held.live.allocated, 0)

@@ -8,8 +8,8 @@ import trio
 from api.test_operations import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
-from sheepfs.cluster import snapshots as cluster_snapshots
 from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.volume import crash_resync, mapping
 
 
 async def write(client, offset, data):
@@ -127,10 +127,61 @@ async def test_a_resync_without_room_does_not_hang_a_rollback(client, two):
         node.disk.fill(0)
     await trio.sleep(3)
     with pytest.MonkeyPatch.context() as patch, trio.fail_after(20):
-        patch.setattr(cluster_snapshots, "RESYNC_STALL_S", 2.0)
-        notes = []
-        patch.setattr(snapshots, "note", notes.append)
+        patch.setattr(mapping, "RESYNC_S", 2.0)
         done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
-    assert (done.trash_id, await trash.list_all(client)) == (None, [])
-    assert "cannot be undone" in notes[0]
+    assert (await trash.get(client, done.trash_id)).rollback_of == two.vdi
     assert await read(client, two.vdi, 0, 1) == b"a"
+
+
+async def check_resynced(client, vdi):
+    report = await vdis.check(client, vdi)
+    assert (report.agree, report.replicas) == (True, 3 * report.objects)
+    assert await read(client, vdi, 4095, 2) == b"bc"
+
+
+@simulated
+async def test_replicas_agree_after_the_undo_for_a_crashed_disk(client, two):
+    await crash_in_a_write(client, two)
+    done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
+    assert (await trash.get(client, done.trash_id)).kind == "snapshot"
+    await trash.restore(client, done.trash_id)
+    await check_resynced(client, two.vdi)
+
+
+async def rolled_back_before_its_resync(client, two):
+    await crash_in_a_write(client, two)
+    with pytest.MonkeyPatch.context() as patch, trio.fail_after(10):
+        patch.setattr(mapping, "RESYNC_S", 0.5)
+        patch.setattr(crash_resync, "_open", lambda *_: trio.sleep(3600))
+        done = await snapshots.rollback_with_undo(client, two.vdi, "old", 60)
+    assert await read(client, two.vdi, 0, 1) == b"a"
+    await reclaimed(client)
+    return await trash.get(client, done.trash_id)
+
+
+@simulated
+async def test_a_long_resync_is_left_to_the_undo(client, two):
+    item = await rolled_back_before_its_resync(client, two)
+    before = await vdis.get(client, two.vdi)
+    async with open_vdi(client, two.vdi, writable=True) as opened:
+        await opened.write(0, b"x")
+        assert await code_of(trash.restore(client, item.id)) == "in_use"
+    assert await trash.restore(client, item.id) == before.name
+    await reclaimed(client)
+    await check_resynced(client, two.vdi)
+    (after,) = await vdis.list_all(client)
+    assert after.record.parent == before.record.parent
+    (item,) = await trash.list_all(client)
+    await trash.restore(client, item.id)
+    assert await read(client, two.vdi, 0, 1) == b"x"
+
+
+@simulated
+async def test_older_programs_restore_that_as_a_crashed_disk(client, two):
+    item = await rolled_back_before_its_resync(client, two)
+    assert await client.catalog.trash.restore(item.id) == f"before-rollback-{item.id}.raw"
+    assert (await vdis.check(client, item.id)).differences
+    await snapshots.create(client, item.id, "any")
+    await check_resynced(client, item.id)
+    await vdis.delete(client, item.id)
+    assert (await trash.get(client, item.id)).rollback_of is None

@@ -169,7 +169,7 @@ async def bring_back(desk: Desk, form: Form) -> Done:
     """Restore what is in the trash."""
     item = await trash.get(desk.client, number_in(form, "item"))
     name = await trash.restore(desk.client, item.id)
-    if item.rollback_of and "@" not in name:
+    if item.rollback_of and "@" not in name and name != item.name:
         return Done(f"undid a rollback of {name}", item.rollback_of)
     return Done(f"restored {name}", item.id if item.kind == "vdi" else 0)
 

@@ -35,6 +35,8 @@ AREA = Area(
 
         VDI@before-rollback-ID goes back into its VDI, whose contents go into the
         trash in turn. With --name VDI@TAG it becomes a snapshot instead.
+        before-rollback-ID, of a crashed VDI, is resynced first; with --name it
+        becomes a VDI.
         """,
         Argument("id", metavar="ID", help="id or name in `sheepctl trash list`", completer=IDS),
         Argument("--name", metavar="NAME", help="the new name"),

@@ -246,8 +246,7 @@ AREA = Area(
           sheepctl vdi rollback vm1 daily
 
         What the VDI held stays in the trash for an hour: sheepctl trash restore
-        undoes the rollback, unless the VDI's resync after a crash lacks space or
-        nodes. All snapshots stay. A VDI in use is refused.
+        undoes the rollback. All snapshots stay. A VDI in use is refused.
         """,
         *ROLLING_BACK,
     ),
