@@ -123,6 +123,12 @@ class Gate:
                 self.on_first_use(group)
         return role
 
+    def passes_as_joining(self, pool: int, pg: int) -> bool:
+        """Return whether `check` has met a group, and lets changes in this epoch pass: JOINING."""
+        _, role, _ = self._groups.get(pool, {}).get(pg, (0, None, False))
+        group = pool, pg
+        return role is Role.JOINING and not (group in self.peering or group in self.map.unwritten)
+
     def _look_up(self, pool: int, pg: int) -> tuple[int, Role | None, bool]:
         groups = self.map.pools.get(pool, ())
         if pg >= len(groups):
