@@ -21,6 +21,9 @@ from storaged.replica.pace import Bandwidth, DutyCycle, Moment
 PIECE = 512 << 10
 BUSY_PIECE = 2 << 20
 """Each piece queues behind the requests of busy clients, so small ones would starve."""
+CLIENT_TURNS = 10
+"""Time slices for a connection's backlog, beside pieces of work. Each of their tasks takes one in
+every round of the loop, so a connection that got only one would fall ever further behind."""
 IDLE_S = 0.5
 """Clients count as gone after so long without a request."""
 REQUEST_S = 500e-6
@@ -54,6 +57,7 @@ class Pacer:
         self._bandwidth = Bandwidth()
         self._sampled = Moment(-inf, 0.0)
         self._is_busy = False
+        self._pieces = 0
         self._seen = 0
         self._requested_at = -inf
 
@@ -77,15 +81,21 @@ class Pacer:
             return OBJECT_SIZE
         return BUSY_PIECE if self._is_busy else PIECE
 
+    def client_turns(self) -> int:
+        """Return how many time slices in a row a connection may take now."""
+        return CLIENT_TURNS if self._pieces else 1
+
     @asynccontextmanager
     async def piece(self, work: Work) -> AsyncIterator[None]:
         """Wait for the turn of a piece of work, and charge the time that it takes."""
         began = await self._rest(work)
+        self._pieces += 1
         try:
             # Pieces end their rests together, and a request would wait for them all.
             with handlers_first() if self.piece_bytes == PIECE else nullcontext():
                 yield
         finally:
+            self._pieces -= 1
             self._charge(work, began)
 
     def steps(self, work: Work) -> Callable[[int], Awaitable[None]]:

@@ -71,6 +71,15 @@ async def test_pieces_are_larger_beside_busy_clients(requests_per_s, size, autoj
     assert pacer.piece_bytes == size
 
 
+async def test_connections_get_longer_turns_only_beside_a_piece():
+    pacer = beside(50)
+    with trio.move_on_after(0):
+        async with pacer.piece(Work.SERVE):
+            assert pacer.client_turns() > 1
+            await trio.sleep_forever()
+    assert pacer.client_turns() == 1
+
+
 async def test_steps_are_charged_from_one_to_the_next(autojump_clock):
     step = beside(50).steps(Work.MOVE)
     for _ in range(100):
