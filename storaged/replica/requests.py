@@ -137,20 +137,25 @@ class Requests:
 
         If it is already held, the request waits for the release, and is then judged again.
         """
-        if header.oid in self.waiting:
-            self.wait(client, header, payload)
-            return
+        was_free = header.oid not in self.waiting
+        self.wait(client, header, payload)
+        if was_free:
+            self.release_after(header.oid, work, *arguments)
+
+    def release_after(
+        self, oid: int, work: Callable[[*_Arguments], Awaitable[object]], *arguments: *_Arguments
+    ) -> None:
+        """Run `work` in a task, then release a held object; an error answers what waited."""
 
         async def task() -> None:
             try:
                 await work(*arguments)
             except SheepError as error:
-                log.warning("object %s: %s", describe_oid(header.oid), error)
-                self.release_failed(header.oid, error)
+                log.warning("object %s: %s", describe_oid(oid), error)
+                self.release_failed(oid, error)
             else:
-                self.release(header.oid)
+                self.release(oid)
 
-        self.wait(client, header, payload)
         self.nursery.start_soon(task)
 
     def answer(

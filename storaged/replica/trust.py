@@ -21,6 +21,7 @@ from sheepfs.core.withheld import WithheldError
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
+from storaged.replica.missed_writes import MissedWrites
 from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import FirstInDoubtError, Resyncer
@@ -40,6 +41,7 @@ class Trust:
         self._local = local
         self._requests = requests
         self._packed = PackedRequests(local, requests, self.refuse_or_repair)
+        self._missed = MissedWrites(local, requests, resyncer)
         self._repairing: set[int] = set()
         """Held objects whose damage is being repaired from a peer."""
 
@@ -175,7 +177,7 @@ class Trust:
         elif join.is_complete:
             self._requests.after(*request, self.resyncer.resync, oid)
         else:
-            self._requests.after(*request, self.resyncer.note_missed, oid, version)
+            self._missed.confirm(*request)
 
 
 class Copies:
