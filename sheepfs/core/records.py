@@ -302,6 +302,8 @@ class HolderRecord(Record):
     """Those of the mount that a cluster may come to require."""
     shared: int = field(default=0, metadata=LATER)
     """The revision in which its last finished sharing began. Losing it only costs reclaim reads."""
+    since: int = field(default=0, metadata=LATER)
+    """This record's revision before `shared` was set: the holder's token follows from it."""
 
 
 @dataclass(frozen=True, slots=True)

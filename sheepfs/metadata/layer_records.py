@@ -177,8 +177,10 @@ class LayerRecords:
         async def decide(draft: Draft) -> None:
             await self.finish(layer, draft)
             begun = await draft.read(self._keys.layer(layer))
-            if begun and (holder := await draft.get(key := self._keys.holder(vdi), HolderRecord)):
-                draft.put(key, replace(holder, shared=begun.mod_revision))
+            if begun and (found := await draft.read(self._keys.holder(vdi))):
+                holder = HolderRecord.decode(found.value)
+                since = holder.since or found.mod_revision
+                draft.put(found.key, replace(holder, shared=begun.mod_revision, since=since))
 
         await self._records.commit(decide)
 

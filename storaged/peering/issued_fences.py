@@ -29,8 +29,9 @@ async def issued_fences(store: Store, keys: Keys) -> dict[int, int]:
             lock, last = there.get(keys.lock(record.id)), there.get(keys.holder(record.id))
             if lock is not None:
                 token = LockRecord.decode(lock.value).token or fencing.token(lock.create_revision)
-            elif last and HolderRecord.decode(last.value).generation == record.generation:
-                token = fencing.token(last.mod_revision)
+            elif last and (one := HolderRecord.decode(last.value)).generation == record.generation:
+                # In an imported record, `since` is a revision of another etcd.
+                token = fencing.token(min(one.since or last.mod_revision, last.mod_revision))
             else:
                 token = fencing.token(kv.mod_revision)
             tokens[record.id] = token

@@ -18,12 +18,13 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import copies_of, serial_of, tag_of
-from sheepfs.core.kv import Transaction
-from sheepfs.core.records import LayerRecord, LockRecord
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import HolderRecord, LayerRecord, LockRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.store import LeaseGoneError
 from sheepfs.metadata.transactions import Draft, patiently
+from storaged.peering.issued_fences import issued_fences
 
 
 @pytest.fixture
@@ -385,3 +386,13 @@ async def test_a_map_is_not_read_while_it_takes_over_from_others(
         await catalog.layers.end_sharing(made.map)
     with pytest.raises(LeaseGoneError):
         await catalog.layers.begin_sharing(made.map, lease)
+
+
+async def test_sharing_does_not_fence_a_holder_whose_lock_has_expired(catalog, fake_etcd):
+    made = await catalog.vdis.create("vm1", 0)
+    holder = Put(KEYS.holder(made.id), HolderRecord(made.generation, "me").encode())
+    token = await fake_etcd.commit(Transaction([], [holder]))
+    for _ in range(2):
+        await catalog.layers.begin_sharing(made.map, 0)
+        await catalog.layers.end_sharing(made.map, made.id)
+        assert await issued_fences(fake_etcd, KEYS) == {made.id: token}
