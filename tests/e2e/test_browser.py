@@ -102,6 +102,7 @@ def visitor(mounted: Mounted) -> Iterator[Visitor]:
     options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
     chrome = Chrome(options, Service(shutil.which("chromedriver")))
     try:
+        chrome.implicitly_wait(60)  # What the console learns late comes with a refresh.
         found = Visitor(chrome, f"http://{cluster.address('console')}")
         found.open("/")
         chrome.find_element(By.NAME, "name").send_keys("ann")
@@ -174,8 +175,10 @@ def roll_back_protect_and_delete_the_snapshot(
         "protected"
         in mounted.cluster.sheepctl("snapshot", "delete", "web/vm1@before", check=False).stderr
     )
+    visitor.sees("Unprotect")
     visitor.tab_to("Unprotect", Keys.ENTER)
     visitor.sees("You unprotected the snapshot")
+    visitor.sees("Delete…")
     visitor.tab_to("Delete…", Keys.ENTER)
     visitor.sees("Delete the snapshot before of web/vm1.raw?")
     assert snapshot.exists()
@@ -244,8 +247,6 @@ def test_a_backup_is_restored_and_axe_finds_no_fault(
     visitor.open(f"/disks/{vdi}")
     visitor.sees("kept protected")
     visitor.sees("Last good backups")
-    # Forms are not refreshed, and the page may have been drawn before the backup was known.
-    visitor.open(f"/disks/{vdi}")
     visitor.fill("Restore a backup", "Restore", name="again")
     visitor.sees("from offsite as again.raw", 60)
     visitor.waits((mounted.path / "again.raw").exists, "restored disk")
@@ -287,6 +288,25 @@ def test_news_come_by_themselves_and_disturb_nobody(visitor: Visitor, mounted: M
     search.send_keys("anoth")
     visitor.waits(lambda: "one.raw" not in visitor.text(), "search")
     assert "another.raw" in visitor.text()
+    forms_come_and_go_beside_an_open_one(visitor, mounted)
+
+
+def forms_come_and_go_beside_an_open_one(visitor: Visitor, mounted: Mounted) -> None:
+    sheepctl = mounted.cluster.sheepctl
+    vdi = json.loads(sheepctl("vdi", "info", "one", "--json").stdout)["id"]
+    sheepctl("vdi", "delete", "one")
+    visitor.open(f"/disks/{vdi}")
+    visitor.sees("This disk is not there any more")
+    sheepctl("trash", "restore", "one")
+    sheepctl("vdi", "snapshot", "one@a")
+    visitor.sees("Roll back")
+    visitor.tab_to("Rename", Keys.ENTER)
+    visitor.tab_to("name", "half typed")
+    field = visitor.chrome.switch_to.active_element
+    sheepctl("snapshot", "delete", "one@a")
+    visitor.waits(lambda: "Roll back" not in visitor.text(), "form that is gone")
+    assert visitor.chrome.switch_to.active_element == field
+    assert field.get_property("value").endswith("half typed")
 
 
 @in_soak

@@ -9,6 +9,7 @@ from dataclasses import replace
 from html import unescape
 
 import pytest
+import trio
 
 from fakes.memory_console import memory_console
 from fakes.snapshot_taker import take_snapshot
@@ -127,3 +128,18 @@ async def test_only_a_writer_is_asked_and_only_about_what_is_there(console):
         page = await user.get(asked)
         assert (page.status, answer in page.text) == (status, True)
     assert (await wall.get(disk)).html.count('method="post"') == 1, "to log out"
+
+
+async def test_a_new_disk_is_not_called_gone_while_the_listing_is_slow(console, monkeypatch):
+    alice, view, listed = await console.user(), console.outlook.disks, trio.Event()
+    await alice.get("/disks")
+    fetch = view._fetch
+
+    async def slowly():
+        await listed.wait()
+        return await fetch()
+
+    monkeypatch.setattr(view, "_fetch", slowly)
+    page = await alice.send("/disks", name="vm1", size="1G")
+    assert (page.status, "Looking for the disk" in page.text) == (200, True)
+    assert '<div id="disk" data-live>' in page.html

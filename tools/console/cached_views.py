@@ -133,9 +133,14 @@ class CachedView(Generic[Seen]):
         return None
 
     @property
+    def is_current(self) -> bool:
+        """Whether there is a result, and it includes every change made in this console."""
+        return self._seen is not None and self._seen_at >= self._needed_at
+
+    @property
     def mark(self) -> Hashable:
         """A value that changes whenever pages may need redrawing."""
-        return self._news_count, self.problem, self.old_since is None
+        return self._news_count, self.problem, self.old_since is None, self.is_current
 
     @property
     def old_since(self) -> float | None:

@@ -115,11 +115,8 @@ class Web:
         """Return the console as an ASGI application."""
         known, news, see = self._for_users, self._if_news, self._outlook
         overview = news(self._overview, see.state, see.traffic, see.events, see.curves, see.backups)
-        disk = self._measuring(
-            news(
-                self._disk, see.traffic, see.disks, see.last_backups, see.cold.disks, see.cold.names
-            )
-        )
+        of_disk = (see.traffic, see.disks, see.backups, see.last_backups)
+        disk = self._measuring(news(self._disk, *of_disk, see.cold.disks, see.cold.names))
         disks = news(self._disks, see.traffic, see.disks, see.last_backups)
         backups = news(self._backups, see.backups, see.disks, see.last_backups)
         hosts = news(self._hosts, see.state, see.hosts, see.cold.pools)
@@ -350,6 +347,7 @@ class Web:
         vdi: int = request.path_params["vdi"]
         disks = await self._outlook.disks.get()
         disk = next((one for one in disks.vdis if one["id"] == vdi), None) if disks else None
+        is_known = self._outlook.disks.is_current
         backups = await self._outlook.last_backups.get() or {}
         offsite = await self._outlook.backups.get()
         await self._outlook.state.get()  # Its map tells whether there is a cold pool.
@@ -358,10 +356,10 @@ class Web:
             request,
             "disk.html",
             login,
-            **{"status": 200 if disk or disks is None else 404, **more},
+            **{"status": 404 if is_known and not disk else 200, **more},
             views=(self._outlook.disks,),
             disk=disk,
-            is_known=disks is not None,
+            is_known=is_known,
             now=time.time(),
             backups=backups.get(vdi, ()),
             targets=offsite.targets if offsite else (),

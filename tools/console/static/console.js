@@ -74,6 +74,7 @@ function show(fresh) {
 // Make a node like another one.
 function follow(old, fresh) {
   if (old.isEqualNode(fresh)) return;
+  if (old.nodeName === "DETAILS" && old.open) return; // Somebody is filling this form in.
   if (old.nodeType !== Node.ELEMENT_NODE) {
     old.data = fresh.data;
     return;
@@ -81,11 +82,14 @@ function follow(old, fresh) {
   for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of fresh.attributes)
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  const staying = new Set([...fresh.children].map((one) => one.id));
   const named = new Map([...old.children].filter((one) => one.id).map((one) => [one.id, one]));
   let at = old.firstChild;
   for (const child of [...fresh.childNodes]) {
     const known = child.id && named.get(child.id);
     if (known) {
+      // Moving a node takes its focus away: rather remove what stands before it.
+      while (at && at !== known && !(at.id && staying.has(at.id))) at = removed(at);
       if (known === at) at = at.nextSibling;
       else old.insertBefore(known, at);
       follow(known, child);
@@ -97,11 +101,14 @@ function follow(old, fresh) {
       old.insertBefore(document.importNode(child, true), at);
     }
   }
-  while (at) {
-    const gone = at;
-    at = at.nextSibling;
-    gone.remove();
-  }
+  while (at) at = removed(at);
+}
+
+// Remove a node, and return the next one.
+function removed(node) {
+  const next = node.nextSibling;
+  node.remove();
+  return next;
 }
 
 // A search shows what it finds while one types.
