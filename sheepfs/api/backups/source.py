@@ -128,6 +128,7 @@ class Source:
     async def changes(self, older: Image) -> AsyncGenerator[Change]:
         """Yield the ranges that the base's point lacks, in order."""
         for page in sorted({*self._touched, *self._anew, *self._damage}):
+            self._tables.clear()  # Before the next ones come: those of a page take 2 MiB.
             lost: dict[int, bytes] = {}
             if page in self._anew:
                 old: dict[int, bytes] = {}
@@ -139,7 +140,7 @@ class Source:
             self._tables = new = await digests.tables_of(self._image, page, mask)
             self.digests[page] = before ^ digests.of_tables(new)
             for number, table in new.items():
-                now, then = array("Q", table), array("Q", old.get(number, EMPTY_TABLE))
+                now, then = array("Q", table), array("Q", old.pop(number, EMPTY_TABLE))
                 for first, stop in index.runs_of(lost.get(number, b"")):
                     then[first:stop] = array("Q", (each ^ 1 for each in now[first:stop]))
                 for change in self._image.changes_in(number, now, then):
@@ -150,7 +151,7 @@ class Source:
         self, older: Image, page: int, mask: int
     ) -> tuple[dict[int, bytes], int, int]:
         """Return the base's tables, the objects to compare, and the digest of the page's others."""
-        if audited := self._audited.get(page):
+        if audited := self._audited.pop(page, None):
             old = {n: table for n, table in audited.items() if mask >> n % PAGE_OBJECTS & 1}
         else:
             try:

@@ -158,6 +158,11 @@ async def _read_sums(image: Contents, segment: int) -> bytes:
     return sums.ljust(SEGMENT_BLOCKS * SUM_BYTES, b"\0")
 
 
+def _pack_buffer() -> BytesIO:
+    """Return room for the largest pack: a buffer that grows leaves holes in the heap."""
+    return BytesIO(bytes(PACK_BYTES + OBJECT_SIZE + (1 << 16)))
+
+
 class _Writer:
     """Reads, seals and sends pieces, several at a time, and updates the index in their order."""
 
@@ -177,7 +182,7 @@ class _Writer:
         self._moved = moved
         self._leftovers = leftovers
         self._pages = dict(base.point.pages) if base else {}
-        self._pack = BytesIO()  # Joining pieces would hold the pack twice.
+        self._pack = _pack_buffer()  # Joining pieces would hold the pack twice.
         self._sent: list[Sent] = []
         self._pack_bytes = self._pack_blocks = self._packs = self._stored = 0
         self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
@@ -297,9 +302,10 @@ class _Writer:
 
     async def _send_pack(self, nursery: trio.Nursery) -> None:
         if self._sent:
+            self._pack.truncate()
             name, data = pack_name(self._draft.id, self._packs), self._pack.getvalue()
             sent = self._sent if self._pack_blocks >= _RECEIPT_BLOCKS else []
-            self._pack, self._pack_bytes, self._packs = BytesIO(), 0, self._packs + 1
+            self._pack, self._pack_bytes, self._packs = _pack_buffer(), 0, self._packs + 1
             self._sent, self._pack_blocks = [], 0
             await self._send(nursery, name, data, sent)
 
