@@ -140,6 +140,6 @@ async def test_a_new_disk_is_not_called_gone_while_the_listing_is_slow(console, 
         return await fetch()
 
     monkeypatch.setattr(view, "_fetch", slowly)
-    page = await alice.send("/disks", name="vm1", size="1G")
+    page = await alice.send("/disks", name="vm1", size="1G", copies="3")
     assert (page.status, "Looking for the disk" in page.text) == (200, True)
     assert '<div id="disk" data-live>' in page.html
