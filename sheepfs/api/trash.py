@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from sheepfs.api import audit, disks, vdis
 from sheepfs.api.client import Client
@@ -46,14 +47,28 @@ async def resolve(client: Client, text: str) -> TrashItem:
     found = found or [
         each for each in items if text == (ids.snapshot if each.record.tag else ids.volume)(each.id)
     ]
-    rollbacks = [each for each in items if each.rollback_of and each.record.name in names]
-    if rollbacks and not found:
+    if not found and (rollbacks := await _rollbacks_of(client, items, names)):
         # Not taken for it: repeating the restore of a deleted disk must not change its contents.
         raise VdiNotFoundError(
             f"there is no {printable(text)!r} in the trash, but what it held before its last"
             f" rollback is: give the id {rollbacks[-1].id}"
         )
     return _only(found, text)
+
+
+async def _rollbacks_of(
+    client: Client, items: Sequence[TrashItem], names: Sequence[str]
+) -> list[TrashItem]:
+    found = []
+    for each in items:
+        if each.rollback_of:
+            name = each.record.name
+            if not each.record.tag:  # Crashed contents have a name of their own.
+                with suppress(VdiNotFoundError):
+                    name, _, _ = await client.catalog.vdis.find(each.rollback_of)
+            if name in names:
+                found.append(each)
+    return found
 
 
 def _only(found: Sequence[TrashItem], wanted: int | str) -> TrashItem:

@@ -163,6 +163,8 @@ async def rolled_back_before_its_resync(client, two):
 async def test_a_long_resync_is_left_to_the_undo(client, two):
     item = await rolled_back_before_its_resync(client, two)
     before = await vdis.get(client, two.vdi)
+    with pytest.raises(VdiNotFoundError, match=f"give the id {item.id}"):
+        await trash.resolve(client, before.name)
     async with open_vdi(client, two.vdi, writable=True) as opened:
         await opened.write(0, b"x")
         assert await code_of(trash.restore(client, item.id)) == "in_use"
