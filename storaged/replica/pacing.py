@@ -24,6 +24,8 @@ BUSY_PIECE = 2 << 20
 CLIENT_TURNS = 10
 """Time slices for a connection's backlog, beside pieces of work. Each of their tasks takes one in
 every round of the loop, so a connection that got only one would fall ever further behind."""
+ALL_TURNS = 40
+"""What all connections with a backlog share: a round of the loop must not grow tenfold."""
 IDLE_S = 0.5
 """Clients count as gone after so long without a request."""
 REQUEST_S = 500e-6
@@ -58,6 +60,8 @@ class Pacer:
         self._sampled = Moment(-inf, 0.0)
         self._is_busy = False
         self._pieces = 0
+        self._backlogged: dict[int, float] = {}
+        """Connection -> when it last used up a time slice; the oldest first."""
         self._seen = 0
         self._requested_at = -inf
 
@@ -81,9 +85,16 @@ class Pacer:
             return OBJECT_SIZE
         return BUSY_PIECE if self._is_busy else PIECE
 
-    def client_turns(self) -> int:
-        """Return how many time slices in a row a connection may take now."""
-        return CLIENT_TURNS if self._pieces else 1
+    def client_turns(self, connection: int) -> int:
+        """Return how many time slices in a row a connection may take, which has used up one."""
+        if not self._pieces:
+            return 1
+        backlogged, now = self._backlogged, trio.current_time()
+        backlogged.pop(connection, None)
+        backlogged[connection] = now
+        while backlogged[oldest := next(iter(backlogged))] < now - IDLE_S:
+            del backlogged[oldest]
+        return max(1, min(CLIENT_TURNS, ALL_TURNS // len(backlogged)))
 
     @asynccontextmanager
     async def piece(self, work: Work) -> AsyncIterator[None]:

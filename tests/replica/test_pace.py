@@ -75,9 +75,18 @@ async def test_connections_get_longer_turns_only_beside_a_piece():
     pacer = beside(50)
     with trio.move_on_after(0):
         async with pacer.piece(Work.SERVE):
-            assert pacer.client_turns() > 1
+            assert pacer.client_turns(0) > 1
             await trio.sleep_forever()
-    assert pacer.client_turns() == 1
+    assert pacer.client_turns(0) == 1
+
+
+async def test_many_connections_share_the_longer_turns(autojump_clock):
+    pacer = beside(50)
+    async with pacer.piece(Work.SERVE):
+        rounds = [[pacer.client_turns(each) for each in range(50)] for _ in range(2)]
+        assert rounds[1] == [1] * 50
+        await trio.sleep(1)
+        assert pacer.client_turns(7) == rounds[0][0] > 1
 
 
 async def test_steps_are_charged_from_one_to_the_next(autojump_clock):
