@@ -10,7 +10,9 @@ Always holds, beside what `store.py` promises:
 from __future__ import annotations
 
 import base64
+import gzip
 import hashlib
+import json
 import os
 import random
 import re
@@ -31,6 +33,7 @@ import outcome
 from botocore import credentials, exceptions
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
+from botocore.loaders import JSONFileLoader
 from botocore.parsers import ResponseParserError
 
 from sheepfs import syscalls
@@ -147,6 +150,21 @@ def _protect_body(request: Any, **_: Any) -> None:
         del request.headers["Expect"]
 
 
+class _ModelFiles(JSONFileLoader):  # type: ignore[misc]
+    """Loads botocore's models as plain dicts without help texts, which halves their memory."""
+
+    def load_file(self, file_path: str) -> Any:
+        def without_help(entry: dict[str, Any]) -> dict[str, Any]:
+            if isinstance(entry.get("documentation"), str):
+                entry["documentation"] = ""
+            return entry
+
+        for suffix, unpack in ((".json", bytes), (".json.gz", gzip.decompress)):
+            if (path := Path(file_path + suffix)).is_file():
+                return json.loads(unpack(path.read_bytes()), object_hook=without_help)
+        return super().load_file(file_path)
+
+
 class S3Store(Bucket):
     """The `Store` at `s3://BUCKET[/PREFIX]`. Making one sends nothing.
 
@@ -178,6 +196,7 @@ class S3Store(Bucket):
 
     def _make_client(self, access: S3Access, timeout_s: float) -> Any:
         session = botocore.session.Session()
+        session.get_component("data_loader").file_loader = _ModelFiles()
         access, token = _resolve(session, access)
         self._secrets = [text for text in (access.secret_key, access.access_key, token) if text]
         # botocore's parser of times would take half of a listing's processor time.
