@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import struct
 import subprocess
 from argparse import Namespace
 from pathlib import Path
@@ -138,14 +137,11 @@ def test_an_empty_disk_is_formatted_once(disk: Path, tmp_path: Path) -> None:
 
 def test_a_disk_with_signatures_of_two_kinds_is_left_alone(disk: Path) -> None:
     """What blkid says of it is nothing."""
-    size = disk.stat().st_size
+    subprocess.run(["mkfs.ext4", "-q", "-L", "photos", disk], check=True)
     with disk.open("r+b") as file:
-        for place in (0, 256 << 10, size - (512 << 10), size - (256 << 10)):
-            for number in range(128):  # What ZFS leaves.
-                file.seek(place + (128 << 10) + number * 1024)
-                file.write(struct.pack("<5Q", 0x00BAB10C, 5000, 100 + number, 1, 1_700_000_000))
-    # A hard disk does not discard.
-    subprocess.run(["mkfs.ext4", "-q", "-E", "nodiscard", "-L", "photos", disk], check=True)
+        # Of this kind, every version of blkid checks only the magic.
+        file.seek(64 << 10)
+        file.write(b"ReIsEr4")
     assert not subprocess.run(["blkid", "-p", disk], capture_output=True, check=False).stdout
     with pytest.raises(UsageError, match="ext4 photos"):
         host_plan.use_disk(disk)
