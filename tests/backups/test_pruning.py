@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 import trio
+import trio.testing
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up, restored
 from e2e.soak import SOAK
@@ -256,6 +257,27 @@ async def test_a_backup_that_fills_the_target_leaves_room_for_others(
     with pytest.raises(NoSpaceError):
         await back_up(repository, disk(b"b"))
     assert store.objects == before
+
+
+async def test_a_full_target_is_cleaned_only_after_the_other_uploads(repository, monkeypatch):
+    put, is_full, late = repository.put, trio.Event(), []
+    before = dict(repository.store.objects)
+
+    async def put_the_page_late(name, data):
+        if "pack" in name:
+            is_full.set()
+            raise NoSpaceError("full")
+        if "page" in name:
+            await is_full.wait()
+            await trio.testing.wait_all_tasks_blocked()
+            late.append(name)
+        await put(name, data)
+
+    monkeypatch.setattr(repository, "put", put_the_page_late)
+    with pytest.raises(NoSpaceError):
+        await back_up(repository, disk(b"b"))
+    assert late
+    assert repository.store.objects == before
 
 
 async def test_a_backup_that_was_taken_for_dead_fails_and_is_not_listed(repository) -> None:

@@ -186,23 +186,29 @@ class _Writer:
         self._sent: list[Sent] = []
         self._pack_bytes = self._pack_blocks = self._packs = self._stored = 0
         self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
+        self._reading = trio.CancelScope()
+        self._full: NoSpaceError | None = None
 
     async def write(self) -> Point:
         with plain_errors():
-            async with (
-                trio.open_nursery() as nursery,
-                in_order(self._seal, self._plan(), _PIECES_IN_FLIGHT) as results,
-            ):
-                async for job, sealed, sums in results:
-                    if isinstance(job, _NewPage):
-                        await self._send_page(nursery, job)
-                    else:
-                        self._add(job, sealed, sums)
-                    if self._pack_bytes >= PACK_BYTES or self._pack_blocks >= _PACK_BLOCKS:
-                        await self._send_pack(nursery)
-                await self._send_pack(nursery)
+            async with trio.open_nursery() as nursery:
+                with self._reading:
+                    await self._send_all(nursery)
+        if self._full:
+            raise self._full
         stored = self._stored + self._leftovers.taken_bytes
         return replace(self._draft, pages=self._pages, stored=stored)
+
+    async def _send_all(self, nursery: trio.Nursery) -> None:
+        async with in_order(self._seal, self._plan(), _PIECES_IN_FLIGHT) as results:
+            async for job, sealed, sums in results:
+                if isinstance(job, _NewPage):
+                    await self._send_page(nursery, job)
+                else:
+                    self._add(job, sealed, sums)
+                if self._pack_bytes >= PACK_BYTES or self._pack_blocks >= _PACK_BLOCKS:
+                    await self._send_pack(nursery)
+            await self._send_pack(nursery)
 
     async def _plan(self) -> AsyncGenerator[_NewPiece | _NewPage]:
         """Yield the pieces to store, and after those of each page that page."""
@@ -313,11 +319,16 @@ class _Writer:
         self, nursery: trio.Nursery, name: str, data: bytes, sent: Sequence[Sent] = ()
     ) -> None:
         async def upload() -> None:
-            if sent:  # First, so that every pack that arrives can be taken over.
-                label, contents = receipt(sent)
-                self._leftovers.receipts.append(label)
-                await self._repository.put_sealed(label, contents)
-            await self._repository.put(name, data)
+            try:
+                if sent:  # First, so that every pack that arrives can be taken over.
+                    label, contents = receipt(sent)
+                    self._leftovers.receipts.append(label)
+                    await self._repository.put_sealed(label, contents)
+                await self._repository.put(name, data)
+            except NoSpaceError as error:
+                # The other uploads must end first: a cancelled one may arrive after the clean-up.
+                self._full = error
+                self._reading.cancel()
             self._uploads.release()
 
         await self._uploads.acquire()
