@@ -37,7 +37,11 @@ _XFS_GEOMETRY = struct.Struct("=I24xIQ72x")
 def _grow_ext4(root: int, device: int, size: int) -> None:
     low, shift, high = _EXT4_SUPERBLOCK.unpack(os.pread(device, _EXT4_SUPERBLOCK.size, 0))
     if (blocks := size // (1024 << shift)) > high << 32 | low:
-        fcntl.ioctl(root, _EXT4_RESIZE_FS, struct.pack("=Q", blocks))
+        try:
+            fcntl.ioctl(root, _EXT4_RESIZE_FS, struct.pack("=Q", blocks))
+        except PermissionError as error:
+            needs = "ext4 grows only if it has no errors, and the driver has CAP_SYS_RESOURCE"
+            raise PermissionError(error.errno, f"{error.strerror}: {needs}") from None
 
 
 def _grow_xfs(root: int, device: int, size: int) -> None:
