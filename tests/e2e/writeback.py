@@ -5,7 +5,9 @@ It deadlocks the kernel on purpose, so it runs only in the guest of `test_debian
 
 import os
 import re
+import signal
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +23,15 @@ ROOM_MIB, WRITTEN_MIB = 48, 96
 PATIENCE_S = 60
 """On the guest's clock, which counts instructions."""
 USER = 999
+FREE_MIB = 320
+LEAK = """
+import mmap, pathlib, time
+pathlib.Path("/proc/self/oom_score_adj").write_text("1000")
+kept = []
+while True:
+    kept.append(mmap.mmap(-1, 8 << 20, mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
+    time.sleep(0.01)
+"""
 
 
 def shell(line):
@@ -152,3 +163,16 @@ def cgroup_v2(host):
     container = limited("container", "memory.max")
     host.move_to(CGROUPS / "system")
     assert host.write("a container with a limit", container, direct=False) == "written"
+    run_out_of_memory(host)
+
+
+def run_out_of_memory(host):
+    """A pod without a limit leaks all memory of the host, while another one writes."""
+    shell(f"mkdir {CGROUPS}/unlimited; sync; echo 3 >/proc/sys/vm/drop_caches")
+    free_mib = int(shell("grep MemFree /proc/meminfo").split()[1]) // 1024
+    # Huge pages take most of it, since the emulator need not clear them.
+    shell(f"echo {(free_mib - FREE_MIB) // 2} >/proc/sys/vm/nr_hugepages")
+    leak = subprocess.Popen([sys.executable, "-IS", "-c", LEAK])
+    assert host.write("a host out of memory", CGROUPS / "unlimited") == "written"
+    assert leak.wait(PATIENCE_S) == -signal.SIGKILL
+    assert shell("grep oom_kill /proc/vmstat") == "oom_kill 1"
