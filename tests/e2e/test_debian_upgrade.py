@@ -33,7 +33,10 @@ for program in sheepctl sheepfs sheepfs-storaged; do $program --version; done
 for file in sheepfs etcd; do grep '# mine' /etc/default/$file; done
 for unit in storaged@disk1 mount@mnt-vdis; do systemctl is-enabled sheepfs-$unit; done
 """
+CHORES = "sheepctl cluster token; systemctl start sheepfs-export sheepfs-upkeep"
 ETCD = "etcd-server etcd-client"
+GUESTS = "libvirt-guests"
+"""A unit that starts after the mount."""
 WITHOUT_OURS = "apt-get dist-upgrade python3"
 """On a real host, other packages need the new Python. Here apt might keep it back."""
 
@@ -130,20 +133,22 @@ def test_hosts_go_from_debian_12_to_13_one_at_a_time(hosts):
     for host in (second, third):
         typed(host, join)
     wait_healthy(first, read_steps())
-    old_guest = Writer(third, "guest")
+    old_guest = Writer(third, GUESTS)
     old_guest.wait_commits()
 
     upgrade_host(first, wholly=True)
     old_guest.wait_commits()
     first.type("sheepctl vdi snapshot host3 --tag mixed")
+    for host in (first, second):
+        host.type(CHORES)
     upgrade_host(second, wholly=SOAK)
     old_guest.wait_commits()
-    third.type("systemctl stop guest")
-    new_guest = Writer(first, "guest")
+    third.type(f"systemctl stop {GUESTS}")
+    new_guest = Writer(first, GUESTS)
     upgrade_host(third, wholly=SOAK)
     new_guest.wait_commits()
     old_guest.wait_commits()  # It has started with its host, and read all its commits.
 
-    third.type("systemctl stop guest; sheepctl vdi check host3 --deep")
+    third.type(f"systemctl stop {GUESTS}; sheepctl vdi check host3 --deep")
     assert len(json.loads(second.type("sheepctl snapshot list --json"))) == 1
-    second.type("sheepctl cluster token && systemctl start sheepfs-export sheepfs-upkeep")
+    second.type(CHORES)
