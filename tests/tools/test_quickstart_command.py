@@ -2,6 +2,7 @@
 
 import signal
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -40,6 +41,13 @@ def test_a_failed_start_stops_only_what_it_started(cluster, monkeypatch, failure
         quickstart.run(cluster, None, True, False, False)
     assert cluster.nodes[3].exit_code == -signal.SIGTERM
     assert cluster.running() == ["etcd", "node1", "node2"]
+
+
+def test_a_start_fails_if_a_node_has_ended_meanwhile(cluster, monkeypatch):
+    monkeypatch.setattr(cluster, "start", lambda: None)
+    monkeypatch.setattr(cluster, "sheepctl", lambda *_: SimpleNamespace(stdout="[]"))
+    with pytest.raises(StartError, match="node3 ended while starting"):
+        quickstart.start(cluster, None, False, False)
 
 
 def test_a_stop_signals_each_process_once(cluster, monkeypatch):

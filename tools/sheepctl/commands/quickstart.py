@@ -97,6 +97,9 @@ def start(cluster: LocalCluster, mount: Path | None, ebs: bool, console: bool) -
         cluster.serve_ebs(mount)
     if console:
         cluster.serve_console()
+    for node in cluster.nodes.values():
+        if node.pid is None:  # It seemed ready if another program took its port.
+            raise StartError(f"{node.name} ended while starting{node.last_words()}")
 
 
 def stop_on(signal_number: int, _frame: FrameType | None) -> None:
