@@ -313,3 +313,19 @@ def test_files_are_cloned_where_the_file_system_has_ficlone(
         assert run(monkeypatch, "--reflink=always", xfs / "a", xfs / target) == 0
         assert (xfs / target).read_bytes() == (xfs / "a").read_bytes()
     assert shutil.disk_usage(xfs).free > free - 20 * MIB
+
+
+@pytest.mark.parametrize("data", [b"", b"data"])
+def test_a_clone_does_not_search_its_source_for_holes(tmp_path, monkeypatch, data):
+    searches, moved, lseek = [], [], os.lseek
+    monkeypatch.setattr(os, "lseek", lambda fd, at, how: searches.append(how) or lseek(fd, at, how))
+    with (tmp_path / "a").open("w+b") as source, (tmp_path / "b").open("w+b") as target:
+        source.truncate(10 * MIB)
+        os.pwrite(source.fileno(), data, 9 * MIB)
+        file_copy.copy_within_mount(
+            source.fileno(), target.fileno(), 10 * MIB, must_share=False, moved=moved.append
+        )
+        target.truncate(10 * MIB)
+    assert os.SEEK_HOLE not in searches
+    assert sum(moved) == 10 * MIB
+    assert (tmp_path / "b").read_bytes() == (tmp_path / "a").read_bytes()

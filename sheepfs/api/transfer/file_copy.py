@@ -147,11 +147,14 @@ def copy_within_mount(
         CloneError: data would be copied, and `must_share`.
         OSError: see copy_file_range(2).
     """
-    first = next(data_ranges(source, size), None)
-    if first is None:
+    try:
+        # Not `data_ranges`: finding the end of a full disk's data takes a request for each object.
+        start = os.lseek(source, 0, os.SEEK_DATA) // OBJECT_SIZE * OBJECT_SIZE
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
         moved(size)
         return
-    start = first[0] // OBJECT_SIZE * OBJECT_SIZE
     moved(start)
     if must_share:
         border = min(start + OBJECT_SIZE, size)
