@@ -109,7 +109,7 @@ def test_who_missed_writes_does_not_speak_for_those_that_took_them() -> None:
 
 
 def test_a_node_keeps_what_is_made_while_it_catches_up() -> None:
-    async def story(world: World, cluster: Cluster) -> None:
+    async def story(delay_s: float, world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 1024 * MIB, 3)
         await change(cluster, "v1.raw", 0, b"a" * 4096)
         *others, last = world.nodes
@@ -118,7 +118,7 @@ def test_a_node_keeps_what_is_made_while_it_catches_up() -> None:
         # Its slow link must not get it taken out again.
         change_setting(world, "patience", Patience(slow_s=0))
         # What the others say that they have is old when the node that comes back hears of it.
-        world.network.slow_s.update({(node.name, last.name): 0.3 for node in others})
+        world.network.slow_s.update({(node.name, last.name): delay_s for node in others})
         async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
             while not is_joining(world):
                 await trio.sleep(0.01)
@@ -130,7 +130,9 @@ def test_a_node_keeps_what_is_made_while_it_catches_up() -> None:
                 for place in range(4 * MIB, next(places), 4 * MIB):
                     assert await read_bytes(volume, place, 4096) == b"c" * 4096
 
-    tell(story)
+    # Whether an object is made at the critical moment depends on the timing.
+    for delay_s in (0.1, 0.2, 0.3):
+        tell(partial(story, delay_s))
 
 
 def test_a_vm_that_has_not_heard_who_is_back_writes_to_that_one_too() -> None:
