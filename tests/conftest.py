@@ -27,6 +27,21 @@ pytest_plugins = [
     f"harness.{name}" for name in ("leftovers", "prerequisites", "reporting", "selection", "stalls")
 ]
 
+# A failed assertion in these support modules shows its values, as in a test file.
+pytest.register_assert_rewrite(
+    "backups.sites",
+    "e2e.ordered_writer",
+    "replica.one_object",
+    "segments.model",
+    "sim.lost_logs",
+    "sim.outages",
+    "sim.sick_nodes",
+    "sim.stories",
+    "sim.two_hosts",
+    "tools.ebs_shop",
+    "volume.cached_writes",
+)
+
 # Only a soak draws new examples. How long one takes only tells how busy the machine is.
 settings.register_profile(
     "sheepfs", max_examples=1000 if SOAK else 30, deadline=None, derandomize=not SOAK

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from api.test_operations import MIB, simulated
+from api.scheduling import add, held, serving, tags, until
+from api.simulated import MIB, simulated
 from api.test_schedule_offsite import NEVER, fake_engine
-from api.test_schedule_runs import add, held, serving, tags, until
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger

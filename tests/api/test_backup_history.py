@@ -1,6 +1,6 @@
 """The notes in etcd of each disk's last backup."""
 
-from api.test_operations import MIB, simulated
+from api.simulated import MIB, simulated
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import history
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from api.test_operations import MIB, code_of, read, simulated
+from api.simulated import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.core.errors import VdiNotFoundError

@@ -9,8 +9,8 @@ import pytest
 import trio
 from tools.test_guest_agent import running
 
-from api.test_operations import MIB, simulated
-from api.test_schedule_runs import add, held, keys_of_problems, tags, until
+from api.scheduling import add, held, keys_of_problems, tags, until
+from api.simulated import MIB, simulated
 from harness.prerequisites import needs
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError

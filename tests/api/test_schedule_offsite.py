@@ -8,8 +8,8 @@ import pytest
 import trio
 from backups.in_memory import MemoryStore
 
-from api.test_operations import simulated
-from api.test_schedule_runs import add, ended, keys_of_problems, serving, tags, until
+from api.scheduling import add, ended, keys_of_problems, serving, tags, until
+from api.simulated import simulated
 from sheepfs.api.backups import following, pruning, restoring, sending, targets
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep

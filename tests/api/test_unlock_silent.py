@@ -5,11 +5,11 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from api.test_operations import read, simulated
+from api.simulated import read, simulated
 from sheepfs.api import vdis
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.callbacks import OperationError
-from sim.test_holders import LEASE_OVER_S
+from sim.two_hosts import LEASE_OVER_S
 
 
 async def taken_from(client, two, **how):

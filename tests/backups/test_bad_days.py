@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
-from api.test_schedule_runs import add, keys_of_problems
+from api.scheduling import add, keys_of_problems
 
 from backups.in_memory import BLOCK, MemoryStore, restored
-from fakes.one_node import Site, one_node
+from backups.sites import VM, change, send, sites
+from fakes.one_node import Site
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import losses, snapshots
 from sheepfs.api.analysis.loss_assessment import Assessment, Damage
 from sheepfs.api.backups import pruning, restoring, sending, targets
-from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
@@ -29,35 +28,10 @@ from sheepfs.core.errors import ConflictError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE, index_of
 from sheepfs.replication.object_reader import ObjectReader
 
-VM = "vm.raw"
-
 
 @pytest.fixture
 def repository() -> Repository:
     return Repository(MemoryStore(), Key.generate())
-
-
-@asynccontextmanager
-async def sites():
-    """One with a disk and its snapshot `start`, and an empty one."""
-    async with one_node() as first, one_node() as second:
-        await first.create(VM, 100 * BLOCK, 1)
-        await first.write(VM, 0, b"." * 100 * BLOCK)
-        await first.snapshot(VM, "start", {})
-        yield first, second
-
-
-async def change(site: Site, tag: str) -> int:
-    await site.write(VM, (ord(tag) - ord("a")) * BLOCK, tag.encode())
-    await site.snapshot(VM, tag, {})
-    return (await site.find(VM, tag)).snapshot
-
-
-async def send(site: Site, repository: Repository, tag: str) -> Point:
-    point = (await sending.back_up(site.client, repository, await change(site, tag))).point
-    assert (await repository.points())[-1] == point
-    assert b"".join((await restored(repository, point)).values()) == await site.contents(VM)
-    return point
 
 
 async def go_back(site: Site) -> None:

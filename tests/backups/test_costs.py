@@ -7,10 +7,10 @@ from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
-from api.test_schedule_runs import add
+from api.scheduling import add
 
 from backups.in_memory import BLOCK, restored
-from backups.test_bad_days import VM, sites
+from backups.sites import VM, sites
 from sheepfs.api.backups import repository as repositories
 from sheepfs.api.backups import sending, targets
 from sheepfs.api.backups.directory import DirectoryStore

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from backups.test_bad_days import VM
+from backups.sites import VM
 from backups.test_costs import scheduled
 from sheepctl.commands import backup
 from sheepfs.api.backups import history, pruning, sending

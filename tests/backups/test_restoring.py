@@ -13,7 +13,7 @@ import trio
 from xxhash import xxh3_64_intdigest
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up
-from backups.test_bad_days import VM, send, sites
+from backups.sites import VM, send, sites
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.backups import checkpoints, pins, pruning, reading, restoring, sending

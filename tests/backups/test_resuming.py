@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from backups.in_memory import BLOCK, ZEROS, Blocks, MemoryStore, back_up, restored
-from backups.test_bad_days import VM, change, send, sites
+from backups.sites import VM, change, send, sites
 from sheepfs.api import losses
 from sheepfs.api.analysis.loss_assessment import Assessment, Damage
 from sheepfs.api.backups import index, resuming, sending, writing

@@ -11,7 +11,7 @@ from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError, SnapshotNotFoundError, UsageError, VdiExistsError
-from sim.test_holders import Two, tell_two
+from sim.two_hosts import Two, tell_two
 
 
 async def reserved(cluster: Cluster) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from e2e import stamping
 from e2e.stamping import BLOCK, STAMP
+from sheepctl.quickstart.processes import wait_for
 
 
 class Writer:
@@ -67,3 +68,8 @@ def check(path: Path, durable: dict[int, set[int]]) -> None:
                 durable[block] = found
     finally:
         os.close(fd)
+
+
+def until_fsyncs(writer: Writer, count: int) -> None:
+    before = writer.fsyncs()
+    wait_for(lambda: writer.fsyncs() >= before + count, 30, f"{count} more fsyncs")

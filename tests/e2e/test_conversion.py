@@ -23,8 +23,7 @@ from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
 from e2e.power import LosableDisk, missing
 from e2e.soak import in_soak, slow
-from e2e.stamped_writer import Writer, check
-from e2e.test_failing_disk import until_fsyncs
+from e2e.stamped_writer import Writer, check, until_fsyncs
 from e2e.test_former_cluster import SHA256
 from e2e.test_upgrade import OURS, refill_node, replace_mount, replace_node
 from releases import unpack

@@ -15,7 +15,7 @@ from e2e import debian_hosts, partition
 from e2e.debian_hosts import REPOSITORY, run_in_tree
 from e2e.power_cycles import PATIENCE_S, Writer
 from e2e.soak import SOAK, in_soak
-from e2e.test_three_hosts import NAMES, installed, made_of, read_steps, typed, wait_healthy
+from e2e.three_hosts import NAMES, installed, made_of, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
 

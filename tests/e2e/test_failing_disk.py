@@ -16,7 +16,7 @@ import pytest
 from e2e.failing_disk import BLOCK, FailingDisk, missing, sectors_of
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import always_or_in_soak, in_soak, slow
-from e2e.stamped_writer import Writer, check
+from e2e.stamped_writer import Writer, check, until_fsyncs
 from e2e.stored_copies import Copy, copies_in, new_data
 from fakes.drive import Drive
 from fakes.waiting import DEADLINE_S
@@ -168,11 +168,6 @@ def sectors_in(copy: Copy, step: int) -> list[int]:
     """Return the first sector of every `step`-th block."""
     spots = [spot for block, spot in copy.places().items() if not block % step]
     return [each for path, at in spots for each in sectors_of(copy.directory / path, at // BLOCK)]
-
-
-def until_fsyncs(writer: Writer, count: int) -> None:
-    before = writer.fsyncs()
-    wait_for(lambda: writer.fsyncs() >= before + count, 30, f"{count} more fsyncs")
 
 
 def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(

@@ -8,8 +8,8 @@ from pathlib import Path
 from random import Random
 
 from e2e.mounted_cluster import Mounted
+from e2e.ordered_writer import StampedWriter, assert_is_a_prefix
 from e2e.soak import slow
-from e2e.test_snapshots_under_load import StampedWriter, assert_is_a_prefix
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 

@@ -23,7 +23,7 @@ from e2e.debian_hosts import System
 from e2e.guest import AGENT, IS_ARM, OPTIONS, assert_alive, build_guest, missing_for_guest
 from e2e.power_cycles import power_on
 from e2e.soak import always_or_at_full_length, in_soak
-from e2e.test_three_hosts import GROUPS, SUITES, installed, made_of, read_steps, typed
+from e2e.three_hosts import GROUPS, SUITES, installed, made_of, read_steps, typed
 from fakes.alert_receivers import private_tls, webhook
 from fakes.minio import MINIO, running_minio
 from fakes.s3_proxy import S3Proxy, error

@@ -15,8 +15,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import in_soak
-from e2e.stamped_writer import Writer, check
-from e2e.test_failing_disk import until_fsyncs
+from e2e.stamped_writer import Writer, check, until_fsyncs
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = in_soak

@@ -17,8 +17,7 @@ from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster
 from e2e.soak import in_soak, slow
-from e2e.stamped_writer import Writer, check
-from e2e.test_failing_disk import until_fsyncs
+from e2e.stamped_writer import Writer, check, until_fsyncs
 from sheepctl.quickstart.processes import process_start, wait_for
 
 pytestmark = slow

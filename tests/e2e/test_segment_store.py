@@ -9,8 +9,8 @@ from contextlib import closing
 from itertools import count
 
 import pytest
+from segments.model import Story
 from segments.rig import MEDIUM, SMALL, audit, block, oid
-from segments.test_model import Story
 
 from e2e.power import LosableDisk, missing
 from e2e.running_store import segment_store

@@ -3,10 +3,10 @@
 import pytest
 
 import sheepfs
+from e2e.cold_site import MIB, Site, noise, write
 from e2e.mounted_cluster import QuickCluster
 from e2e.soak import slow
 from e2e.stored_copies import copies_in, object_space
-from e2e.test_cold_commands import MIB, Site, noise, write
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import pool_of
 

@@ -9,83 +9,47 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from textwrap import dedent
 from typing import Any
 
 import pytest
 
 from e2e import debian_hosts, partition
 from e2e.committing import DATABASES, Machine
-from e2e.debian_hosts import REPOSITORY, Layer, System
+from e2e.debian_hosts import System
 from e2e.guest import build_guest, control, missing_for_guest
 from e2e.mounted_cluster import run
-from e2e.partition import Hosts
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
 from e2e.soak import always_or_at_full_length, in_soak, slow
+from e2e.three_hosts import (
+    GROUPS,
+    NAMES,
+    SETTLE_S,
+    SUITES,
+    Steps,
+    installed,
+    made_of,
+    read_steps,
+    status,
+    typed,
+    wait_healthy,
+)
 from harness.scratch import SCRATCH
-from sheepctl.quickstart.processes import StartError, wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.records import Rotation
 from sheepfs.identity.credentials import TOKEN
 
-SUITES = ("bookworm", "trixie")
-NAMES = ("host1", "host2", "host3")
 SPARE = "host4"
 """Comes when another one is to go."""
 GUESTS = "host5"
 """Runs VMs, and keeps no data."""
 LONGEST_WAIT_S = 10.0
-SETTLE_S = 180.0
 COMMITS = 5
-GROUPS = 64
-"""Fewer than the default: a host that leaves hands them over a few at a time."""
-
-
-@dataclass(frozen=True)
-class Steps:
-    """What the README tells people to type."""
-
-    install: str
-    init: str
-    look: str
-
-
-def read_steps() -> Steps:
-    """Take the steps out of the README. Fails if there are more or fewer than this test does."""
-    text = (REPOSITORY / "README.md").read_text()
-    section = text.split("\n## Three hosts\n")[1].split("\n## ")[0]
-    install, init = (
-        dedent(block).strip() for block in re.findall(r"(?:^ {4,}\S.*\n)+", section, re.MULTILINE)
-    )
-    (look,) = re.findall(r"`(sheepctl cluster status)`", section)
-    # The hosts of the test have their disk already.
-    return Steps(install, init.partition(" --disk")[0], look)
-
-
-def installed(steps: Steps, suite: str, directory: Path, *more: str) -> list[Path]:
-    """Make the tree that all hosts have once the README's first command, and `more`, are done."""
-    bare = debian_hosts.bare_tree(suite)
-    packages = debian_hosts.packages(suite, directory / "packages")
-    layer = Layer(directory / "installed", bare)
-    try:
-        for package in packages.glob("*.deb"):
-            shutil.copy(package, layer.root / "root")
-        debian_hosts.run_in_tree(layer.root, "apt-get update")
-        start = time.monotonic()
-        debian_hosts.run_in_tree(layer.root, f"cd /root\n{steps.install}")
-        print(f"{steps.install}: {time.monotonic() - start:.0f} s")
-        for command in more:
-            debian_hosts.run_in_tree(layer.root, command)
-    finally:
-        layer.unmount()
-    return [layer.changes, bare]
 
 
 @pytest.fixture
@@ -112,29 +76,6 @@ def systems(trees: list[Path]) -> Iterator[list[System]]:
         yield made
 
 
-@contextmanager
-def made_of(trees: list[Path], names: Sequence[str]) -> Iterator[list[System]]:
-    """Give hosts that are still off, at 10.0.0.1 and on."""
-    directory = Path(SCRATCH, f"sheepfs-three-hosts-{os.getpid()}")
-    hosts = Hosts(names, "10.0.0")
-    layers: list[Layer] = []
-    made: list[System] = []
-    try:
-        hosts.make()
-        for name in names:
-            layers.append(Layer(directory / name, *trees))
-            disk = directory / f"{name}-disk"
-            made.append(System(name, layers[-1].root, hosts.network(name), disk))
-        yield made
-    finally:
-        for system in made:
-            system.switch_off()
-        hosts.remove()
-        for layer in layers:
-            layer.remove()
-        shutil.rmtree(directory, ignore_errors=True)
-
-
 @pytest.fixture
 def loop_device(tmp_path: Path) -> Iterator[Path]:
     """An empty block device."""
@@ -146,15 +87,6 @@ def loop_device(tmp_path: Path) -> Iterator[Path]:
     run("losetup", "--detach", device)
 
 
-def typed(system: System, command: str) -> str:
-    """Type a command, and tell how long it took."""
-    start = time.monotonic()
-    said = system.type(command)
-    shown = re.sub(r"sheepfs-\S{40,}", "TOKEN", f"{said}{command}")
-    print(f"{system.name}: {shown}: {time.monotonic() - start:.0f} s")
-    return said
-
-
 def set_up(systems: list[System], steps: Steps) -> None:
     """Do the README's numbered steps: one more command for each host."""
     first, second, third, guests = systems
@@ -162,25 +94,6 @@ def set_up(systems: list[System], steps: Steps) -> None:
     for system in (second, third):
         typed(system, join)
     typed(guests, first.type("sheepctl cluster token --no-storage"))
-
-
-def status(system: System, steps: Steps) -> dict[str, Any]:
-    """Return what the README's last command tells; nothing while it fails."""
-    done = system.type(f"{steps.look} --json 2>/dev/null || true")
-    found: dict[str, Any] = json.loads(done or "{}")
-    return {"verdict": "", "nodes": [], **found}
-
-
-def wait_healthy(system: System, steps: Steps, nodes: int = len(NAMES)) -> None:
-    def is_healthy() -> bool:
-        found = status(system, steps)
-        return found["verdict"] == "ok" and len(found["nodes"]) == nodes
-
-    try:
-        wait_for(is_healthy, SETTLE_S, "the cluster to be well")
-    except StartError as error:
-        seen = system.type(f"{steps.look} 2>&1 || true")
-        raise StartError(f"{error}\n{seen}\n{system.journal()}") from error
 
 
 @contextmanager

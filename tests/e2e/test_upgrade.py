@@ -17,8 +17,7 @@ from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import always_or_at_full_length, only_at_full_length, slow
-from e2e.stamped_writer import Writer, check
-from e2e.test_failing_disk import until_fsyncs
+from e2e.stamped_writer import Writer, check, until_fsyncs
 from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__

@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from replication.test_cached_file import bytes_from_disk, evict
+from replication.page_cache import bytes_from_disk, evict
 from xxhash import xxh3_64_intdigest
 
 from fakes.drive import Drive, Spot, answer

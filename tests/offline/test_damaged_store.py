@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 from conversion.rig import Converting, make, twin
 from conversion.test_model import NAMES, history
+from segments.model import Story
 from segments.rig import block, oid, walk
-from segments.test_model import Story
 from store.helpers import Killed, flush, open_store, put
 
 from fakes.faulty_disk import FaultyDisk

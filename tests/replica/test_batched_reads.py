@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import trio
-from replication.test_cached_file import evict
+from replication.page_cache import evict
 
 from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from replica.test_cold_reads import make_cold, put_in_place
+from replica.cold_reads import make_cold, put_in_place
 from sheepfs import poller
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import SheepError

@@ -3,39 +3,10 @@
 from fakes.drive import Drive
 from fakes.static_cluster import static_cluster
 from fakes.waiting import wait_until
-from replica.test_damaged_source import BLOCK, OID, OTHER, V, change
+from replica.cold_reads import make_cold, put_in_place, read_together
+from replica.one_object import BLOCK, OID, OTHER, V, change
 from sheepfs.core.errors import Status
-from sheepfs.core.wire import Op
-from sheepfs.net.link import next_request
-from storaged.engine.waiting import ask
 from storaged.replica.segment_reads import BATCH
-
-
-async def read_together(router, blocks):
-    """Send reads of (oid, block) in one piece; return (status, data) of each."""
-    link, found = router.link(1), {}
-    for place, (oid, block) in enumerate(blocks):
-
-        def answer(_, header, payload, place=place):
-            found[place] = header.status, bytes(payload)
-
-        fields = {"offset": block * BLOCK, "span": BLOCK, **router.map.address(oid)}
-        link.request(Op.READ, next_request(), answer, **fields)
-    await wait_until(lambda: len(found) == len(blocks))
-    return [found[place] for place in range(len(blocks))]
-
-
-async def put_in_place(*nodes):
-    """Wait until nodes read their blocks from files."""
-    for node in nodes:
-        await ask(node.store.segments.settle)
-
-
-def make_cold(node, monkeypatch):
-    def cold(*_):
-        raise BlockingIOError
-
-    monkeypatch.setattr(node.store.directory.disk, "pread_nowait", cold)
 
 
 async def test_reads_that_come_together_share_a_thread(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ import trio.testing
 
 from fakes.static_cluster import static_cluster
 from fakes.waiting import BLOCKED_S, wait_until
-from replica.test_damaged_source import BLOCK, OID, V, change, read
+from replica.one_object import BLOCK, OID, V, change, read
 from storaged.replica.diskwork import DiskWork
 from storaged.store.disk import Activity
 

@@ -14,7 +14,7 @@ import trio.testing
 from fakes.slow_layer import slow_layer
 from fakes.static_cluster import static_cluster
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
-from replica.test_damaged_source import BLOCK, OID
+from replica.one_object import BLOCK, OID
 from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import layer_of, make_layer
 from sheepfs.core.wire import Op

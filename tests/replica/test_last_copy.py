@@ -12,7 +12,7 @@ import trio
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
-from replica.test_damaged_source import BLOCK, OID, V, change, joined, read, repair
+from replica.one_object import BLOCK, OID, V, change, joined, read, repair
 from sheepfs.core.errors import CorruptError, RecoveringError
 
 FLUSHED, NEW, ROTTEN = (letter * BLOCK for letter in (b"a", b"n", b"r"))

@@ -8,8 +8,8 @@ from fakes.drive import Drive
 from fakes.static_cluster import static_cluster
 from fakes.waiting import wait_until
 from replica import test_batched_reads as batched
-from replica.test_cold_reads import make_cold, put_in_place, read_together
-from replica.test_damaged_source import BLOCK, OID, V, change
+from replica.cold_reads import make_cold, put_in_place, read_together
+from replica.one_object import BLOCK, OID, V, change
 from sheepfs import poller
 from sheepfs.core.wire import FLAG_AHEAD, Op
 from storaged.replica import batched_reads

@@ -4,7 +4,7 @@ import random
 from functools import partial
 
 import trio
-from replica.test_cold_reads import put_in_place
+from replica.cold_reads import put_in_place
 
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord

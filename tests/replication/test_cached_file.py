@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from replication.page_cache import bytes_from_disk, evict
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sheepfs.kernels.local_blocks import is_cached, read_cached
+from sheepfs.kernels.local_blocks import read_cached
 from sheepfs.replication.cached_file import CachedFile
 from storaged.store.disk import FileDisk
 
@@ -18,26 +18,8 @@ DATA = b"a" * BLOCK_SIZE
 OFFSETS = range(0, OBJECT_SIZE, BLOCK_SIZE)
 
 
-def bytes_from_disk() -> int:
-    """Return how much this thread has asked of disks, readahead included."""
-    counters = Path("/proc/thread-self/io")
-    if not counters.exists():
-        pytest.skip("not applicable: the kernel does not count I/O")
-    return int(counters.read_text().split("read_bytes:")[1].split()[0])
-
-
 def read(file, offset, size):
     return read_cached(file.fd, file.address, offset, size)
-
-
-def evict(path: Path) -> None:
-    """Drop a file from the page cache."""
-    with path.open("rb", 0) as file:
-        os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    with closing(CachedFile(str(path))) as probe:
-        if is_cached(probe.address, BLOCK_SIZE):
-            pytest.skip("not applicable: this file system keeps its files in memory")
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from volume.test_write_back import BLOCK, burst, written_once
+from volume.cached_writes import BLOCK, burst, written_once
 
 from fakes.waiting import wait_until
 from sheepfs.core.errors import Status

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from replica.test_cold_reads import put_in_place
+from replica.cold_reads import put_in_place
 
 from fakes.drive import Drive
 from fakes.static_cluster import counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
-from replication.test_cached_file import evict
+from replication.page_cache import evict
 from sheepfs import poller
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 import pytest
-from volume.test_write_back import BLOCK, burst, held_up, written_once
+from volume.cached_writes import BLOCK, burst, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from volume.test_write_back import BLOCK, held_up, written_once
+from volume.cached_writes import BLOCK, held_up, written_once
 
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.wire import Op

@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 
 import pytest
-from volume.test_write_back import BLOCK, held_up, written_once
+from volume.cached_writes import BLOCK, held_up, written_once
 
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until

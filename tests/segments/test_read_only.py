@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
+from segments.model import SIZE, START, Story
 from segments.rig import SMALL, Rig, block, checked, oid
-from segments.test_model import SIZE, START, Story
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.segments.rows import NOTHING
 from storaged.segments.store import QUARANTINE, ReadOnlyStore

@@ -21,7 +21,7 @@ from sim.machine import HOST
 from sim.network import SimClock
 from sim.packing import POOLS, Packing
 from sim.stored_blocks import data_blocks
-from sim.test_stories import MIB, change
+from sim.stories import MIB, change
 from sim.world import CLUSTER, POLL_S, SimNode, World, determined, down
 from storaged.cold import group_pass
 

@@ -6,7 +6,7 @@ from sheepfs.callbacks import read_bytes
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish, RecoveryRecord
 from sheepfs.core.wire import Op
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from sim.world import POLL_S, PORT, down
 
 OBJECTS = 4

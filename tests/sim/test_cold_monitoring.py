@@ -7,8 +7,8 @@ from e2e.soak import slow
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish
 from sim.cold_pool import with_cold_pool
+from sim.sick_nodes import FAULTS, change_setting, heal, until, with_vm
 from sim.test_shard_recovery import store_some
-from sim.test_sick_nodes import FAULTS, change_setting, heal, until, with_vm
 from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
 

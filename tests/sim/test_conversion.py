@@ -18,10 +18,10 @@ from sim import test_peering as peering
 from sim.converting import RESUMED, Conversions
 from sim.directories import remove_file
 from sim.machine import HOST
+from sim.outages import LATER, NEW, OLD, assert_well, end, start
 from sim.running import simulate
-from sim.test_peering import LATER, NEW, OLD, assert_well, end, start
-from sim.test_sick_nodes import change_setting
-from sim.test_stories import MIB, change, tell, write
+from sim.sick_nodes import change_setting
+from sim.stories import MIB, change, tell, write
 from sim.world import CLUSTER
 
 pytestmark = slow

@@ -15,46 +15,18 @@ from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.client import Client
 from sheepfs.api.damage import accept_outdated, list_damage
-from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.errors import RecoveringError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.withheld import is_tagged
 from sim.directories import copy_of, put_file, remove_file
-from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, oldest, start
-from sim.test_stories import MIB, change, tell
+from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, lose_logs, told
+from sim.outages import LATER, NEW, OLD, ZEROS, configure, end, oldest, start
+from sim.stories import MIB, change
 from storaged.replica.comparing import Comparing
 from storaged.scrub import scrubber
 
 pytestmark = slow
-BLOCK = 4096
-IDLE_S = 7
 SEGMENT = "segments/0"
-
-
-def told(story, copies):
-    """Run a story with a disk of four blocks."""
-
-    async def prepared(world, cluster):
-        await cluster.catalog.vdis.create("v.raw", 8 * MIB, copies)
-        await change(cluster, "v.raw", 0, OLD + ZEROS + OLD + OLD)
-        await story(world, cluster)
-
-    tell(prepared, groups=1, nodes=copies, as_it_is=True)
-
-
-async def content_after_start(world, cluster):
-    """Return the first five blocks; None for an error."""
-    await start(world.nodes[:1])
-    await start(world.nodes[1:])
-    await world.wait_whole()
-    found = []
-    async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
-        for block in range(5):
-            try:
-                found.append(await read_bytes(volume, block * BLOCK, BLOCK))
-            except OperationError:
-                found.append(None)
-    return found
 
 
 @pytest.mark.parametrize("copies", [2, 3])
@@ -77,13 +49,6 @@ def lose_write(node, before):
     """Give the place of the disk's first block what it had on an earlier disk."""
     path, offset = Drive(node.disk).spots(oldest(node))[0]
     node.disk.replace_block(path, offset // BLOCK, Drive(before).read(oldest(node)))
-
-
-async def listed(cluster):
-    await trio.sleep(IDLE_S)
-    causes = {at.cause for file in (await list_damage(cluster)).files for at in file.ranges}
-    assert bool(causes) == bool(await health(cluster))
-    return causes
 
 
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
@@ -177,13 +142,6 @@ def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
             assert not any(map(is_tagged, view.sums(min(view.oids()))))
 
     told(story, 2)
-
-
-async def lose_logs(world, count):
-    await trio.sleep(IDLE_S)  # Before a checkpoint, whole objects would be lost.
-    await end(world.nodes)
-    for node in world.nodes[:count]:
-        remove_file(node.disk, "log")
 
 
 @pytest.mark.usefixtures("current_maps")

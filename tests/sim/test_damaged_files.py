@@ -18,10 +18,10 @@ from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
 from sim.converting import Conversions
 from sim.directories import copy_of, put_file, remove_file
+from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, told
+from sim.outages import LATER, NEW, OLD, ZEROS, configure, content, end, health, prepare, start
+from sim.stories import MIB, change, tell, write
 from sim.test_conversion import NEVER_S
-from sim.test_crash_and_damage import BLOCK, IDLE_S, content_after_start, listed, told
-from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, content, end, health, prepare, start
-from sim.test_stories import MIB, change, tell, write
 from sim.world import down
 from storaged.leader.leader import Leader
 from storaged.old_format import intent_format, replay

@@ -10,7 +10,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.journal import Journal, create_file
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
-from sim.test_stories import MIB, assert_found, tell, write
+from sim.stories import MIB, assert_found, tell, write
 from sim.world import CLUSTER, World
 
 SIZE = 4096

@@ -12,7 +12,7 @@ from fakes.drive import Drive
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.geometry import data_object
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from sim.world import World
 
 

@@ -11,7 +11,7 @@ from sim.family import is_mixture
 from sim.operations import overlay
 from sim.planted import IN_FAMILIES
 from sim.running import simulate
-from sim.test_holders import Two, tell_two
+from sim.two_hosts import Two, tell_two
 from storaged import server
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from sheepfs.callbacks import completion, read_bytes
-from sim.test_stories import MIB, change, tell, write
+from sim.stories import MIB, change, tell, write
 from sim.world import down
 from storaged.leader.relief import Relief
 from storaged.store import superblock

@@ -16,8 +16,8 @@ from sheepfs.cluster.holder_requests import RefusedByHolderError
 from sheepfs.core.errors import OutcomeUnknownError, SheepError, UsageError
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
-from sim.test_holders import Two, tell_two
-from sim.test_stories import MIB, write
+from sim.stories import MIB, write
+from sim.two_hosts import Two, tell_two
 
 GROUPS = 6
 

@@ -20,7 +20,7 @@ from sheepfs.metadata import claims
 from sheepfs.net import router
 from sim.machine import HOST
 from sim.scenario import Size, run
-from sim.test_stories import MIB, cut_off, write
+from sim.stories import MIB, cut_off, write
 from sim.world import CLUSTER, SimNode
 from storaged.leader import rooms
 from storaged.server import Server

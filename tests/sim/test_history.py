@@ -24,7 +24,7 @@ from sheepfs.net.link import Link
 from sim.directories import copy_of, roll_back
 from sim.enumeration.admin import Admin
 from sim.kernel import SimMount
-from sim.test_peering import (
+from sim.outages import (
     LATER,
     NEW,
     OLD,
@@ -39,7 +39,7 @@ from sim.test_peering import (
     prepare,
     start,
 )
-from sim.test_stories import MIB, change, tell, write
+from sim.stories import MIB, change, tell, write
 from storaged.leader import decision
 from storaged.peering import divergence
 from storaged.replica.comparing import Comparing

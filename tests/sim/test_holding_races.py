@@ -17,7 +17,7 @@ from sheepfs.core.geometry import copies_of
 from sheepfs.mount.protocol import Op
 from sheepfs.volume import mapping
 from sim.kernel import BACKING
-from sim.test_open_files import (
+from sim.open_files import (
     BLOCK,
     DISK,
     LATE_S,
@@ -31,7 +31,7 @@ from sim.test_open_files import (
     restart,
     written,
 )
-from sim.test_stories import MIB
+from sim.stories import MIB
 
 pytestmark = slow
 

@@ -9,8 +9,7 @@ from sheepfs.api.damage import list_damage
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.records import RecoveryRecord
 from sim.directories import copy_of, put_file, remove_file
-from sim.machine import HOST
-from sim.test_crash_and_damage import (
+from sim.lost_logs import (
     BLOCK,
     IDLE_S,
     content_after_start,
@@ -18,8 +17,9 @@ from sim.test_crash_and_damage import (
     lose_logs,
     told,
 )
-from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, start
-from sim.test_stories import change
+from sim.machine import HOST
+from sim.outages import LATER, NEW, OLD, ZEROS, configure, end, start
+from sim.stories import change
 from storaged.replica.local import Local
 from storaged.scrub.selfcheck import AGAIN_S
 

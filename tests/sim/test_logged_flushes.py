@@ -10,8 +10,8 @@ import trio
 from fakes.drive import Drive
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
-from sim.test_lost_writes import SIZE, cut_power, is_flushed
-from sim.test_stories import MIB, assert_found, change, tell, write
+from sim.power_cuts import SIZE, cut_power, is_flushed
+from sim.stories import MIB, assert_found, change, tell, write
 
 
 def has_entries(node):

@@ -33,7 +33,7 @@ from sheepfs.core.wire import Op
 from sim import world as worlds
 from sim.directories import remove_file
 from sim.packed_cluster import BLOCKS, DISK, GROUP, POOL, noise, told, with_packs, within
-from sim.test_stories import change
+from sim.stories import change
 from sim.world import down
 from storaged.leader.cold_decision import with_losses
 from storaged.replica import damage

@@ -17,8 +17,7 @@ from sheepfs.hold_table import HoldTable
 from sheepfs.mount.lock_requests import LockRequests
 from sheepfs.volume import flusher
 from sheepfs.volume.attached import Attached
-from sim.test_lost_writes import SIZE, cut_power, power_off
-from sim.test_open_files import (
+from sim.open_files import (
     DISK,
     allow_handover,
     commit,
@@ -27,7 +26,8 @@ from sim.test_open_files import (
     on_two_hosts,
     restart,
 )
-from sim.test_stories import MIB
+from sim.power_cuts import SIZE, cut_power, power_off
+from sim.stories import MIB
 from sim.world import POLL_S, down
 
 pytestmark = slow

@@ -14,7 +14,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import OutcomeUnknownError, UnreachableError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.volume.volume import Volume
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from sim.world import World
 
 FILLED = {0: b"a", 4 * MIB: b"b"}

@@ -6,9 +6,9 @@ import pytest
 
 from fakes.drive import Drive
 from sheepfs.callbacks import OperationError
+from sim.outages import NEW, OLD, ZEROS, content, end, oldest, start
 from sim.packed_cluster import noise, with_packs
-from sim.test_peering import NEW, OLD, ZEROS, content, end, oldest, start
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from storaged.engine.waiting import ask
 from storaged.segments.record import PAGE_SLOTS
 from storaged.store.entry import sibling

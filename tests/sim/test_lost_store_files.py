@@ -9,10 +9,10 @@ from e2e.soak import slow
 from fakes.drive import Drive
 from sheepfs.api.damage import accept_outdated
 from sim.directories import remove_file
-from sim.test_crash_and_damage import BLOCK, IDLE_S, content_after_start, listed, told
+from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, told
+from sim.outages import LATER, NEW, OLD, ZEROS, end, oldest, start
+from sim.stories import change
 from sim.test_late_witness import after_its_return, go_on_without_the_last
-from sim.test_peering import LATER, NEW, OLD, ZEROS, end, oldest, start
-from sim.test_stories import change
 from storaged.leader.group_decision import new_groups
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.scrub.scrubber import NOTE

@@ -5,19 +5,16 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 
 import pytest
-import trio
 
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
 from sheepfs.volume.volume import Volume
-from sim.test_stories import MIB, assert_found, change, tell, write
+from sim.power_cuts import SIZE, cut_power, is_flushed
+from sim.stories import MIB, assert_found, change, tell, write
 from sim.world import World
-
-SIZE = 64 * 4096
 
 
 @asynccontextmanager
@@ -34,27 +31,6 @@ async def written(cluster: Cluster) -> AsyncIterator[Volume]:
     finally:
         with suppress(SheepError):  # The last flush, too, tells of what was lost.
             await volume.close()
-
-
-async def power_off(world: World) -> None:
-    async with trio.open_nursery() as nursery:
-        for node in world.nodes:
-            nursery.start_soon(partial(node.kill, power=True))
-
-
-async def cut_power(world: World) -> None:
-    """Cut the power of all nodes at once, and wait until the cluster is whole again."""
-    await power_off(world)
-    await world.wait_whole()
-
-
-async def is_flushed(volume: Volume) -> bool:
-    """Flush; tell whether that succeeded."""
-    try:
-        await completion(volume.flush)
-    except SheepError:
-        return False
-    return True
 
 
 def test_a_flush_fails_after_a_power_cut_of_all_nodes() -> None:

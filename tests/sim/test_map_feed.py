@@ -14,7 +14,7 @@ from sheepfs.net.link import connect_node
 from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.router import Router
 from sim.machine import HOST
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from sim.world import PORT
 from storaged import map_serving
 from storaged.server import Server

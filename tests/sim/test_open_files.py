@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 import trio
@@ -12,95 +12,29 @@ import trio
 from e2e.soak import slow
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
-from sheepfs.tasks import plain_errors
-from sim.kernel import BACKING, SimMount
+from sim.kernel import BACKING
+from sim.open_files import (
+    BLOCK,
+    DISK,
+    LATE_S,
+    allow_handover,
+    close,
+    commit,
+    fails,
+    is_busy,
+    is_lost,
+    letter_at,
+    on_two_hosts,
+    restart,
+    written,
+)
 from sim.planted import planted
-from sim.test_stories import MIB, tell
+from sim.stories import MIB
 
 pytestmark = slow
 
-DISK = "v1.raw"
-BLOCK = 4096
-LATE_S = 25.0
-"""The lease has long expired, and idle mounts have looked for disks without a holder."""
 MOMENTS = 24
 """At so many moments of a request is a process killed."""
-
-
-def on_two_hosts(story) -> None:
-    """Run `story(a, b, tool)` at once: two mounts, and the cluster as sheepctl has it."""
-
-    async def told(world, tool) -> None:
-        world.network.latency_s, world.network.far = 0.0002, (1.0,)
-        await tool.catalog.vdis.create(DISK, 64 * MIB, 3)
-        a, b = SimMount(world, "a"), SimMount(world, "b")
-        await a.start()
-        await b.start()
-        try:
-            await story(a, b, tool)
-        finally:
-            a.kill()
-            b.kill()
-
-    with plain_errors():
-        tell(told, as_it_is=True)
-
-
-@contextmanager
-def fails(*codes):
-    with pytest.raises(OSError, match="|".join(errno.errorcode[code] for code in codes)):
-        yield
-
-
-async def commit(file, letter, offset=0) -> None:
-    await file.write(offset, letter * BLOCK)
-    await file.fsync()
-
-
-async def restart(mount, how="kill", after_s=0.0) -> None:
-    if how == "kill":
-        mount.kill()
-    else:
-        await mount.leave()
-    await mount.start(after_s)
-
-
-async def written(mount, letter=b"a"):
-    """Return a file that has committed to the first block, without a lock."""
-    file = await mount.open(DISK)
-    await commit(file, letter)
-    return file
-
-
-async def letter_at(mount, offset=0) -> bytes:
-    async with await mount.open(DISK, os.O_RDONLY) as file:
-        return await file.read(offset, 1)
-
-
-async def close(file) -> None:
-    """Close, and give the RELEASE its time."""
-    await file.close()
-    await trio.sleep(0.1)
-
-
-async def is_lost(file) -> None:
-    for request in (
-        lambda: commit(file, b"?"),
-        lambda: file.write(0, b"?"),
-        lambda: file.read(0, 1),
-        lambda: file.punch(0, BLOCK),
-    ):
-        with fails(errno.EIO, errno.EBADF):
-            await request()
-
-
-async def is_busy(file) -> None:
-    with fails(errno.EBUSY), trio.fail_after(15):
-        await file.write(0, b"?" * BLOCK)
-
-
-async def allow_handover(tool, name=DISK, value="on") -> None:
-    await tool.set_user_attribute((await tool.lookup(name)).id, "sheepfs.handover", value)
 
 
 async def killed_within(mount, moment, request, *arguments) -> None:

@@ -3,19 +3,11 @@
 import pytest
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE
+from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs, within
 from storaged.store.patch import Difference, PatchBuilder
-
-RESERVE = 1 << 30
-BLOCKS = 128
-
-
-def fill(nodes, left=RESERVE):
-    for node in nodes:
-        node.disk.fill(left)
 
 
 async def pack_and_wait_a_day(cold):
@@ -23,19 +15,6 @@ async def pack_and_wait_a_day(cold):
     await cold.pack()
     cold.set(cold.world.keys.cold_policy((await cold.mount.lookup(DISK)).id), ColdPolicy(POOL))
     await trio.sleep(2)
-
-
-async def discard(cold, blocks):
-    size = blocks * BLOCK_SIZE
-    async with cold.attached() as volume:
-        await volume.punch(0, size)
-        await completion(volume.flush)
-    cold.content[DISK][:size] = bytes(size)
-
-
-async def until_freed(cold, before):
-    await cold.until("there is room", lambda: cold.cold_blocks() < 0.6 * before, 20)
-    await cold.check_copies()
 
 
 @pytest.mark.parametrize(("full", "blocks"), [(3, BLOCKS // 2), (3, BLOCKS - 1), (1, BLOCKS - 1)])

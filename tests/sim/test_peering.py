@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from contextlib import suppress
-from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -13,7 +12,6 @@ import trio
 from e2e.soak import slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core import heartbeat
 from sheepfs.core.errors import ObjectNotFoundError, RecoveringError
@@ -22,7 +20,22 @@ from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
 from sim.directories import copy_of, lose_content, roll_back
-from sim.test_stories import MIB, change, tell, write
+from sim.outages import (
+    LATER,
+    NEW,
+    OLD,
+    WAIT_S,
+    ZEROS,
+    assert_well,
+    configure,
+    content,
+    end,
+    health,
+    oldest,
+    prepare,
+    start,
+)
+from sim.stories import MIB, change, tell, write
 from storaged.leader.rooms import ASK_EVERY_S
 from storaged.peering.peering_notes import Notes
 from storaged.recovery.recovery import Recovery
@@ -31,62 +44,6 @@ from storaged.store.disk import NoDescriptorsError
 from storaged.wiring import Services
 
 pytestmark = slow
-
-OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
-WAIT_S = 10.0
-
-
-def configure(world, name, record):
-    world.etcd.commit(Transaction([], [Put(world.keys.setting(name), record.encode())]))
-
-
-async def prepare(world, cluster):
-    """Write two objects, then overwrite them and add a third; return the disks of in between."""
-    configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S))
-    await cluster.catalog.vdis.create("v.raw", 16 * MIB, len(world.nodes))
-    for place in range(2):
-        await change(cluster, "v.raw", place * 4 * MIB, OLD)
-    before = {node: copy_of(node.disk) for node in world.nodes}
-    for place in range(3):
-        await change(cluster, "v.raw", place * 4 * MIB, NEW)
-    await trio.sleep(2)
-    return before
-
-
-async def end(nodes, how="kill"):
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            node.kept_down += 1
-            if how == "stop in turn":
-                await node.stop()
-            else:
-                nursery.start_soon(node.stop if how == "stop" else partial(node.kill, power=False))
-
-
-async def start(nodes, then_s=3.0):
-    for node in nodes:
-        node.kept_down -= 1
-    await trio.sleep(then_s)
-
-
-async def content(cluster):
-    async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
-        return [await read_bytes(volume, place * 4 * MIB, 4096) for place in range(3)]
-
-
-async def health(cluster):
-    links = dict(cluster.router.links)
-    statuses = {node: await link.call_json(Op.STATUS) for node, link in links.items()}
-    return "; ".join(assess(cluster.router.map, statuses).reasons)
-
-
-async def assert_well(world, cluster, expected):
-    await world.wait_whole()
-    await trio.sleep(5)
-    assert await content(cluster) == expected
-    findings = await ClusterCheck(cluster).run()
-    assert findings.clean, findings
-    assert await health(cluster) == ""
 
 
 def spoil(node, before, loss):
@@ -102,10 +59,6 @@ def spoil(node, before, loss):
             roll_back(node.disk, oid, before)
         else:
             drive.lose(oid)
-
-
-def oldest(node):
-    return min(Drive(node.disk).objects())
 
 
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])

@@ -15,8 +15,8 @@ from sheepfs.net.observer import Observer
 from sim import test_heartbeat_peers as peers
 from sim.machine import HOST
 from sim.promises import PROMISES
-from sim.test_sick_nodes import FAULTS, heal, pick, until, with_vm
-from sim.test_stories import tell
+from sim.sick_nodes import FAULTS, heal, pick, until, with_vm
+from sim.stories import tell
 from sim.world import PORT, down
 from storaged.leader.ejection import PROBATION_S
 from storaged.replica.probing import Probing

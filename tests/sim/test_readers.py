@@ -18,8 +18,8 @@ from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.router import Router
 from sheepfs.tasks import gather
 from sheepfs.volume.reading import MapReader
-from sim.test_open_files import BLOCK, DISK, close, commit, fails, on_two_hosts, written
-from sim.test_stories import MIB, assert_found, cut_off
+from sim.open_files import BLOCK, DISK, close, commit, fails, on_two_hosts, written
+from sim.stories import MIB, assert_found, cut_off
 from storaged.server import Server
 
 pytestmark = slow

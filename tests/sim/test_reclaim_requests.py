@@ -5,7 +5,7 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from sheepfs.core.geometry import data_object, map_object
 from sheepfs.core.kv import Put, Transaction
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from storaged.space import delivery
 from storaged.space.removal import Removal
 

@@ -16,8 +16,8 @@ from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.metadata.restore_hold import release, stop_waiting
 from sheepfs.metadata.transfer import export_metadata, import_metadata
+from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
-from sim.test_packing_when_full import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.world import CLUSTER, SimNode, down
 from storaged.store import saved_map
 

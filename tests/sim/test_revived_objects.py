@@ -16,9 +16,9 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import FencingRecord, RecoveryRecord
 from sheepfs.replication.inventory import take_inventory
 from sim.directories import copy_of
+from sim.outages import LATER, NEW, OLD, ZEROS, configure, content, end, prepare, start
 from sim.packed_cluster import DISK, told
-from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, content, end, prepare, start
-from sim.test_stories import change, tell, write
+from sim.stories import change, tell, write
 from storaged.space import revived
 from storaged.space.live import Indexes
 

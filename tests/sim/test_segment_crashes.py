@@ -17,9 +17,7 @@ from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim import test_lost_writes
 from sim.directories import copy_of
-from sim.test_history import opened
-from sim.test_lost_writes import cut_power
-from sim.test_peering import (
+from sim.outages import (
     LATER,
     NEW,
     OLD,
@@ -33,7 +31,9 @@ from sim.test_peering import (
     prepare,
     start,
 )
-from sim.test_stories import MIB, assert_found, change, tell, write
+from sim.power_cuts import cut_power
+from sim.stories import MIB, assert_found, change, tell, write
+from sim.test_history import opened
 from storaged.engine.opening import open_store
 from storaged.recovery.recovery import Recovery
 

@@ -5,8 +5,8 @@ from offline.rescuing import salvage_of
 
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import QuarantineRecord
+from sim.full_drives import RESERVE, fill
 from sim.packed_cluster import DISK, POOL, noise, told
-from sim.test_packing_when_full import RESERVE, fill
 from storaged.cold.shard_quarantine import ROOT
 
 

@@ -10,7 +10,7 @@ from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.cold_pool import OUT_AFTER_S, POOL, with_cold_pool
-from sim.test_stories import cut_off
+from sim.stories import cut_off
 from sim.world import down
 from storaged.cold import shard_recovery, shard_server
 from storaged.cold.shards import ShardName

@@ -18,7 +18,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.volume.volume import Volume
 from sim.promises import QUIET
-from sim.test_stories import MIB, assert_found, change, is_joining, tell, write
+from sim.stories import MIB, assert_found, change, is_joining, tell, write
 from sim.world import World
 from storaged.replica.requests import Requests
 

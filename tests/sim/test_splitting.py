@@ -15,12 +15,12 @@ from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import stripe_of
 from sheepfs.metadata.restore_hold import release
 from sheepfs.tasks import plain_errors
+from sim.outages import LATER, NEW, assert_well, content, end, health, prepare, start
 from sim.packed_cluster import BLOCKS, POOL, noise, told
 from sim.planted import planted
 from sim.splits import ask_for, split
-from sim.test_peering import LATER, NEW, assert_well, content, end, health, prepare, start
+from sim.stories import change, tell, write
 from sim.test_restored_metadata import etcd, exported, mounted, restore
-from sim.test_stories import change, tell, write
 from sim.world import SimNode
 from storaged.cold.shards import ShardName
 from storaged.peering.evidence import Baseline

@@ -23,9 +23,9 @@ from sheepfs.volume.sweeping import CHECK_S
 from sim.directories import copy_of
 from sim.enumeration.admin import Admin
 from sim.machine import HOST
-from sim.test_peering import LATER, NEW, OLD, configure, end, health, prepare, start
+from sim.outages import LATER, NEW, OLD, configure, end, health, prepare, start
+from sim.stories import change, tell
 from sim.test_revived_objects import stored
-from sim.test_stories import change, tell
 from storaged.peering.divergence import Divergence
 from storaged.peering.peering import Peering
 from storaged.segments.store import QUARANTINE

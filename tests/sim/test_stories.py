@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -20,61 +20,11 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.records import LeaderRecord
 from sheepfs.core.wire import Op
-from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
-from sim.network import SimClock
-from sim.planted import planted
-from sim.world import CLUSTER, World, determined
+from sim.stories import LONGEST_WAIT_S, MIB, assert_found, change, cut_off, is_joining, tell, write
+from sim.world import CLUSTER, World
 from storaged.scrub.mapreading import MapReading
-
-MIB = 1 << 20
-LONGEST_WAIT_S = 10.0
-"""Of a client, when one thing fails (docs/reliability.md)."""
-
-
-def tell(
-    story: Callable[[World, Cluster], Awaitable[None]],
-    groups: int = 0,
-    nodes: int = 3,
-    *,
-    as_it_is: bool = False,
-) -> None:
-    """Run a story with one mount and so many groups (0: some) and nodes.
-
-    Args:
-        as_it_is: lease times and the like are those of the product, none drawn by chance.
-    """
-    world = World(0, nodes=nodes)
-    world.pg_count = groups or world.pg_count
-    if as_it_is:
-        world.knobs.clear()
-
-    async def main() -> None:
-        with trio.fail_after(300):
-            async with world.running():
-                await world.wait_nodes()
-                host = world.network.host("mount")
-                HOST.set(host)
-                async with join(world.etcd_client(host), CLUSTER, "mount", network=host) as cluster:
-                    await story(world, cluster)
-                    await cluster.close()
-
-    with determined(world, 0):
-        trio.run(main, clock=SimClock(world.network))
-
-
-async def write(volume: Volume | FrozenVolume, offset: int, data: bytes) -> None:
-    """Write, and wait until it is acknowledged."""
-    await completion(lambda done: volume.write(offset, data, done))
-
-
-async def change(cluster: Cluster, name: str, offset: int, data: bytes) -> None:
-    """Attach, write, flush and let go."""
-    async with cluster.opened((await cluster.lookup(name)).id) as volume:
-        await volume.attach()
-        await completion(lambda done: volume.write(offset, data, done))
-        await completion(volume.flush)
 
 
 def test_a_clone_of_a_vdi_that_was_attached_more_often_takes_all_writes() -> None:
@@ -117,13 +67,6 @@ async def flushing(
             nursery.start_soon(write)
             yield done
             await done.wait()
-
-
-def cut_off(world: World, name: str, *others: str) -> None:
-    """Let nothing pass between a host and others."""
-    for other in others:
-        world.network.cut(name, other)
-        world.network.cut(other, name)
 
 
 def test_a_mount_goes_on_soon_after_it_was_cut_off_from_a_node_for_long() -> None:
@@ -357,13 +300,6 @@ async def stalled(cluster: Cluster) -> list[str]:
         await trio.sleep(0.1)
 
 
-def is_joining(world: World) -> bool:
-    """Return whether a node has yet to catch up with a group."""
-    found = world.map()
-    pools = found.pools.values() if found else ()
-    return any(group.joining for groups in pools for group in groups)
-
-
 def test_one_vdi_of_one_copy_keeps_no_other_from_being_attached_when_a_node_dies() -> None:
     async def story(world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)
@@ -445,15 +381,6 @@ TOLD: dict[str, Callable[[], None]] = {
     ),
 }
 """Planted bugs that a story finds; all others are found by seeds."""
-
-
-def assert_found(bug: str, story: Callable[[], None]) -> None:
-    """Have a story fail because of a planted bug."""
-    failures = (AssertionError, SheepError, trio.TooSlowError)
-    with planted(bug), pytest.raises((*failures, ExceptionGroup)) as caught:
-        story()
-    if isinstance(caught.value, ExceptionGroup):
-        assert caught.value.split(failures)[1] is None, "the bug itself is broken"
 
 
 @slow

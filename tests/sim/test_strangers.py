@@ -24,7 +24,7 @@ from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.map_feed import MapFeed
 from sim.machine import HOST
-from sim.test_stories import MIB, change, tell
+from sim.stories import MIB, change, tell
 from sim.world import CLUSTER, PORT, World
 from storaged.server import Server
 

@@ -17,7 +17,7 @@ from sheepfs.metadata.roots import RootReader
 from sheepfs.net.link import connect_node
 from sim.machine import HOST
 from sim.packed_cluster import DISK, POOL, Stop, noise, told
-from sim.test_stories import MIB
+from sim.stories import MIB
 from sim.world import down
 from storaged.cold.shard_client import ShardClient
 from storaged.leader.leader import Leader

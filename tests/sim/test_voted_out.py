@@ -17,8 +17,8 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.net.map_feed import MapFeed
-from sim.test_sick_nodes import change_setting
-from sim.test_stories import (
+from sim.sick_nodes import change_setting
+from sim.stories import (
     LONGEST_WAIT_S,
     MIB,
     assert_found,

@@ -22,7 +22,7 @@ from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, UsageError
 from sheepfs.metadata.etcd import Etcd
-from sim.test_holders import Two, tell_two
+from sim.two_hosts import Two, tell_two
 
 MIB = 1 << 20
 

@@ -3,77 +3,25 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from ebs.access_keys import KeyRing
 from ebs.actions import EC2, Action
-from ebs.api import Api
-from ebs.resources import GIB, Service
-from fakes.aws_client import KEY, SECRET, AwsClient
-from fakes.memory_host import VM1, MemoryHost
-from sheepfs.api.ebs.access_keys import create_key, delete_key
-from sheepfs.api.ebs.records import EbsSettings
+from ebs.resources import GIB
+from fakes.aws_client import KEY, AwsClient
+from fakes.memory_host import VM1
+from sheepfs.api.ebs.access_keys import delete_key
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import OutcomeUnknownError, RetryableError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LockRecord, Purpose
 from sheepfs.volume.volume import Volume
-from sim.test_holders import Two, tell_two
-
-READER = "AKIAREADREADREAD"
-ZONE = "us-east-1a"
-
-
-class Shop(AwsClient):
-    """A client, and the cluster that it talks to; `v1.raw` is in use on another host."""
-
-    def __init__(self, two: Two, api: Api, service: Service) -> None:
-        super().__init__(api)
-        self.two = two
-        self.api = api
-        self.service = service
-        self.catalog = two.other.catalog
-        assert isinstance(service.hosts.here, MemoryHost)
-        self.host = service.hosts.here
-        self.v1 = service.ids.volume(two.vdi)
-
-    async def ids(self, **parameters: Any) -> list[str]:
-        return [
-            each["VolumeId"] for each in (await self("DescribeVolumes", **parameters))["Volumes"]
-        ]
-
-    async def state(self) -> dict[str, bytes]:
-        """All that is in etcd, but for what only lasts a while."""
-        found, _ = await self.catalog.store.list(self.catalog.keys.root)
-        return {kv.key: kv.value for kv in found if not kv.lease}
-
-
-def in_shop(story: Callable[[Shop], Awaitable[None]], **settings: Any) -> None:
-    """Run a story of a client."""
-
-    async def told(two: Two) -> None:
-        catalog = two.other.catalog
-        await create_key(catalog, "ci", is_read_only=False, existing=(KEY, SECRET))
-        await create_key(catalog, "look", is_read_only=True, existing=(READER, SECRET))
-        service, keys = Service(two.other, EbsSettings(**settings), None, Path()), KeyRing(catalog)
-        service.hosts.here = MemoryHost(catalog)
-        async with trio.open_nursery() as nursery:
-            await nursery.start(keys.run)
-            await nursery.start(service.turns.run)
-            nursery.start_soon(service.pending.run)
-            # Not time.time: the simulation has another one, and botocore signs by the host's.
-            await story(Shop(two, Api(service, keys, lambda: datetime.now().timestamp()), service))
-            nursery.cancel_scope.cancel()
-
-    tell_two(told)
+from tools.ebs_shop import READER, ZONE, Shop, in_shop
 
 
 def test_a_volume_is_made_listed_grown_and_deleted() -> None:

@@ -21,7 +21,7 @@ from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
 from sheepfs.api.ebs.records import RegionRecord
 from sheepfs.api.ebs.regions import add_region
 from sheepfs.core.errors import RetryableError
-from tools.test_ebs_actions import Shop, in_shop
+from tools.ebs_shop import Shop, in_shop
 from tools.test_ebs_direct import Direct, block
 
 pytestmark = slow

@@ -30,7 +30,7 @@ from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.volume import Volume
-from tools.test_ebs_actions import READER, ZONE, Shop, in_shop
+from tools.ebs_shop import READER, ZONE, Shop, in_shop
 
 pytestmark = slow
 

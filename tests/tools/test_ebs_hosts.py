@@ -13,7 +13,7 @@ from ebs.api_errors import ApiError
 from ebs.local_machines import LocalMachines
 from fakes.memory_host import VM1, MemoryHost
 from sheepfs.core.errors import RetryableError
-from sim.test_holders import Two, tell_two
+from sim.two_hosts import Two, tell_two
 
 ANSWERED_S = 32.0
 

@@ -18,7 +18,7 @@ from sheepfs.api.ebs.snapshot_cache import Images
 from sheepfs.api.ebs.snapshot_upload import NotPendingError, SnapshotUploads
 from sheepfs.api.snapshots import get as get_snapshot
 from sheepfs.core.errors import ConflictError, UsageError
-from sim.test_holders import Two, tell_two
+from sim.two_hosts import Two, tell_two
 
 
 async def client_of(two: Two) -> Client:

@@ -13,8 +13,8 @@ from sheepfs.core.errors import NoSpaceError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Op
 from sheepfs.replication import postponed, stalls
+from volume.cached_writes import BLOCK, written_once
 from volume.test_broken_snapshots import give_up_snapshot
-from volume.test_write_back import BLOCK, written_once
 
 B, C, ZEROS = b"b" * BLOCK, b"c" * BLOCK, bytes(BLOCK)
 HOLE = 5 * BLOCK

@@ -14,9 +14,9 @@ from sheepfs.core.wire import Op
 from sheepfs.replication import postponed, sending
 from sheepfs.volume.mapping import rewrite
 from sheepfs.volume.vdimap import VdiMap
+from volume.cached_writes import BLOCK, burst, held_up, written_once
 from volume.test_broken_snapshots import give_up_snapshot
 from volume.test_cache_faults import ZEROS, B, C, Space, answer_writes, restart
-from volume.test_write_back import BLOCK, burst, held_up, written_once
 
 AT = OBJECT_SIZE
 OBJECTS = 6
