@@ -36,6 +36,7 @@ SUBCOMMANDS = (
     "stalls",
     "layouts",
     "scale",
+    "neighbours",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -46,8 +47,8 @@ EPILOG = (
     " workloads` large, snapshotted and uncached disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
-    " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes: see"
-    " their --help."
+    " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes,"
+    " `tools/bench neighbours` a quiet disk beside a busy one: see their --help."
 )
 
 

@@ -1,0 +1,325 @@
+"""The busy neighbours of `tools/bench neighbours`, and the cluster that they run on."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.machine_counters import read_counters
+from benchmarks.quiet_disk import Span
+from benchmarks.workloads import Testbed
+from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
+from sheepctl.quickstart.processes import StartError, wait_for
+
+GIB = 1 << 30
+THIN_BYTES = 100 * GIB
+PIECES, PIECE_BYTES = 1600, 32 << 10
+"""The data of the thin disk. The pieces are evenly spread, so each is in another object."""
+WARM_UP = 0.25
+"""For this share of a run's length, a writer first fills the queues without being measured."""
+POLL_S = 0.05
+PATIENCE_S = 300.0
+
+
+class Host(Testbed):
+    """A cluster with one node in each of the directories `drives`.
+
+    Attributes:
+        busy_mount: where the neighbour's disks are. The quiet disk is always in `near`.
+    """
+
+    def __init__(
+        self, directory: Path, drives: Sequence[Path], size_bytes: int, second_mount: bool = False
+    ) -> None:
+        self._drives = drives
+        super().__init__(directory, size_bytes, THIN_BYTES, node_count=len(drives))
+        self.busy_mount = self.far if second_mount else self.near
+
+    def enter(self, name: str) -> list[str]:
+        return []
+
+    def node_directory(self, number: int) -> Path:
+        return self._drives[number - 1] / f"node{number}"
+
+    def start(self) -> None:
+        LocalCluster.start(self)
+        self.sheepctl("scrub", "pause")
+        self.mount(self.near)
+        self.mount(self.busy_mount)
+
+    def busy(self, name: str = "busy") -> Path:
+        """Return a full disk of the neighbour."""
+        return self.full(name, mount=self.busy_mount)
+
+    def total(self, metric: str) -> float:
+        """Return the sum of a metric over all nodes."""
+        lines = []
+        for number in self.nodes:
+            url = f"http://{self.address(f'node{number}-metrics')}/metrics"
+            with direct_opener().open(url, timeout=PATIENCE_S) as reply:
+                lines += reply.read().decode().splitlines()
+        names = (f"sheepfs_node_{metric} ", f"sheepfs_node_{metric}{{")
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(names))
+
+    def settle(self) -> None:
+        """Let the last run's backlog drain, and empty the caches, so that all runs begin alike."""
+        self.wait_idle()
+        for drive in set(self._drives):
+            subprocess.run(["sync", "--file-system", drive], check=True)
+        # The machine's own drive may never be idle: other programs use it too.
+        slow = [drive for drive in self._drives if drive.is_mount()]
+
+        def is_idle() -> bool:
+            before = [read_counters(drive).written_bytes for drive in slow]
+            time.sleep(2 * POLL_S)
+            return before == [read_counters(drive).written_bytes for drive in slow]
+
+        wait_for(is_idle, PATIENCE_S, "the drives to become idle")
+        self.evict()
+
+
+class PlainFiles(Host):
+    """The reference: the disks are files on one drive."""
+
+    def start(self) -> None:
+        self.nodes.clear()
+        self.near.mkdir(parents=True)
+
+
+class Work(NamedTuple):
+    """What a neighbour did: its rate in its own unit, and when it was at work."""
+
+    rate: float
+    spans: list[Span]
+
+
+Job = Callable[[float], Work]
+"""Works for so many seconds; a trim and a deletion take as long as they need."""
+
+
+def _fio(path: Path, options: str) -> dict[str, Any]:
+    line = ["fio", "--name=busy", f"--filename={path}", "--ioengine=libaio", "--direct=1"]
+    line += ["--thread", "--randrepeat=0", "--output-format=json", *options.split()]
+    output = subprocess.run(line, check=True, stdout=subprocess.PIPE, text=True).stdout
+    return dict(json.loads(output[output.index("{") :])["jobs"][0])
+
+
+def _timed_fio(path: Path, side: str, options: str, seconds: float) -> tuple[float, Span]:
+    """Return the megabytes that fio has moved, and when."""
+    report = _fio(path, f"{options} --runtime={max(1, 1000 * seconds):.0f}ms")[side]
+    ended = time.monotonic()
+    return report["io_bytes"] / 1e6, (ended - report["runtime"] / 1000, ended)
+
+
+def _in_rounds(host: Host, once: Callable[[float], tuple[float, Span]], seconds: float) -> Work:
+    """Repeat a pass over a disk until the time is used up, each time with empty caches."""
+    amount, elapsed_s, spans = 0.0, 0.0, []
+    while elapsed_s < 0.9 * seconds:
+        host.evict()
+        moved, (began, ended) = once(seconds - elapsed_s)
+        amount += moved
+        elapsed_s += ended - began
+        spans.append((began, ended))
+    return Work(amount / elapsed_s, spans)
+
+
+@contextmanager
+def _writer(options: str, host: Host) -> Iterator[Job]:
+    path = host.busy()
+
+    def job(seconds: float) -> Work:
+        again = f"--time_based --norandommap --ramp_time={1000 * WARM_UP * seconds:.0f}ms"
+        moved, (began, ended) = _timed_fio(path, "write", f"{options} {again}", seconds)
+        return Work(moved / (ended - began), [(began, ended)])
+
+    yield job
+
+
+@contextmanager
+def _reader(host: Host) -> Iterator[Job]:
+    host.attach(path := host.busy())
+    once = partial(_timed_fio, path, "read", "--rw=randread --bs=4k --iodepth=256")
+    yield partial(_in_rounds, host, once)
+    host.detach_all()
+
+
+def _ask(qemu: subprocess.Popen[bytes], command: str, arguments: object = None) -> Any:
+    """Run a QMP command. There is no timeout, because a slow disk can freeze QEMU's monitor."""
+    assert qemu.stdin is not None
+    assert qemu.stdout is not None
+    qemu.stdin.write(json.dumps({"execute": command, "arguments": arguments or {}}).encode())
+    qemu.stdin.flush()
+    for reply in map(json.loads, qemu.stdout):
+        if "error" in reply:
+            raise StartError(f"QEMU refuses {command}: {reply['error']['desc']}")
+        if "return" in reply:
+            return reply["return"]
+    raise StartError("QEMU has ended")
+
+
+def _copy_once(qemu: subprocess.Popen[bytes], kind: str, seconds: float) -> tuple[float, Span]:
+    """Run a block job until it has copied the disk, or the time is over."""
+    began = time.monotonic()
+    options = {"device": "source", "target": "target", "sync": "full", "auto-dismiss": False}
+    _ask(qemu, f"blockdev-{kind}", {"job-id": "job", **options})
+    while True:
+        time.sleep(POLL_S / 2)
+        (job,), ended = _ask(qemu, "query-jobs"), time.monotonic()
+        if "error" in job:
+            raise StartError(f"QEMU's {kind} job failed: {job['error']}")
+        is_over = ended - began >= seconds and job["current-progress"]
+        if is_over or job["status"] in ("ready", "concluded"):
+            break
+    with suppress(StartError):  # QEMU refuses if the job has ended by itself.
+        _ask(qemu, "job-cancel", {"id": "job"})
+    wait_for(lambda: _ask(qemu, "query-jobs")[0]["status"] == "concluded", PATIENCE_S, kind)
+    _ask(qemu, "job-dismiss", {"id": "job"})
+    return job["current-progress"] / 1e6, (began, ended)
+
+
+@contextmanager
+def _block_job(kind: str, host: Host) -> Iterator[Job]:
+    """A backup's data leaves the host, so it is dropped. A mirror writes to another disk."""
+
+    def disk(name: str) -> dict[str, Any]:
+        return {"driver": "file", "filename": str(host.busy(name)), "cache": {"direct": True}}
+
+    source = disk("busy")
+    target = disk("mirror") if kind == "mirror" else {"driver": "null-co", "size": host.size_bytes}
+    line = ["qemu-storage-daemon", "--chardev", "stdio,id=qmp", "--monitor", "chardev=qmp"]
+    # Errors come through the monitor. Standard error has a warning about each backup's target.
+    pipe = subprocess.PIPE
+    with subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as qemu:
+        try:
+            _ask(qemu, "qmp_capabilities")
+            _ask(qemu, "blockdev-add", {"node-name": "source", **source})
+            _ask(qemu, "blockdev-add", {"node-name": "target", **target})
+            yield partial(_in_rounds, host, partial(_copy_once, qemu, kind))
+        finally:
+            qemu.kill()
+
+
+def _write_thin(path: Path) -> Path:
+    path.touch()
+    os.truncate(path, THIN_BYTES)
+    pieces = f"--rw=write:{THIN_BYTES // PIECES - PIECE_BYTES} --bs={PIECE_BYTES}"
+    _fio(path, f"{pieces} --io_size={PIECES * PIECE_BYTES} --iodepth=32 --end_fsync=1")
+    return path
+
+
+def _wait_freed(host: Host, objects_before: float) -> float:
+    """Wait until the nodes have removed the thin disk's objects, and return the time."""
+    left = objects_before - 0.95 * PIECES * min(3, len(host.nodes))
+    deadline = time.monotonic() + PATIENCE_S
+    while host.total("objects") > left:
+        if time.monotonic() > deadline:
+            raise StartError(f"the nodes have not freed the space within {PATIENCE_S:.0f} s")
+        time.sleep(POLL_S)
+    return time.monotonic()
+
+
+def _discard(file: int, offset: int, length: int) -> None:
+    libc, punch_hole = ctypes.CDLL(None, use_errno=True), 3
+    if libc.fallocate(file, punch_hole, ctypes.c_int64(offset), ctypes.c_int64(length)):
+        raise StartError(f"a discard failed: {os.strerror(ctypes.get_errno())}")
+
+
+@contextmanager
+def _trim(host: Host) -> Iterator[Job]:
+    path = _write_thin(host.busy_mount / "trimmed.raw")
+
+    def job(seconds: float) -> Work:
+        objects = host.total("objects")
+        with path.open("r+b") as file:
+            began = time.monotonic()
+            for offset in range(0, THIN_BYTES, GIB):
+                _discard(file.fileno(), offset, GIB)
+            os.fsync(file.fileno())
+            ended = _wait_freed(host, objects)
+        return Work(THIN_BYTES / GIB / (ended - began), [(began, ended)])
+
+    yield job
+
+
+@contextmanager
+def _deletion(host: Host) -> Iterator[Job]:
+    path = host.busy_mount / "snapshotted.raw"
+    if not path.exists():
+        _write_thin(path)
+    host.sheepctl("vdi", "snapshot", path.name, "--tag", "old")
+    _write_thin(path)
+
+    def job(seconds: float) -> Work:
+        objects, asked = host.total("objects"), time.monotonic()
+        host.sheepctl("snapshot", "delete", "--now", f"{path.stem}@old")
+        began, ended = time.monotonic(), _wait_freed(host, objects)
+        return Work(PIECES / (ended - asked), [(began, ended)])
+
+    yield job
+
+
+@contextmanager
+def _rebuild(host: Host) -> Iterator[Job]:
+    """Replace the last node by an empty one. The cluster is left degraded."""
+    host.busy()
+    last = host.node_count
+
+    def newest() -> dict[str, Any]:
+        status = json.loads(host.sheepctl("cluster", "status", "--json", check=False).stdout)
+        return dict(max(status["nodes"], key=lambda row: row["node"]))
+
+    host.sheepctl("cluster", "recovery", "--pause")
+    host.nodes[last].stop()
+    wait_for(lambda: newest()["state"] == "down", PATIENCE_S, "the stopped node to be missed")
+    host.sheepctl("node", "remove", str(newest()["node"]))
+    shutil.rmtree(host.node_directory(last))
+    host.start_node(last)
+
+    def job(seconds: float) -> Work:
+        pulled = partial(host.total, "pulled_bytes_total")
+        before = pulled()
+        host.sheepctl("cluster", "recovery", "--resume")
+        wait_for(lambda: pulled() > before, PATIENCE_S, "the rebuild to begin")
+        began = time.monotonic()
+        while time.monotonic() - began < seconds and host.total("joining_groups"):
+            time.sleep(2 * POLL_S)
+        moved, ended = pulled() - before, time.monotonic()
+        return Work(moved / 1e6 / (ended - began), [(began, ended)])
+
+    yield job
+
+
+class Neighbour(NamedTuple):
+    """One kind of load.
+
+    Attributes:
+        prepare: makes all that one run needs, and yields the job.
+        needs_cluster: it cannot run on plain files.
+    """
+
+    prepare: Callable[[Host], AbstractContextManager[Job]]
+    unit: str = "MB/s"
+    needs_cluster: bool = False
+
+
+NEIGHBOURS = {
+    "random-writes": Neighbour(partial(_writer, "--rw=randwrite --bs=4k --iodepth=32")),
+    "deep-writes": Neighbour(partial(_writer, "--rw=randwrite --bs=32k --iodepth=256")),
+    "stream": Neighbour(partial(_writer, "--rw=write --bs=1M --iodepth=8")),
+    "deep-reads": Neighbour(_reader),
+    "backup": Neighbour(partial(_block_job, "backup")),
+    "mirror": Neighbour(partial(_block_job, "mirror")),
+    "trim": Neighbour(_trim, "GiB/s"),
+    "deletion": Neighbour(_deletion, "objects/s", needs_cluster=True),
+    "rebuild": Neighbour(_rebuild, needs_cluster=True),
+}
+"""In the order in which they run. The rebuild has to be the last."""
