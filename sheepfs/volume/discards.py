@@ -3,6 +3,8 @@
 Always holds:
 - Part of an object is punched on its members. A whole object becomes a hole in the map, and is
   deleted only once that map is durable (I3).
+- A whole object costs no round trip of its own, unless a change of it is in flight. The kernel
+  holds the file's lock during a discard, so the guest's writes wait for it.
 - Frozen objects never change: a part is punched in a copy.
 """
 
@@ -10,13 +12,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
 from sheepfs.callbacks import Completed, completion
 from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
+    MAP_ENTRIES_PER_BLOCK,
     MAX_OBJECTS,
     OBJECT_SIZE,
     data_object,
@@ -25,6 +28,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
+from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
 from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.first_writes import FirstWrites
@@ -35,6 +39,10 @@ from sheepfs.volume.write_gate import WriteGate
 
 PunchPiece = Callable[[int, int, int], Awaitable[None]]
 """`await punch_piece(index, offset within the object, length)`."""
+_Passing = Callable[[], AbstractAsyncContextManager[None]]
+"""Returns the context in which the VDI may be changed."""
+BUSY_AT_ONCE = 64
+"""How many objects with changes in flight a discard waits for at the same time."""
 
 
 @dataclass(eq=False)
@@ -61,33 +69,84 @@ class Discards:
             LetGoError: the VDI was released; punch again.
             SheepError: parts of the range may be zeros.
         """
-        await self._punch(offset, length, self._punch_piece)
+        await self._punch(offset, length, self._punch_piece, self.gate.passing)
 
     async def punch_held(self, offset: int, length: int) -> None:
         """Do as `punch` does, for a caller that holds the gate closed."""
-        await self._punch(offset, length, self._punch_now)
+        await self._punch(offset, length, self._punch_now, nullcontext)
 
-    async def _punch(self, offset: int, length: int, punch_piece: PunchPiece) -> None:
+    async def _punch(
+        self, offset: int, length: int, punch_piece: PunchPiece, passing: _Passing
+    ) -> None:
         length = min(length, self.live.size - offset)
         if length <= 0:
             return
         self.live.modified = time.time()
         end = offset + length
-        to_the_end = end >= self.live.size
-        last = object_count(end)
-        index = self.map.skip_holes(offset // OBJECT_SIZE, last)
-        is_ours = False
-        turn = Turn()
-        while index < last:
-            start = max(offset - index * OBJECT_SIZE, 0)
-            stop = min(end - index * OBJECT_SIZE, OBJECT_SIZE)
-            if to_the_end and index == last - 1:
-                stop = OBJECT_SIZE
-            if stop - start == OBJECT_SIZE and not is_ours:
-                is_ours = await self._confirm_hold(index)
-            await punch_piece(index, start, stop - start)
+        if end == self.live.size:
+            end = object_count(end) * OBJECT_SIZE
+        first, last = object_count(offset), end // OBJECT_SIZE
+
+        async def punch_edge(start: int, stop: int) -> None:
+            index, within = divmod(start, OBJECT_SIZE)
+            if start < stop and self.map.skip_holes(index, index + 1) == index:
+                await punch_piece(index, within, stop - start)
+
+        await punch_edge(offset, min(first * OBJECT_SIZE, end))
+        if busy := await self._discard_idle(first, last, passing):
+            limit = min(len(busy), BUSY_AT_ONCE)
+            await for_each(lambda index: punch_piece(index, 0, OBJECT_SIZE), busy, limit)
+        await punch_edge(max(first, last) * OBJECT_SIZE, end)
+
+    async def _discard_idle(self, index: int, end: int, passing: _Passing) -> list[int]:
+        """Make holes of the objects [`index`, `end`), a map page at a time.
+
+        Returns:
+            The indexes that were left out because a change of them is in flight.
+        """
+        busy: list[int] = []
+        is_ours, turn = False, Turn()
+        while (index := self.map.skip_holes(index, end)) < end:
+            if self.map.get(index) is None:
+                await self.map.load_ahead(index, end)
+                continue
+            is_ours = is_ours or await self._confirm_hold(index)
+            page_end = (index // MAP_ENTRIES_PER_BLOCK + 1) * MAP_ENTRIES_PER_BLOCK
+            stop = min(page_end, end) if is_ours else index + 1
+            async with passing():
+                if self.map.get(index) is None:
+                    continue  # A rollback has replaced the map meanwhile.
+                idle: dict[int, int] = {}
+                for each in range(index, stop):
+                    if not (layer := self.map.get(each)):
+                        continue
+                    if self._is_busy(each, layer):
+                        busy.append(each)
+                    else:
+                        idle[each] = layer
+                self._make_holes(idle)
+            index = stop
             await turn.give_way()
-            index = self.map.skip_holes(index + 1, last)
+        return busy
+
+    def _is_busy(self, index: int, layer: int) -> bool:
+        if index in self.map.creating or index in self.copies.waiting:
+            return True
+        state = self.replicator.objects.get(data_object(layer, index))
+        return state is not None and (bool(state.early) or self.replicator.in_use(state))
+
+    def _make_holes(self, owners: dict[int, int]) -> None:
+        """Take objects (index -> layer) out of the map, and have their space freed later."""
+        if not owners:
+            return
+        self.map.replace_all(dict.fromkeys(owners, 0))
+        self.live.allocated -= len(owners) * OBJECT_SIZE
+        open_layer = self.open_layer()
+        own = [data_object(layer, index) for index, layer in owners.items() if layer == open_layer]
+        self.copies.copied += len(owners) - len(own)  # Reclaim frees the frozen ones.
+        self.flusher.discarded.update(dict.fromkeys(own, self.replicator.last_version))
+        if own and not self.replicator.sender.has_room(self.replicator.router.map.place(own[0])):
+            self.flusher.free_space()
 
     async def _confirm_hold(self, index: int) -> bool:
         """Have one member confirm that no other mount has taken the VDI over.
@@ -158,16 +217,12 @@ class Discards:
         layer = self.map.get(index)
         if not layer:
             return
-        if layer != self.open_layer():
-            self.map.discard(index)
-            self.copies.copied += 1
-        else:
-            state = self.replicator.state(data_object(layer, index))
-            is_lost = False
-            try:
-                await self.replicator.open(state)
-            except ObjectNotFoundError:
-                is_lost = True  # It can be given up, and made anew.
+        state = self.replicator.objects.get(data_object(layer, index))
+        if layer == self.open_layer() and state is not None:
+            if state.opening:
+                # Queued writes get their versions then, and the deletion has to cover those.
+                with suppress(ObjectNotFoundError):  # A lost object can be given up.
+                    await self.replicator.open(state)
             while state.early:
                 # Else the next process of this mount would write it again, if this one died.
                 # A punch ends after the cached writes, even those that wait for room.
@@ -175,10 +230,7 @@ class Discards:
                 await completion(punch)
             if self.map.get(index) != layer or index in self.map.creating:
                 return  # Somebody else punched it meanwhile.
-            self.map.discard(index)
-            if not is_lost:
-                self.flusher.discarded[state.oid] = state.version
-        self.live.allocated -= OBJECT_SIZE
+        self._make_holes({index: layer})
 
     async def clear_end(self) -> None:
         """Make holes of what a former holder wrote beyond the end. Raises SheepError."""

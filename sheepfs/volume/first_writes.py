@@ -71,7 +71,7 @@ class FirstWrites:
     def _begin(self, index: int, state: ObjectState) -> None:
         """The object is new, whatever a replica may have of that name."""
         state.make_anew()
-        self.flusher.discarded.pop(state.oid, None)
+        self.flusher.spare(state.oid)
         self.live.allocated += OBJECT_SIZE
         self.map.begin_create(index, state.layer, self.replicator.last_version)
 
@@ -112,6 +112,7 @@ class FirstWrites:
             waiting, write.waiting = write.waiting, []
             for wake in waiting:
                 wake(code)
+        self.flusher.free_space()
 
     # -- other changes of their indexes -----------------------------------------------------
 

@@ -219,10 +219,8 @@ async def drop(held: Attached, replaced: dict[int, int]) -> None:
     """Free what `share` replaced; the new map must already be stored."""
     for index, layer in replaced.items():
         if layer == held.open_layer:
-            state = held.replicator.state(data_object(layer, index))
-            await held.replicator.open(state)
-            if held.map.get(index) != layer:
-                held.half_made(state.oid, state.version)
+            if held.map.get(index) != layer and index not in held.copies.waiting:
+                held.half_made(data_object(layer, index), held.replicator.last_version)
         elif layer:
             held.copies.copied += 1
 

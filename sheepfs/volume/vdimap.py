@@ -24,9 +24,12 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, format_pages, owned, parse_pages
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import Objects, filled_blocks, read_pages
+from sheepfs.tasks import gather
+from sheepfs.turns import Turn
 
 PAGES_PER_LOAD = 16
 """Pages read at once: 64 KiB, the map of 32 GiB."""
+_ENTRIES_PER_LOAD = PAGES_PER_LOAD * MAP_ENTRIES_PER_BLOCK
 
 
 class VdiMap:
@@ -94,6 +97,62 @@ class VdiMap:
                 return min(number * MAP_ENTRIES_PER_BLOCK + found, end)
             index = (number + 1) * MAP_ENTRIES_PER_BLOCK
         return end
+
+    async def next_object(self, index: int, end: int) -> int:
+        """Return the first index in [`index`, `end`) that has an owner, or `end`.
+
+        Raises:
+            SheepError: a page cannot be loaded.
+        """
+        start = index
+        while (index := self.skip_holes(index, end)) < end and self.get(index) is None:
+            await self._load_for_search(start, index, end)
+        return index
+
+    async def next_hole(self, index: int, end: int) -> int:
+        """Return the first index in [`index`, `end`) that has no owner, or `end`.
+
+        Raises:
+            SheepError: a page cannot be loaded.
+        """
+        start, turn = index, Turn()
+        while index < end:
+            number, entry = divmod(index, MAP_ENTRIES_PER_BLOCK)
+            page = self.pages.get(number)
+            if page is None:
+                await self._load_for_search(start, index, end)
+            elif all(page[entry:]):
+                index = (number + 1) * MAP_ENTRIES_PER_BLOCK
+                await turn.give_way()
+            else:
+                return min(number * MAP_ENTRIES_PER_BLOCK + page.index(0, entry), end)
+        return end
+
+    async def _load_for_search(self, start: int, index: int, end: int) -> None:
+        """Load the page of `index`. Load ahead only for a search that has come far from `start`."""
+        if index - start >= _ENTRIES_PER_LOAD:
+            await self.load_ahead(index, end)
+        if self.get(index) is None:
+            await self.load(index)
+
+    async def load_ahead(self, index: int, end: int) -> None:
+        """Load the stored pages of [`index`, `end`) in two round trips, within one map object.
+
+        Raises:
+            SheepError: no replica can give the map object.
+        """
+        map_index = index // MAP_ENTRIES_PER_OBJECT
+        if not self.existing >> map_index & 1:
+            return
+        end = min(end, (map_index + 1) * MAP_ENTRIES_PER_OBJECT)
+
+        def missing() -> list[int]:
+            firsts = range(index - index % MAP_ENTRIES_PER_BLOCK, end, MAP_ENTRIES_PER_BLOCK)
+            return sorted({at - at % _ENTRIES_PER_LOAD for at in firsts if self.get(at) is None})
+
+        if len(missing()) > 1:
+            await self.load_empty(map_index)
+        await gather(self.load, missing())
 
     async def load(self, index: int) -> None:
         """Load the page of an object index, and its neighbours.
