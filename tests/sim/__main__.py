@@ -48,6 +48,9 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
+    if not kind and size.has_neighbour:
+        # The tiny stores that other seeds draw have no room for the neighbour's writes.
+        return run(int(number), size, one_by_one)
     size = replace(size, harsh=bool(kind), draws_sizes=True)
     if kind == "f":
         return run(int(number), size, KINDS[kind], segment_stores.fit_whole_objects)
@@ -83,6 +86,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
     parser.add_argument("--converting", action="store_true", help="nodes restart on old files")
     parser.add_argument("--splitting", action="store_true", help="groups split in every seed")
+    parser.add_argument("--neighbours", action="store_true", help="slow drives and a busy disk")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
@@ -120,6 +124,7 @@ def main() -> int:
         converts=arguments.converting,
         packs=arguments.packing,
         splits=arguments.splitting,
+        has_neighbour=arguments.neighbours,
         runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
@@ -144,7 +149,7 @@ def main() -> int:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
         again = f"python -m sim {failed[0]}" + " --converting" * size.converts
-        again += " --splitting" * size.splits
+        again += " --splitting" * size.splits + " --neighbours" * size.has_neighbour
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only

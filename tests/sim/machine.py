@@ -22,8 +22,10 @@ from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import Transaction
 from sheepfs.core.wire import Buffer
+from sim.drive_queue import DriveQueue
 from sim.network import SimHost
 from sim.segment_damage import BITMAP_BLOCKS
+from storaged.store.disk import Activity
 
 HOST: ContextVar[SimHost | None] = ContextVar("HOST", default=None)
 """Whose program the current task is a part of."""
@@ -113,6 +115,7 @@ class ProcessDisk:
         may_spoil: ... provided that this says so then.
         is_evicted: whether the next read of a segment store misses the page cache.
         has_slow_punches: whether blocks of a segment take long to free.
+        queue: is told of the calls that cost the drive time.
     """
 
     root = ""
@@ -139,6 +142,8 @@ class ProcessDisk:
         self.spoil_next = ""
         self.may_spoil: Callable[[], bool] = lambda: True
         self.is_evicted: Callable[[], bool] = lambda: False
+        self.queue = DriveQueue()
+        self._paths: dict[int, str] = {}
         self._segments: set[int] = set()
         """Descriptors of segments, and of the first copies of table files."""
         self._on_death = on_death
@@ -166,6 +171,7 @@ class ProcessDisk:
         """See Disk."""
         self._before("open")
         fd = self.disk.open(path, create=create, truncate=truncate)
+        self._paths[fd] = path
         if path.startswith(("segments/", "tables/")) and not path.endswith(".second"):
             self._segments.add(fd)
         return fd
@@ -180,6 +186,9 @@ class ProcessDisk:
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         """See Disk."""
         self._before("pwrite")
+        # Zeros stand in for fallocate, which writes no data.
+        if self.queue.rate and bytes(data) != bytes(len(data)):
+            self.queue.write(self._paths.get(fd, ""), offset, len(data))
         astray = BITMAP_BLOCKS * BLOCK
         is_hit = self.spoil_next and fd in self._segments and offset >= astray
         if is_hit and any(data[:BLOCK]) and self.may_spoil():  # Zeros only allocate.
@@ -188,6 +197,36 @@ class ProcessDisk:
                 self.disk.pwrite(fd, data, astray)
             return len(data)
         return self.disk.pwrite(fd, data, offset)
+
+    def pread(self, fd: int, length: int, offset: int, /) -> bytes:
+        """See Disk."""
+        self._before("pread")
+        data = self.disk.pread(fd, length, offset)
+        self.queue.read(self._paths.get(fd, ""), offset, len(data))
+        return data
+
+    def fdatasync(self, fd: int, /) -> None:
+        """See Disk."""
+        self._before("fdatasync")
+        self.disk.fdatasync(fd)
+        self.queue.sync(self._paths.get(fd, ""))
+
+    def drop_cache(self, fd: int, /) -> None:
+        """See Disk."""
+        self._before("drop_cache")
+        self.disk.drop_cache(fd)
+        self.queue.drop_cache(self._paths.get(fd, ""))
+
+    def syncfs(self) -> None:
+        """See Disk."""
+        self._before("syncfs")
+        self.disk.syncfs()
+        self.queue.sync()
+
+    def activity(self) -> Activity:
+        """See Disk."""
+        self._before("activity")
+        return self.queue.activity() if self.queue.rate else self.disk.activity()
 
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         """See Disk."""
@@ -211,8 +250,8 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 
 for _name in (
-    "pread", "truncate", "fdatasync", "drop_cache", "fsync_dir",
-    "syncfs", "rename", "unlink", "mkdir", "listdir", "space", "allocated", "activity",
+    "truncate", "fsync_dir",
+    "rename", "unlink", "mkdir", "listdir", "space", "allocated",
     "lock", "write_out", "changed", "set_changed",
 ):  # fmt: skip
     setattr(ProcessDisk, _name, _passed_on(_name))
@@ -223,12 +262,14 @@ class Threads:
 
     Attributes:
         delay_s: host -> mean time that a job waits for its disk.
+        queues: host -> its drive. A job ends when the drive has served its requests.
         hung: host whose disk hangs -> set when it gets on.
         are_at_work: what runs now runs in one of them, so no event loop waits for it.
     """
 
     def __init__(self, rng: Random) -> None:
         self.delay_s: dict[str, float] = {}
+        self.queues: dict[str, DriveQueue] = {}
         self.hung: dict[str, trio.Event] = {}
         self.are_at_work = False
         self._rng = rng
@@ -256,11 +297,14 @@ class Threads:
                 await host.running()
                 if (gets_on := self.hung.get(host.name)) is not None:
                     await gets_on.wait()
+            queue = self.queues.get(host.name) if host else None
             self.are_at_work = True
             try:
                 result = function(*args)
             finally:
                 self.are_at_work = False
+            for batch in queue.take() if queue else ():
+                await trio.sleep_until(queue.submit(batch))
             if self._rng.random() < 0.5:
                 await trio.sleep(self._rng.expovariate(1 / mean_s))
         return result

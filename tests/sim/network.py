@@ -32,6 +32,8 @@ FIRST_REPEAT_S = 0.2
 LAST_REPEAT_S = 120.0
 """Linux repeats what is not acknowledged after times that double from the one to the other."""
 PACKET_BYTES = 1400
+PIECE_BYTES = 64 << 10
+"""Where the bandwidth is limited, a long write arrives in pieces of this size."""
 TAIL_PACKETS = 3
 """Earlier packets of a burst are repeated at once, as later ones show that they are missing."""
 
@@ -55,6 +57,8 @@ class SimNetwork:
         self._rng = rng
         self.slow_s: dict[tuple[str, str], float] = {}
         """(from, to) -> mean time that something takes in addition."""
+        self.bytes_per_s: dict[tuple[str, str], float] = {}
+        """(from, to) -> the bandwidth of each stream, where it is limited."""
         self.loss: dict[tuple[str, str], float] = {}
         """(from, to) -> share of the packets that get lost."""
         self.loss_ends: dict[tuple[str, str], float] = {}
@@ -398,6 +402,15 @@ class _Direction:
         way = self.source.host.name, self.target.host.name
         latency_s = self.network.latency(*way) + self.network.repeats_s(*way, len(data or b""))
         self._last = max(self._last, trio.current_time() + latency_s)
+        if data and (rate := self.network.bytes_per_s.get(way)):
+            for start in range(0, len(data), PIECE_BYTES):
+                piece = data[start : start + PIECE_BYTES]
+                self._last += len(piece) / rate
+                self._send(piece)
+        else:
+            self._send(data)
+
+    def _send(self, data: bytes | None) -> None:
         self.on_way.append((self._last, data))
         self.size += len(data or b"")
         self.network.at(self._last, self.deliver)

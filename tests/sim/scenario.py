@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import converting, hangs, segment_stores, splits
+from sim import converting, hangs, neighbour, segment_stores, splits
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -100,6 +100,8 @@ class Size:
     packs: bool = False
     splits: bool = False
     """Groups split in every seed, not only in half of them."""
+    has_neighbour: bool = False
+    """Drives are slow, and a further disk is busy (neighbour.py)."""
     watches_scrubs: bool = True
     """Whether it fails if scrubbing finds what it should not."""
     runs: int = 100
@@ -251,7 +253,8 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
             for number, disk in enumerate(shelf.models, 1)
         ]
         clients = (*faults.vms, Visitor(mounts[2], 3, shelf, faults.deadline))
-        async with trio.open_nursery() as watching:
+        busy = neighbour.beside(faults, mounts, outcome.seed) if size.has_neighbour else None
+        async with busy or nullcontext(), trio.open_nursery() as watching:
             async with trio.open_nursery() as nursery:
                 for client in clients:
                     client.pause_s = PAUSE_S

@@ -8,7 +8,7 @@ Always holds:
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 from random import Random
@@ -58,6 +58,8 @@ class Tolerated(Faults):
         self.vms: Sequence[Vm] = ()
         self.mounts: Sequence[SimMount] = ()
         self.troubles: list[Trouble] = []
+        self.before_each: Callable[[], Awaitable[None]] | None = None
+        """Prepares the moment at which a fault comes."""
         self._seed = seed
         self._names = only or [name for name in PROMISES if name not in left_out]
         # Nothing is ever lost.
@@ -69,6 +71,8 @@ class Tolerated(Faults):
         await self._whole()
         for turn in range(count):
             name = self._name(self._seed * count + turn)
+            if self.before_each:
+                await self.before_each()
             self.brought += 1
             trouble = Trouble(PROMISES[name], trio.current_time())
             self.troubles.append(trouble)

@@ -41,6 +41,7 @@ from sheepfs.net.map_feed import MapFeed
 from sheepfs.replication import sending
 from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
 from sim.directories import copy_of
+from sim.drive_queue import DriveQueue
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
 from storaged import client as daemon_client
@@ -145,6 +146,8 @@ class SimNode:
         self.name = f"n{number}"
         self.host = world.network.host(self.name)
         self.disk = FaultyDisk()
+        self.queue = world.threads.queues[self.name] = DriveQueue()
+        self.queue.on_request = self._wait_for_queue
         self.process: ProcessDisk | None = None
         self.is_up = False
         self.last_words = ""
@@ -169,6 +172,7 @@ class SimNode:
             self.disk, self._scope.cancel, lambda: self.world.pages_lost(), self._wait
         )
         self.process.is_evicted = self.world.is_evicted
+        self.process.queue = self.queue
         machine = Machine(
             self.host,
             lambda _: self.world.etcd_client(self.host),
@@ -182,6 +186,13 @@ class SimNode:
         """Wait for the disk: the event loop stands still, unless a thread does it."""
         if not self.world.threads.are_at_work:
             self.host.stand_still(seconds)
+
+    def _wait_for_queue(self) -> None:
+        """Stand still until the drive has served the event loop's own requests, as at a start."""
+        if not self.world.threads.are_at_work:
+            for batch in self.queue.take():
+                self.host.pause()
+                self.world.network.at(self.queue.submit(batch), self.host.resume)
 
     async def _run(self, daemon: Daemon, process: ProcessDisk) -> None:
         HOST.set(self.host)
