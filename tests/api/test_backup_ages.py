@@ -13,6 +13,7 @@ import trio
 from api.scheduling import add, held, serving, tags, until
 from api.simulated import MIB, simulated
 from api.test_schedule_offsite import NEVER, fake_engine
+from e2e.soak import slow
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
@@ -27,6 +28,9 @@ from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.kv import Put, Transaction
+
+pytestmark = slow
+
 
 HOUR, DAY = 3600, 86400
 FRIDAY = 1_799_971_200 + 2 * HOUR

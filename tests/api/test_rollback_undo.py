@@ -6,10 +6,13 @@ import pytest
 import trio
 
 from api.simulated import MIB, code_of, read, simulated
+from e2e.soak import slow
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.volume import crash_resync, mapping
+
+pytestmark = slow
 
 
 async def write(client, offset, data):

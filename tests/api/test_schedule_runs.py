@@ -8,6 +8,7 @@ import trio
 
 from api.scheduling import add, ended, held, keys_of_problems, serving, tags, until
 from api.simulated import MIB, simulated
+from e2e.soak import slow
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import history
 from sheepfs.api.backups.retention import Keep
@@ -15,6 +16,8 @@ from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.schedules import leases, manage, running, taking
 from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError
+
+pytestmark = slow
 
 
 @simulated

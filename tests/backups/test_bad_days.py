@@ -10,6 +10,7 @@ from api.scheduling import add, keys_of_problems
 
 from backups.in_memory import BLOCK, MemoryStore, restored
 from backups.sites import VM, change, send, sites
+from e2e.soak import slow
 from fakes.one_node import Site
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import losses, snapshots
@@ -27,6 +28,8 @@ from sheepfs.api.transfer.digests import MismatchError
 from sheepfs.core.errors import ConflictError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE, index_of
 from sheepfs.replication.object_reader import ObjectReader
+
+pytestmark = slow
 
 
 @pytest.fixture

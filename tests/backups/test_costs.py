@@ -11,6 +11,7 @@ from api.scheduling import add
 
 from backups.in_memory import BLOCK, restored
 from backups.sites import VM, sites
+from e2e.soak import slow
 from sheepfs.api.backups import repository as repositories
 from sheepfs.api.backups import sending, targets
 from sheepfs.api.backups.directory import DirectoryStore
@@ -20,6 +21,8 @@ from sheepfs.api.schedules import running, upkeep
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from storaged.replica.batched_reads import BatchedReads
+
+pytestmark = slow
 
 
 @pytest.fixture(autouse=True)

@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up
 from backups.sites import VM, send, sites
+from e2e.soak import slow
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.backups import checkpoints, pins, pruning, reading, restoring, sending
@@ -38,6 +39,9 @@ from sheepfs.core.errors import (
 from sheepfs.core.names import MAX_ATTRIBUTES_BYTES
 from sheepfs.core.records import OpenerRecord
 from sheepfs.metadata.trash_records import PARTIAL_KEEP_S
+
+pytestmark = slow
+
 
 PLACES = [n * SEGMENT_BYTES for n in range(4)]
 

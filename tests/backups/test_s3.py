@@ -13,12 +13,16 @@ from dataclasses import replace
 
 import pytest
 
+from e2e.soak import slow
 from fakes.s3_proxy import FULL, SLOW_DOWN, WAIT_S, Fault, Reply, S3Proxy, error, not_deleted
 from fakes.s3_server import ADMIN
 from sheepfs.api.backups.s3 import S3Store, resolve_access
 from sheepfs.api.backups.store import DeniedError, MissingError, S3Access
 from sheepfs.core.errors import ClosedError, NoSpaceError, SheepError, UnreachableError, UsageError
 from sheepfs.identity.authority import Authority
+
+pytestmark = slow
+
 
 DATA = bytes(range(256)) * 64
 

@@ -9,9 +9,12 @@ from random import Random
 
 import pytest
 
+from e2e.soak import slow
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.s3 import S3Store
 from sheepfs.api.backups.store import MissingError
+
+pytestmark = slow
 
 
 @pytest.fixture(params=["directory", "s3"])

@@ -11,7 +11,7 @@ from store import packs
 from store.helpers import copy, flush, open_store, put
 
 from conversion.serving import outcome, serving, started
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, gate_cases, slow
 from fakes.faulty_disk import BLOCK, SECTOR, FaultyDisk
 from sheepfs.core.errors import CorruptError, RecoveringError
 from sheepfs.core.geometry import data_object, make_layer, object_path
@@ -126,6 +126,7 @@ def offline(*disks):
     return Salvage([OfflineDirectory(Path(), disk, superblock.read(disk)) for disk in disks])
 
 
+@gate_cases("clean stop-zeros", "crash-EIO")
 @slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])

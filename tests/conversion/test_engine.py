@@ -14,7 +14,7 @@ from xxhash import xxh32_hexdigest
 from conversion.rig import SIZES, make, twin
 from conversion.serving import outcome, serving
 from conversion.test_model import Dying
-from e2e.soak import SOAK
+from e2e.soak import SOAK, slow
 from fakes.faulty_disk import UNFILLED, FaultyDisk
 from sheepfs.core.errors import CorruptError, NoSpaceError, RecoveringError, RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
@@ -155,6 +155,7 @@ async def test_an_accepted_base_excuses_its_heir_which_is_still_a_suspect():
         assert not (await node.engine.doubts(HEIR, b"")).damaged
 
 
+@slow
 @pytest.mark.parametrize("seed", range(10 if SOAK else 1))
 @pytest.mark.parametrize("action", ["accept", "create", "quarantine", "delete"])
 async def test_a_power_cut_leaves_a_suspect_as_it_was_or_as_it_became(action, seed):

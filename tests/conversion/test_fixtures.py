@@ -10,6 +10,7 @@ import trio
 from store.helpers import get, open_store, trust
 
 from conversion.serving import serving
+from e2e.soak import slow
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.stripes import is_pack
 from storaged.conversion.converter import Converter, _ask
@@ -21,6 +22,9 @@ from storaged.segments import store
 from storaged.segments.sizes import Sizes
 from storaged.store import superblock
 from storaged.store.disk import DiskHealth, FileDisk
+
+pytestmark = slow
+
 
 SIZES = Sizes(log=256, segment=4096, most_segments=8, pool=1024, reserve=0)
 ARCHIVES = [

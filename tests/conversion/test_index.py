@@ -17,6 +17,7 @@ from released.storaged.store.objects import ObjectStore
 from store.helpers import CLUSTER, DyingDisk, Killed, copy, flush, open_store, put
 
 from conversion.serving import serving, started
+from e2e.soak import slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import data_object, make_layer, map_object
 from sim.directories import copy_of
@@ -106,6 +107,7 @@ def test_files_that_came_and_went_are_noticed(disk: FaultyDisk) -> None:
     assert store.get(A) is not None
 
 
+@slow
 def test_wherever_the_power_fails_the_index_is_right(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index, "MAX_CHANGES", 2)
 

@@ -12,11 +12,15 @@ from segments.rig import block, oid
 from store.helpers import DyingDisk, Killed, commit, flush, open_store, put
 
 from conversion.rig import Converting, make, twin
+from e2e.soak import slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from storaged.conversion.inventory import END, SUSPECT, quarantine_name
 from storaged.segments.rows import NOTHING
+
+pytestmark = slow
+
 
 NUMBERS = 0, 1, 2, 600, 1023
 NAMES = [oid(serial) for serial in range(1, 7)]

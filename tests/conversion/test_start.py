@@ -36,6 +36,7 @@ def logged(disk, *writes):
     return store
 
 
+@slow
 @pytest.mark.parametrize("seed", range(100 if os.environ.get("SHEEPFS_SOAK") else 4))
 async def test_power_cuts_in_the_replay_lose_no_flush(seed):
     writes = (BASE, 1, noise(7)), (HEIR, 2, noise(8)), (HEIR, 900, noise(9))

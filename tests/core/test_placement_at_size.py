@@ -16,7 +16,7 @@ from random import Random
 
 import pytest
 
-from e2e.soak import always_or_in_soak
+from e2e.soak import always_or_in_soak, slow
 from sheepfs.core.placement import Candidate, place
 
 GROUPS_PER_NODE = 20
@@ -107,6 +107,7 @@ def least_moves(before: Rows, after: Rows, nodes: Mapping[int, Candidate]) -> in
     )
 
 
+@slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("size", always_or_in_soak(SIZES, [1000]))
 def test_loads_are_within_five_percent_of_the_weights_and_changes_move_little(

@@ -16,6 +16,14 @@ only_at_full_length = pytest.mark.full_length
 """Run only in a soak: for more seeds or a greater length of what another test does."""
 
 
+def gate_cases(*ids):
+    """Mark a parametrized test: the cases with these ids stay in the gate, the rest are `in_soak`.
+
+    An id is what pytest shows in brackets, so it can name one combination of several parameters.
+    """
+    return pytest.mark.gate_cases(*ids)
+
+
 def quick_or_slow(quick, more):
     """Return the values to parametrize with; `more` are `slow`."""
     return [*quick, *(pytest.param(value, marks=slow) for value in more)]

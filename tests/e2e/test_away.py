@@ -85,6 +85,7 @@ def test_fio_sees_no_error_while_a_daemon_is_killed_and_restarted(
     three.assert_replicas_agree(name)
 
 
+@in_soak
 def test_a_node_that_was_away_gets_what_changed_and_nothing_else(five: Mounted, soak: bool) -> None:
     cluster, number = five.cluster, 2
     path = five.create("calm", f"{OBJECTS * 4}M")

@@ -273,6 +273,7 @@ def test_a_backup_is_restored_and_axe_finds_no_fault(
             assert not faults, f"{view}, {scheme}: {json.dumps(faults, indent=1)}"
 
 
+@in_soak
 def test_news_come_by_themselves_and_disturb_nobody(visitor: Visitor, mounted: Mounted) -> None:
     mounted.cluster.sheepctl("vdi", "create", "one", "1G")
     visitor.open("/disks")

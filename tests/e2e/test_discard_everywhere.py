@@ -15,13 +15,13 @@ import pytest
 
 from e2e import slow_disk
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stored_copies import copies_in
 from e2e.test_full_disk import discard
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = slow
+pytestmark = in_soak
 
 BLOCK = b"\x07" * 4096
 STANDSTILL_S = 2.0

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
+from e2e.soak import slow
 from harness.prerequisites import needs
 
-pytestmark = needs("qemu-img", "qemu-io")
+pytestmark = [slow, needs("qemu-img", "qemu-io")]
 
 DISK = "images/100/vm-100-disk-0.raw"
 

@@ -170,6 +170,7 @@ def sectors_in(copy: Copy, step: int) -> list[int]:
     return [each for path, at in spots for each in sectors_of(copy.directory / path, at // BLOCK)]
 
 
+@in_soak
 def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(
     site: Site, tmp_path: Path, record_stall
 ) -> None:

@@ -15,6 +15,10 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
+from e2e.soak import slow
+
+pytestmark = slow
+
 
 SHA256 = {
     "vm1.raw": "8e9c54a359b8bc86e1e8080e04197259338f9e77fb854cd863ccae6cddc08765",

@@ -195,12 +195,6 @@ PAIRS = (
 MATRIX = [(long_cut(*pair, how),) for pair in PAIRS for how in ("both", "there", "back", "refused")]
 SAMPLE = [
     (Cut("client1", "etcd", "both", 0), Cut("leader", "follower", "there", 4)),
-    (long_cut("client1", "follower", "refused"),),
-    (long_cut("client1", "leader", "back"),),
-    (long_cut("leader", "follower", "refused"),),
-    (long_cut("follower", "etcd", "there"),),
-    (long_cut("leader", "etcd", "refused"),),
-    (long_cut("leader", "all", "back"),),
     (long_cut("client1", "all", "both"),),
 ]
 CUTS = always_or_in_soak(SAMPLE, [cuts for cuts in MATRIX if cuts not in SAMPLE])
@@ -354,7 +348,8 @@ def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
     mounted.assert_replicas_agree(name)
 
 
-@pytest.mark.parametrize("what", always_or_in_soak(["all"], ["etcd"]))
+@in_soak
+@pytest.mark.parametrize("what", ["all", "etcd"])
 def test_a_host_that_is_cut_off_keeps_its_disk_though_others_look_at_it(
     place: Partitioned, mounted: Mounted, what: str, record_stall
 ) -> None:

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.etcd_process import free_ports
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 REPOSITORY = Path(__file__).parents[2]
 DOCS = REPOSITORY / "docs"

@@ -8,14 +8,14 @@ from functools import partial
 import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import NameRecord, VdiRecord
 from sheepfs.metadata.etcd import Etcd
 
-pytestmark = slow
+pytestmark = in_soak
 
 LISTED_S = 1.0
 COUNT = 2000

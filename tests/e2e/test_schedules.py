@@ -150,6 +150,7 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
     ask(mounted, "schedule remove s")
 
 
+@in_soak
 def test_a_host_with_the_role_mount_freezes_its_guests_and_runs_no_schedule(
     mounted: Mounted, libvirt
 ) -> None:

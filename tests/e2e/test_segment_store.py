@@ -14,7 +14,7 @@ from segments.rig import MEDIUM, SMALL, audit, block, oid
 
 from e2e.power import LosableDisk, missing
 from e2e.running_store import segment_store
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, gate_cases, slow
 from sheepfs import poller
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -59,6 +59,7 @@ def write_until_cut(disk, least, *arguments):
         return max([flushed, *map(int, writer.stdout)])
 
 
+@gate_cases("ext4")
 def test_a_power_cut_leaves_a_state_since_the_last_flush(losable):
     story = Story(0)
     rig = story.rig
@@ -83,6 +84,7 @@ def take_all_room(path):
         os.fsync(file.fileno())
 
 
+@gate_cases("xfs")
 def test_a_file_system_without_a_free_block_takes_overwrites_a_replay_and_deletions(losable):
     sizes = MEDIUM._replace(log=512, pool=1024, segment=512)
     path, other, size = losable.path / "store", losable.path / "other", 64 * BLOCK_SIZE

@@ -9,7 +9,7 @@ import trio
 from cold.samples import noise, opened, packed
 
 from e2e.mounted_cluster import QuickCluster
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
@@ -23,7 +23,7 @@ from storaged.cold.pack_format import encode_shard, pool_of_pack
 from storaged.cold.shards import ShardName
 from storaged.store.format import cluster_hash
 
-pytestmark = pytest.mark.e2e
+pytestmark = [in_soak, pytest.mark.e2e]
 KEYS = Keys("default")
 
 
@@ -59,7 +59,6 @@ async def put_shard(found, name, data):
         await link.call(Op.SHARD_PUT, data, epoch=found.epoch, oid=name.pack, offset=name.slot)
 
 
-@slow
 def test_full_shards_are_rebuilt_and_moved(tmp_path):
     pack, payloads = opened(packed({n: noise(n) for n in range(BLOCKS_PER_OBJECT)}, "1+2"))
     pool = pool_of_pack(pack.id)

@@ -119,6 +119,7 @@ def full_disk(mounted: Mounted, soak: bool) -> Iterator[tuple[str, Path]]:
     mounted.cluster.sheepctl("vdi", "delete", "full-clone", "full", "--now", check=False)
 
 
+@in_soak
 def test_cp_and_sheep_cp_of_a_full_disk_share_its_data(
     mounted: Mounted, soak: bool, record_stall
 ) -> None:

@@ -25,7 +25,7 @@ from e2e.debian_hosts import System
 from e2e.guest import build_guest, control, missing_for_guest
 from e2e.mounted_cluster import run
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
-from e2e.soak import always_or_at_full_length, in_soak, slow
+from e2e.soak import always_or_at_full_length, in_soak
 from e2e.three_hosts import (
     GROUPS,
     NAMES,
@@ -199,7 +199,7 @@ def check_exports(system: System) -> None:
     assert json.loads(json.loads(newest)["keys"]["settings/exports"])["since"]
 
 
-@slow
+@in_soak
 def test_hosts_are_set_up_and_keep_all_commits_through_power_cycles(systems, steps):
     *storage, _, guests = systems
     found_cluster([*storage, guests], steps)

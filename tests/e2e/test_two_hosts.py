@@ -10,8 +10,12 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
+from e2e.soak import slow
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = slow
+
 
 HANDOVER = "user.sheepfs.handover"
 BLOCK = 4096

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs import __version__, kernels, version
 
@@ -70,6 +70,7 @@ def programs(tmp_path_factory):
     return install(wheel, tmp_path_factory.mktemp("installed"))
 
 
+@in_soak
 def test_without_a_compiler_the_twins_are_installed(tmp_path_factory):
     source, venv = copy_source(tmp_path_factory.mktemp("source")), tmp_path_factory.mktemp("twins")
     programs = install(source, venv, CC="false")

@@ -19,6 +19,23 @@ FIRST = (
 """Workers take whole files. The longest come first, so that all workers end together."""
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "gate_cases(*ids): all other cases belong to the soak")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector, name):
+    """Apply `gate_cases`. An unknown id is an error, or a renamed case would leave the gate."""
+    cases = yield
+    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("gate_cases")):
+        by_id = {case.callspec.id: case for case in cases}
+        if unknown := set(mark.args) - by_id.keys():
+            raise collector.CollectError(f"{name} has no case {sorted(unknown)}: {list(by_id)}")
+        for other in by_id.keys() - set(mark.args):
+            by_id[other].add_marker("soak")
+    return cases
+
+
 def pytest_itemcollected(item):
     if item.get_closest_marker("soak"):
         item.add_marker("slow")

@@ -7,7 +7,11 @@ import sys
 
 import pytest
 
+from e2e.soak import slow
 from sheepfs import kernels
+
+pytestmark = slow
+
 
 SOURCE = """
 #include <Python.h>

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from e2e.soak import slow
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.outliers import Comparison, Observation
 from sheepfs.core.records import AliveRecord, Patience
@@ -85,6 +86,7 @@ def test_nobody_is_found_sick_while_a_node_may_have_died(heard):
     assert not Cluster().hear(20, CUT, heard=heard)
 
 
+@slow
 def test_each_relapse_lengthens_the_probation():
     cluster = Cluster()
     for probation_s in 15, 60, 240, 300:

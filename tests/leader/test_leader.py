@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from e2e.soak import slow
 from fakes.changing_maps import map_in
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
@@ -388,6 +389,7 @@ async def test_a_killed_node_that_starts_again_joins_and_becomes_sync(
         assert all(set(g.sync) == {1, 2, 3} for g in cluster.map.pools[3])
 
 
+@slow
 @pytest.mark.parametrize("days", [-1, 1])
 async def test_a_node_is_given_up_after_its_time_whatever_clock_the_next_leader_has(
     autojump_clock: MockClock, days: int

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from e2e.soak import slow
 from leader.test_decision import EMPTY, alive, reports
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.features import FEATURES
@@ -146,6 +147,7 @@ class Model:
         assert self.flushed.issuperset(self.group.sync)
 
 
+@slow
 @pytest.mark.parametrize("copies", [2, 3, 5])
 def test_no_node_becomes_sync_without_every_flushed_write(copies):
     takeovers = 0

@@ -9,6 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from e2e.soak import slow
 from fakes.counting_etcd import CountingEtcd
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, NOW, put, remove, take_snapshot
@@ -78,6 +79,7 @@ async def _change(catalog: Catalog, etcd: FakeEtcd, rng: random.Random) -> None:
             await catalog.vdis.update(name, lambda r: dataclasses.replace(r, family=family))
 
 
+@slow
 @pytest.mark.parametrize("seed", range(25))
 async def test_whatever_others_change_is_seen(seed: int, autojump_clock: MockClock) -> None:
     rng = random.Random(seed)

@@ -14,12 +14,16 @@ from typing import Any
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.etcd_process import EtcdProcess
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.etcd import DEADLINE_S, Etcd
 from sheepfs.metadata.etcd_identity import SeparateError
 from sheepfs.metadata.history import WentBackError
+
+pytestmark = slow
+
 
 DEBIAN = "http://localhost:2380"
 """What a member advertises that nobody has told anything."""

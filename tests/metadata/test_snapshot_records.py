@@ -13,6 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from e2e.soak import slow
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, NOW, put, take_snapshot
 from sheepfs.core.errors import (
@@ -295,6 +296,7 @@ async def test_last_two_snapshots_deleted_at_the_same_time_set_the_name_free(
         await catalog.vdis.create(name, 0)
 
 
+@slow
 async def test_whatever_meets_the_end_of_a_vdi_a_name_is_kept_exactly_for_snapshots(
     fake_etcd: FakeEtcd, autojump_clock: MockClock
 ) -> None:

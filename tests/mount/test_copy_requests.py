@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
 from fakes.waiting import DEADLINE_S
@@ -55,6 +56,7 @@ def test_cp_of_a_full_file_shares_all_of_it(any_mount: MountProcess) -> None:
     mount.ok("cmp", "whole1.raw", "whole2.raw")
 
 
+@slow
 def test_a_full_file_above_4_gib_is_shared_from_end_to_end(any_mount: MountProcess) -> None:
     mount = any_mount
     size = (9 << 30) + 5 * MIB

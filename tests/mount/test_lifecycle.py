@@ -16,8 +16,12 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.mount_process import TESTS, TIMEOUT_S, MountProcess, environment, mounted
 from harness.scratch import SCRATCH
+
+pytestmark = slow
+
 
 PROGRAM = [sys.executable, str(TESTS / "fakes" / "memory_mount.py")]
 

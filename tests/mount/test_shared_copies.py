@@ -11,10 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = slow
+
 
 MIB = 1 << 20
 OBJECT = 4 * MIB

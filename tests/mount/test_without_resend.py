@@ -11,7 +11,10 @@ import time
 
 import pytest
 
+from e2e.soak import slow
 from fakes.mount_process import TIMEOUT_S, MountProcess
+
+pytestmark = slow
 
 
 def start(mount: MountProcess, *options: str, **variables: str) -> None:

@@ -16,6 +16,7 @@ from segments.model import Story
 from segments.rig import block, oid, walk
 from store.helpers import Killed, flush, open_store, put
 
+from e2e.soak import slow
 from fakes.faulty_disk import FaultyDisk
 from offline.engines import node_at, spoil
 from offline.rescuing import salvage_of
@@ -34,6 +35,9 @@ from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
 from storaged.segments.rows import NOTHING, Block, Write
 from storaged.store import superblock
 from storaged.store.format import block_sum
+
+pytestmark = slow
+
 
 BASE, HEIR, LATE = oid(1), oid(2), oid(3)
 SMALL = [oid(4, index) for index in range(1, 100)]

@@ -11,6 +11,7 @@ import pytest
 from cold.samples import MIXED, image
 from conversion.serving import serving
 
+from e2e.soak import slow
 from offline.packed_directories import BASE, HEIR, MAP, PACK, PG, SNAPSHOT_MAP, WRITTEN, shards_of
 from sheepctl.__main__ import main
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
@@ -18,6 +19,9 @@ from storaged.cold.shards import ShardName
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.packed import Fetched, PacksNeededError
+
+pytestmark = slow
+
 
 NAME = f"{PACK:016x}"
 INHERITED = sorted(MIXED.keys() - WRITTEN.keys())

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.snapshot_taker import KEYS
 from releases import FIRST, RELEASES, unpack
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
@@ -17,6 +18,9 @@ from sheepfs.core.record_format import Record
 from storaged.leader.decision import decide
 from storaged.membership.membership import Announcer, ensure_config, register
 from storaged.membership.unmounted import note_place
+
+pytestmark = slow
+
 
 ROOT = Path(__file__).parents[2]
 REFUSED_BY_FIRST = {

@@ -11,6 +11,7 @@ import pytest
 import trio
 from replication.page_cache import evict
 
+from e2e.soak import slow
 from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
@@ -74,6 +75,7 @@ def source(cluster: StaticCluster, mount: StaticMount) -> Any:
     return cluster.nodes[link.node]
 
 
+@slow
 @pytest.mark.parametrize("state", ["cached", "cold", "partly cold", "inherited"])
 def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, state: str) -> None:
     async def main() -> None:

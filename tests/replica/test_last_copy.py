@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
 from replica.one_object import BLOCK, OID, V, change, joined, read, repair
@@ -57,6 +58,7 @@ async def assert_lost(cluster: StaticCluster, *numbers: int) -> None:
             read(cluster, number, OID, 1)
 
 
+@slow
 @pytest.mark.parametrize(
     "disks",
     [{1: ROTTEN}, {1: ROTTEN, 2: NEW}, {1: bytes(BLOCK)}, {2: ROTTEN, 3: ROTTEN}],

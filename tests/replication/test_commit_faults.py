@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from volume.cached_writes import BLOCK, burst, written_once
 
+from e2e.soak import slow
 from fakes.waiting import wait_until
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
@@ -19,6 +20,7 @@ def no_timed_flush(monkeypatch):
     monkeypatch.setattr("storaged.replica.segment_flushing.TICK_S", 3600)
 
 
+@slow
 @pytest.mark.parametrize("fault", ["busy", "stale", "held", "link"])
 @pytest.mark.parametrize("row", ["overwrite", "creation", "page"])
 async def test_a_row_that_one_member_misses_is_durable_after_the_flush(tmp_path, row, fault):

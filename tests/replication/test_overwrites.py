@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from volume.cached_writes import BLOCK, burst, held_up, written_once
 
+from e2e.soak import slow
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
 from fakes.waiting import wait_until
@@ -84,6 +85,7 @@ async def test_a_batch_is_acknowledged_only_as_far_as_the_cache_allows(tmp_path:
         assert codes == [0] * count
 
 
+@slow
 @pytest.mark.parametrize(
     ("change", "status"),
     [

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from e2e.soak import SOAK
+from e2e.soak import SOAK, slow
 from segments.rig import MEDIUM, PACK, Rig, block, oid
 from sheepfs.core.geometry import layer_of
 from storaged.replica.segment_sharing import _to_packs
@@ -45,6 +45,7 @@ def pack(rig, name):
         rig.store.kin.note(each)
 
 
+@slow
 @pytest.mark.parametrize(("make", "most"), [(hourly, 8760), (cloned, 2000)])
 def test_a_pack_takes_a_bounded_number_of_lookups(make, most, monkeypatch):
     rig, count, get, lookups = Rig(MEDIUM), most if SOAK else 300, Index.get, []

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from e2e.soak import slow
 from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, block, oid, walk
 from sheepfs.core.errors import NoSpaceError
@@ -160,6 +161,7 @@ def test_crashes_leave_no_room_behind():
     assert sum(len(rig.disk.blocks_of(path)) - 4 for path in paths) == 60 + SMALL.pool
 
 
+@slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_tree_keeps_within_its_reserved_pages_and_shrinks_again(seed):
     rng, files = random.Random(seed), Files(FaultyDisk(), DiskHealth(), 1 << 20)

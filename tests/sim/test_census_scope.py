@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.core import heartbeat
 from sim.packed_cluster import GROUP, told
 from sim.world import down
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_search import up_nodes
 
-pytestmark = pytest.mark.usefixtures("final_drops")
+pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ from dataclasses import asdict
 import pytest
 import trio
 
-from e2e.soak import SOAK, in_soak, slow
+from e2e.soak import SOAK, gate_cases, in_soak, slow
 from sheepctl.commands.node import print_nodes
 from sheepfs.api.nodes import node_statuses
 from sheepfs.callbacks import completion, read_bytes
@@ -159,6 +159,7 @@ def test_a_node_that_first_writes_make_slow_is_not_taken_out(conversions):
     tell(story, groups=2, as_it_is=True)
 
 
+@gate_cases("1-log", "3-segments/0")
 @pytest.mark.parametrize("path", ["log", "segments/0"])
 @pytest.mark.parametrize("down", [1, 3])
 def test_peers_make_up_for_a_file_that_is_lost_during_a_conversion(conversions, path, down):

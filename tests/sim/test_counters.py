@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.birth import Birth
 from sheepfs.core.counters import COUNTERS, WIDEN_AT
@@ -17,6 +18,9 @@ from sheepfs.volume import generations
 from sheepfs.volume.capture import capture
 from sim.packed_cluster import BLOCKS, DISK, noise, told, with_packs
 from storaged.leader import counter_watch
+
+pytestmark = slow
+
 
 TIB = 1 << 40
 

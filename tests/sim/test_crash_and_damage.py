@@ -8,7 +8,7 @@ import pytest
 import trio
 from backups.in_memory import MemoryStore
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.backups import restoring, sending
 from sheepfs.api.backups.repository import Repository
@@ -51,6 +51,7 @@ def lose_write(node, before):
     node.disk.replace_block(path, offset // BLOCK, Drive(before).read(oldest(node)))
 
 
+@gate_cases("stale-2-2", "missing-2-1")
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
 @pytest.mark.parametrize("loss", ["stale", "missing"])
 @pytest.mark.usefixtures("current_maps")

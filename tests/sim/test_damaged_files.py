@@ -6,7 +6,7 @@ import pytest
 import trio
 from store.helpers import open_store
 
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.damage import accept_outdated
 from sheepfs.callbacks import completion, read_bytes
@@ -68,6 +68,7 @@ def test_a_stale_file_with_a_current_log_is_outvoted():
     told(story, 3)
 
 
+@gate_cases("lazy-stopped file-2-1", "lazy-log-2-2")
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
 @pytest.mark.parametrize("loss", ["stopped file", "log"])
 def test_lost_flushes_that_no_node_has_are_errors_until_accepted(conversions, loss, copies, hit):

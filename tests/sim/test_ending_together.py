@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 import trio
 
+from e2e.soak import gate_cases
 from fakes.drive import Drive
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
@@ -16,6 +17,7 @@ from sim.stories import MIB, change, tell
 from sim.world import World
 
 
+@gate_cases("at once-3", "in turn-2")
 @pytest.mark.parametrize("copies", [1, 2, 3])
 @pytest.mark.parametrize("gap_s", [0.0, 0.4], ids=["at once", "in turn"])
 def test_daemons_that_stop_in_good_order_lose_nothing(copies: int, gap_s: float) -> None:

@@ -5,12 +5,16 @@ import errno
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sim.stories import MIB, change, tell, write
 from sim.world import down
 from storaged.leader.relief import Relief
 from storaged.store import superblock
 from storaged.store.reserve import SpaceGuard
+
+pytestmark = slow
+
 
 RESERVE = 1 << 30
 BLOCK = 4096

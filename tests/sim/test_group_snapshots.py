@@ -19,6 +19,9 @@ from sheepfs.volume.volume import Volume
 from sim.stories import MIB, write
 from sim.two_hosts import Two, tell_two
 
+pytestmark = slow
+
+
 GROUPS = 6
 
 
@@ -86,7 +89,6 @@ def test_snapshots_of_a_group_are_of_one_moment() -> None:
     tell_machine(take_groups)
 
 
-@slow
 @pytest.mark.planted
 def test_snapshots_that_do_not_wait_for_each_other_are_found_out(
     monkeypatch: pytest.MonkeyPatch,

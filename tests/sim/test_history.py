@@ -9,7 +9,7 @@ from unittest.mock import ANY
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
@@ -69,6 +69,7 @@ async def resume_from_stale(world, cluster, count=1, how="kill"):
     return stale, good
 
 
+@gate_cases("2-1-stop in turn", "3-2-kill")
 @pytest.mark.parametrize(
     ("nodes", "count", "how"),
     [(2, 1, "kill"), (2, 1, "stop in turn"), (3, 1, "kill"), (3, 2, "kill"), (5, 3, "kill")],
@@ -88,6 +89,7 @@ def test_a_holder_that_read_stale_data_is_fenced_and_the_newer_copy_wins(nodes, 
     tell(story, groups=2, nodes=nodes, as_it_is=True)
 
 
+@gate_cases("kill-meanwhile-True", "leave-later-False")
 @pytest.mark.parametrize("is_stale", [True, False])
 @pytest.mark.parametrize(("how", "returns"), [("kill", "meanwhile"), ("leave", "later")])
 def test_the_next_process_of_a_mount_knows_what_was_read(how, returns, is_stale):

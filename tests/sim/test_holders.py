@@ -128,6 +128,7 @@ def test_a_vm_goes_on_after_its_host_was_cut_off_for_a_minute(how: str) -> None:
     tell_two(story, idle=True)
 
 
+@slow
 def test_a_vm_without_etcd_keeps_its_disk_though_all_daemons_were_restarted() -> None:
     async def story(two: Two) -> None:
         for node in two.world.nodes:

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.cluster.holder_requests import ANSWER_POLL_S, HAND_OVER, RequestServer, ask_to_release
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import copies_of
@@ -286,6 +286,7 @@ def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypa
         assert set(map(copies_of, entries.values())) == {2}
 
 
+@gate_cases("False-8-True", "True-25-False")
 @pytest.mark.parametrize(("away_s", "silent"), [(2, False), (8, True), (25, False)])
 @pytest.mark.parametrize("is_held", [False, True])
 def test_a_first_write_waits_out_a_short_outage_of_etcd(is_held, away_s, silent):

@@ -11,7 +11,7 @@ import pytest
 import trio
 from backups.in_memory import MemoryStore
 
-from e2e.soak import in_soak, slow
+from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
 from sheepfs.api import nodes
 from sheepfs.api.analysis.health import assess
@@ -293,6 +293,7 @@ async def backed_up(cold):
     return partial(restoring.update, client, repository, done.point)
 
 
+@gate_cases("pack-False", "map-rot-True")
 @pytest.mark.parametrize("is_changed", [False, True])
 @kinds("missing", "pack", "map-rot")
 def test_a_restore_repairs_damage_that_nobody_has_noticed(kind, is_changed):

@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.cluster import rewriting
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.core.errors import SheepError, UnreachableError
@@ -169,6 +169,7 @@ def test_a_kill_as_the_error_is_forgotten_does_not_hide_it(monkeypatch) -> None:
     on_two_hosts(story)
 
 
+@gate_cases("False-free", "True-releasing")
 @pytest.mark.parametrize("arrives", [None, Disk.RELEASING, Disk.FREE])
 @pytest.mark.parametrize("has_lost", [False, True])
 def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
@@ -214,6 +215,7 @@ def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
     on_two_hosts(story)
 
 
+@gate_cases("False-0.05-leave", "True-0.01-kill")
 @pytest.mark.parametrize("how", ["kill", "leave"])
 @pytest.mark.parametrize("after_s", [0.002, 0.01, 0.05, 1, 7])
 @pytest.mark.parametrize("is_whole", [False, True])
@@ -240,6 +242,7 @@ def test_a_second_restart(how, after_s, is_whole) -> None:
     on_two_hosts(story)
 
 
+@gate_cases("0.004", "0.02")
 @pytest.mark.parametrize("after_s", [0, 0.002, 0.004, 0.006, 0.008, 0.012, 0.02, 0.05])
 def test_a_loss_during_the_start(after_s) -> None:
     async def story(mount, _other, _tool) -> None:
@@ -273,6 +276,7 @@ def test_a_kill_at_the_end_of_a_failed_release(monkeypatch) -> None:
     on_two_hosts(story)
 
 
+@gate_cases("0.0005-kill", "2-leave")
 @pytest.mark.parametrize("how", ["kill", "leave"])
 @pytest.mark.parametrize("after_s", [0.0005, 2])
 def test_an_fsync_behind_a_stalled_release_succeeds_if_nothing_is_lost(how, after_s) -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sim.kernel import BACKING
@@ -85,6 +85,7 @@ def test_files_locks_and_unanswered_requests_outlive_the_process(how) -> None:
         await a.unmount()
 
 
+@gate_cases("kill-delete", "leave-snapshot")
 @pytest.mark.parametrize(
     ("how", "meanwhile"),
     [("kill", "idle"), ("kill", "read"), ("kill", "snapshot"), ("kill", "delete"),
@@ -181,6 +182,7 @@ def test_a_reader_of_a_crashed_disk_is_a_reader_after_a_restart(how, flags) -> N
 # -- a fence is final -----------------------------------------------------------------------------
 
 
+@gate_cases("True-kill", "False-write")
 @pytest.mark.parametrize("then", ["lock", "write", "kill", "leave"])
 @pytest.mark.parametrize("has_noticed", [True, False])
 def test_a_file_that_lost_its_disk_fails_for_good_and_new_ones_work(then, has_noticed) -> None:
@@ -209,6 +211,7 @@ def test_a_file_that_lost_its_disk_fails_for_good_and_new_ones_work(then, has_no
         assert await new.read(BLOCK - 1, 2) == b"bm"
 
 
+@gate_cases("force-shared with a snapshot", "a writer, while it has no etcd-a hole")
 @pytest.mark.parametrize("offset", [0, 8 * MIB], ids=["shared with a snapshot", "a hole"])
 @pytest.mark.parametrize("by", ["force", "a writer, while it has no etcd"])
 def test_a_file_that_lost_its_disk_reads_nothing_stale(offset, by) -> None:
@@ -282,6 +285,7 @@ def test_any_file_sees_what_was_flushed_before_it_was_opened() -> None:
 # -- locks and open files count on all hosts ------------------------------------------------------
 
 
+@gate_cases("a late restart", "an outage of etcd")
 @pytest.mark.parametrize("after", ["nothing", "a restart", "a late restart", "an outage of etcd"])
 def test_the_lock_of_a_backing_file_keeps_writers_on_other_hosts_out(after) -> None:
     @on_two_hosts
@@ -327,6 +331,7 @@ def test_of_a_writer_and_a_backing_file_that_lock_at_once_at_most_one_wins() -> 
                 await winners.pop().unlock()
 
 
+@gate_cases("an unlock", "a late restart")
 @pytest.mark.parametrize("after", ["nothing", "an unlock", "a restart", "a late restart"])
 def test_a_disk_that_is_open_for_writing_is_neither_rolled_back_nor_deleted(after) -> None:
     @on_two_hosts
@@ -350,6 +355,7 @@ def test_a_disk_that_is_open_for_writing_is_neither_rolled_back_nor_deleted(afte
         await delete_vdi(tool.catalog, DISK)
 
 
+@gate_cases("True-elsewhere", "False-here")
 @pytest.mark.parametrize("where", ["here", "elsewhere"])
 @pytest.mark.parametrize("is_locked", [True, False])
 def test_an_unlinked_disk_works_until_the_last_close(where, is_locked) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from e2e.soak import in_soak
+from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
@@ -20,7 +20,7 @@ from storaged.segments.record import Record
 from storaged.segments.rows import NOTHING, Block, Patch, Write
 from storaged.segments.state import State
 
-pytestmark = pytest.mark.usefixtures("final_drops")
+pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
 
 def member(serial):
@@ -85,6 +85,7 @@ def test_a_new_drive_shares_packs_and_unpacks_as_its_peers_do():
     with_packs(story)
 
 
+@gate_cases("0-recovery", "3-adoption")
 @pytest.mark.parametrize("way", ["recovery", "adoption"])
 @pytest.mark.parametrize("kept", [0, 3, pytest.param(300, marks=in_soak)])
 def test_blocks_of_over_255_layers_stay_shared(way, kept):

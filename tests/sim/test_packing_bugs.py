@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sim import test_packing_races as races
 from sim import test_packing_stories as stories
 from sim.planted import planted
@@ -85,6 +85,7 @@ TOLD = {
 
 
 @slow
+@gate_cases("shard_not_synced", "census_once")
 @pytest.mark.parametrize("bug", IN_PACKS)
 def test_a_planted_bug_is_found_by_its_story(bug):
     story, reason = TOLD[bug]

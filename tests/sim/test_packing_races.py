@@ -11,6 +11,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -27,7 +28,7 @@ from storaged.recovery.recovery import Recovery
 from storaged.replica.local import Local
 from storaged.segments.store import SegmentStore
 
-pytestmark = pytest.mark.usefixtures("final_drops")
+pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
 SECTOR = 512
 

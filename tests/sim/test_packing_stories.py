@@ -9,6 +9,7 @@ from random import Random
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import OperationError, read_bytes
@@ -28,7 +29,7 @@ from storaged.cold.tiering import Tiering
 from storaged.recovery.recovery import Recovery
 from storaged.replica import diskwork
 
-pytestmark = pytest.mark.usefixtures("final_drops")
+pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
 HEADER_BLOCKS = 3
 """Of each shard. Packs are tiny here, so they would outweigh the data."""

@@ -3,11 +3,14 @@
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs, within
 from storaged.store.patch import Difference, PatchBuilder
+
+pytestmark = slow
 
 
 async def pack_and_wait_a_day(cold):

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import OperationError, completion, read_bytes
@@ -61,6 +61,7 @@ def spoil(node, before, loss):
             drive.lose(oid)
 
 
+@gate_cases("2-kill-snapshot", "3-stop in turn-truncated")
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
 @pytest.mark.parametrize(
     ("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop in turn")]

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import in_soak, slow
+from e2e.soak import gate_cases, in_soak, slow
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.clustermap import NodeState
 from sheepfs.net import epoch_checks, fencing
@@ -73,6 +73,7 @@ def unnoticed(monkeypatch):
     monkeypatch.setattr(Router, "_poll_map", lambda self: trio.sleep_forever())
 
 
+@gate_cases("free-0", "held-8388608")
 @pytest.mark.parametrize(
     ("disk", "offset"), [("free", 0), ("free", HOLE), ("held", 0), ("held", HOLE), ("empty", 0)]
 )
@@ -93,6 +94,7 @@ def test_a_reader_whose_cable_is_pulled_waits_and_says_why(disk, offset) -> None
     on_two_hosts(story)
 
 
+@gate_cases("file without etcd", "snapshot")
 @pytest.mark.usefixtures("unnoticed")
 @pytest.mark.parametrize("what", ["file", "file without etcd", "snapshot", "export"])
 def test_a_reader_with_an_old_map_passes_the_node_over(what) -> None:

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.api import cold_pools, nodes
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.shard_check import check_shards
@@ -178,6 +178,7 @@ async def test_a_moved_shard_stays_until_its_successor_is_verified(world, cold):
     await shards.until_whole()
 
 
+@gate_cases("True-swapped", "False-quarantine")
 @pytest.mark.parametrize("where", ["swapped", "outside", "quarantine"])
 @pytest.mark.parametrize("is_read", [True, False])
 def test_shards_are_found_wherever_they_lie(where, is_read, monkeypatch):

@@ -3,11 +3,14 @@
 import trio
 from offline.rescuing import salvage_of
 
+from e2e.soak import slow
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import QuarantineRecord
 from sim.full_drives import RESERVE, fill
 from sim.packed_cluster import DISK, POOL, noise, told
 from storaged.cold.shard_quarantine import ROOT
+
+pytestmark = slow
 
 
 def quarantined(world):

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
@@ -208,6 +208,7 @@ def test_a_node_that_missed_deletions_multiplies_nothing(hours):
     with_packs(story)
 
 
+@gate_cases("False-True", "True-False")
 @pytest.mark.parametrize("is_deleted", [False, True])
 @pytest.mark.parametrize("is_gone", [False, True])
 def test_one_repair_serves_all_clones(is_deleted, is_gone):

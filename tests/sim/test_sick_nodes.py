@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from e2e.soak import always_or_in_soak, in_soak, slow
+from e2e.soak import always_or_in_soak, gate_cases, in_soak, slow
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.outliers import SILENT_S
@@ -35,6 +35,7 @@ LONGEST_WAIT_S = 6.0
 LAYOUTS = [("leader", 3), ("follower", 3), ("follower", 5)]
 
 
+@gate_cases("slow disk-leader-3", "small packets from the mount-follower-3")
 @pytest.mark.parametrize(
     ("fault", "role", "nodes"),
     [
@@ -61,6 +62,7 @@ def test_a_sick_node_is_out_until_it_is_well(fault, role, nodes):
     with_vm(story, nodes)
 
 
+@gate_cases("slow_s-0.3-leader", "loss-0.25-follower")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize(("table", "value"), [("slow_s", 0.3), ("loss", 0.25)])
 def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table, value, role):
@@ -203,6 +205,7 @@ def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
     with_vm(story)
 
 
+@gate_cases("pause-leader", "slow disk-follower")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("spell", ["pause", "slow disk", "slow link"])
 def test_a_short_spell_takes_no_node_out(spell, role):

@@ -22,6 +22,9 @@ from sim.stories import MIB, assert_found, change, is_joining, tell, write
 from sim.world import World
 from storaged.replica.requests import Requests
 
+pytestmark = slow
+
+
 OBJECTS = 8
 
 
@@ -36,7 +39,6 @@ async def trim(cluster: Cluster, volume: Volume) -> None:
     await volume.close()
 
 
-@slow
 @pytest.mark.parametrize("free", [delete, trim])
 def test_what_was_freed_while_a_node_was_down_is_freed_there_too(
     free: Callable[[Cluster, Volume], Awaitable[None]],

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive, answer
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.health import check_consistency
@@ -135,6 +135,7 @@ def test_strays_do_not_expire_by_a_stale_map(monkeypatch):
     tell(story, groups=8, as_it_is=True)
 
 
+@gate_cases("quarantined-frozen", "overruled-open")
 @pytest.mark.parametrize("is_frozen", [True, False], ids=["frozen", "open"])
 @pytest.mark.parametrize("keep", ["quarantined", "overruled"])
 def test_a_map_in_quarantine_keeps_what_it_names(keep, is_frozen, monkeypatch):

@@ -228,6 +228,7 @@ def test_reclaim_takes_nothing_that_a_snapshot_took_over_while_it_read(
     tell(story)
 
 
+@slow
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
 def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(name: str) -> None:
     """One of them leads."""
@@ -428,6 +429,7 @@ def test_what_is_shared_but_not_stored_is_given_back(monkeypatch: pytest.MonkeyP
     tell(story)
 
 
+@slow
 def test_a_vm_that_restarts_while_another_host_takes_snapshots_keeps_its_disk() -> None:
     async def story(world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)

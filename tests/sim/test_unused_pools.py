@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.api import cold_deletion, cold_pools, nodes
 from sheepfs.api.analysis.health import assess
 from sheepfs.api.cold_deletion import delete_pool
@@ -21,6 +22,9 @@ from sim.stories import MIB
 from sim.world import down
 from storaged.cold.shard_client import ShardClient
 from storaged.leader.leader import Leader
+
+pytestmark = slow
+
 
 NAME = str(POOL)
 SCRATCH = "scratch.raw"

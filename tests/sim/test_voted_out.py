@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from e2e.soak import in_soak
+from e2e.soak import in_soak, slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
@@ -30,6 +30,8 @@ from sim.stories import (
 )
 from sim.world import SimNode, World, down
 from storaged import server
+
+pytestmark = slow
 
 
 @asynccontextmanager

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.counting_etcd import CountingEtcd
 from fakes.snapshot_taker import KEYS
 from sheepfs.core.geometry import make_layer
@@ -184,6 +185,7 @@ async def test_a_stream_of_snapshots_does_not_hold_it_up(any_etcd, autojump_cloc
     assert family.objects == family.named()
 
 
+@slow
 @pytest.mark.parametrize(
     ("seed", "any_etcd"),
     list(enumerate(["history"] * 12 + ["no history"] * 3)),

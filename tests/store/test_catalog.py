@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from e2e.soak import slow
 from sheepfs.core.geometry import FIRST_WIDE, data_object, make_layer, map_object
 from storaged.store import object_catalog
 from storaged.store.disk import DiskHealth
@@ -47,6 +48,7 @@ def test_objects_that_nobody_uses_are_put_away_and_others_stay_what_they_are(mon
     assert catalog.get(BASE) is None
 
 
+@slow
 def test_an_object_at_rest_takes_little_memory() -> None:
     count = 100_000
     oids = array("Q", range(BASE, BASE + count))

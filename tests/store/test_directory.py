@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from conversion.serving import serving, started
 
+from e2e.soak import slow
 from fakes.drive import answer
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, UsageError, WrongClusterError
@@ -85,6 +86,7 @@ def test_a_directory_keeps_its_node_and_loses_its_leftovers(tmp_path):
     assert not (tmp_path / "tmp/junk").exists()
 
 
+@slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_power_cut_while_a_store_is_made_leaves_one_that_can_be_made(seed):
     for cut in count():

@@ -10,7 +10,7 @@ from conversion.serving import serving, started
 from conversion.test_engine import pull
 from segments.rig import oid
 
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, gate_cases, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -129,6 +129,7 @@ async def crashed():
     return disk
 
 
+@gate_cases("ENOSPC", "EIO")
 @pytest.mark.parametrize("name", ERRNOS)
 def test_an_errno_has_exactly_one_class(name):
     error = disk_error(OSError(getattr(errno, name), name), "a call")

@@ -10,6 +10,7 @@ import pytest
 from conversion.serving import serving, started
 
 from e2e.power import missing
+from e2e.soak import slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
@@ -39,6 +40,7 @@ async def check(disk):
         assert node.store.directory.tokens()[1] == 5
 
 
+@slow
 @pytest.mark.parametrize(("clean", "copies_on_write"), [(True, False), (False, True)])
 async def test_power_may_fail_at_each_step_of_a_start_on_a_full_disk(clean, copies_on_write):
     for step in count():

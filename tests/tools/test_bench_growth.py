@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import bench_growth
+from e2e.soak import in_soak
 
 
+@in_soak
 def test_it_starts_with_all_the_objects_that_it_made(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks import bench_programs
+from e2e.soak import slow
 from harness.prerequisites import needs
 
 
+@slow
 @needs("fio")
 def test_jobs_measure_and_leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_programs, "GIB", 16 << 20)

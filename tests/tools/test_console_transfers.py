@@ -14,11 +14,15 @@ import pytest
 import trio
 
 from console.uploads import SILENT_S
+from e2e.soak import slow
 from fakes.browser import Browser
 from fakes.memory_console import MemoryConsole, memory_console
 from fakes.one_node import Site, one_node
 from fakes.waiting import wait_until
 from sheepfs.api import console_users as users
+
+pytestmark = slow
+
 
 MIB = 1 << 20
 IMAGE = b"begin" + bytes(9 * MIB) + b"end" * 1000

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from e2e.soak import slow
 from ebs.actions import EC2, Action
 from ebs.resources import GIB
 from fakes.aws_client import KEY, AwsClient
@@ -22,6 +23,8 @@ from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LockRecord, Purpose
 from sheepfs.volume.volume import Volume
 from tools.ebs_shop import READER, ZONE, Shop, in_shop
+
+pytestmark = slow
 
 
 def test_a_volume_is_made_listed_grown_and_deleted() -> None:

@@ -8,12 +8,16 @@ from dataclasses import replace
 import pytest
 import trio
 
+from e2e.soak import slow
 from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError
 from ebs.local_machines import LocalMachines
 from fakes.memory_host import VM1, MemoryHost
 from sheepfs.core.errors import RetryableError
 from sim.two_hosts import Two, tell_two
+
+pytestmark = slow
+
 
 ANSWERED_S = 32.0
 

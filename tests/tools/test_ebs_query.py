@@ -13,7 +13,7 @@ from botocore.exceptions import ClientError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from ebs.actions import EC2, STS
 from ebs.api_errors import ApiError, Reply, refusal
 from ebs.model import Shape, load
@@ -69,6 +69,7 @@ def as_read(value: Any) -> Any:
     return datetime.fromtimestamp(value, UTC) if isinstance(value, float) else value
 
 
+@slow
 @pytest.mark.parametrize("action", EC2)
 @given(data=st.data())
 def test_what_botocore_writes_is_read(action: str, data: st.DataObject) -> None:
@@ -79,6 +80,7 @@ def test_what_botocore_writes_is_read(action: str, data: st.DataObject) -> None:
     assert parse(form, MODEL.operations[action].input) == parameters
 
 
+@gate_cases("DescribeVolumes", "CreateSnapshots")
 @slow
 @pytest.mark.parametrize("action", EC2)
 @given(data=st.data())

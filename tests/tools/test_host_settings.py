@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from sheepctl.__main__ import main
 from sheepfs import __version__, service
 from sheepfs.core.errors import UsageError
@@ -71,6 +72,7 @@ def test_sheepctl_and_the_mount_go_by_it(
     assert "nonsense" in capsys.readouterr().err
 
 
+@slow
 @pytest.mark.parametrize(
     ("program", "module"),
     [

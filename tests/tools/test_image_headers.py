@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from e2e.soak import slow
 from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.image_formats import Extent, ImageError
 from sheepfs.api.transfer.image_headers import check_image
@@ -59,6 +60,7 @@ def test_a_real_image_is_recognised_and_passes(image):
     check(kind, data)
 
 
+@slow
 @seeded
 @given(st.data())
 def test_every_proper_prefix_of_an_image_is_truncated(image, draw):
@@ -69,6 +71,7 @@ def test_every_proper_prefix_of_an_image_is_truncated(image, draw):
         check(kind, data, end - cut)
 
 
+@slow
 @seeded
 @given(st.lists(st.tuples(st.integers(0, 100) | st.integers(0, 600), st.binary(max_size=8))))
 def test_a_damaged_header_passes_or_is_refused_in_one_short_line(image, changes):

@@ -17,7 +17,7 @@ import pytest
 import trio
 import trio.testing
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
 from sheepfs.api.transfer import archives, compression, files
@@ -28,7 +28,10 @@ from sheepfs.feedback import SHOW_NOTE
 from sheepfs.volume.volume import Volume
 
 PROGRAMS = ("qemu-img", "qemu-nbd", "gzip", "xz", "bzip2", "zstd", "lz4", "tar", "zip")
-pytestmark = pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {PROGRAMS}")
+pytestmark = [
+    slow,
+    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {PROGRAMS}"),
+]
 MIB = 1 << 20
 DISK = b"".join(
     (
@@ -173,7 +176,7 @@ async def refusal(how, path, site=None, **options):
     return text
 
 
-@slow
+@gate_cases("d.qcow2.xz", "vm.ova")
 @pytest.mark.parametrize("file", IMAGES)
 async def test_an_image_is_imported_whole_or_not_at_all(make, file):
     path = make(file, IMAGES[file])
@@ -255,12 +258,13 @@ REFUSED = {
 }  # fmt: skip
 
 
-@slow
-@both_ways
 @pytest.mark.parametrize("file", REFUSED)
-async def test_what_is_no_whole_disk_is_refused_with_the_cause(make, how, file):
+async def test_what_is_no_whole_disk_is_refused_with_the_cause(make, file):
     recipe, cause = REFUSED[file]
-    assert cause in await refusal(how, make(file, recipe))
+    path = make(file, recipe)
+    async with without_leaks() as site:
+        for how in (from_file, from_stream):
+            assert cause in await refusal(how, path, site)
 
 
 async def test_a_descriptor_reads_no_other_disk_in_its_folder(make):
@@ -268,6 +272,7 @@ async def test_a_descriptor_reads_no_other_disk_in_its_folder(make):
     assert "must be named like w-flat.vmdk" in await refusal(from_file, path)
 
 
+@gate_cases("tar czf-from_stream", "zip -q-from_file")
 @both_ways
 @pytest.mark.parametrize("pack", ["tar cf", "tar czf", "zip -q"])
 async def test_one_of_several_disks_is_chosen_by_name(make, how, pack):
@@ -282,6 +287,7 @@ async def test_one_of_several_disks_is_chosen_by_name(make, how, pack):
     assert await imported(how, outer, member="two.bin/vm/b.qcow2") == DISK
 
 
+@gate_cases("d.qcow2-from_file", "d.img.gz-from_stream")
 @both_ways
 @pytest.mark.parametrize("file", ["d.qcow2", "d.img.gz", "fixed.vhd", "vm.ova"])
 async def test_raw_by_name_or_by_option_is_never_reinterpreted(make, how, file):
@@ -433,6 +439,7 @@ QEMU_NAMES = {"vhd": "vpc", "hds": "parallels", "img": "raw"}
 UNPACK = {"gz": "gzip", "xz": "xz", "bz2": "bzip2", "zst": "zstd", "lz4": "lz4"}
 
 
+@gate_cases("o.qcow2", "o.img.gz")
 @pytest.mark.parametrize(
     "name",
     [

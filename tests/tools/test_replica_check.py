@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from sheepfs.api.analysis import replica_check
@@ -20,6 +21,9 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid
 from sheepfs.net.link import connect_node
+
+pytestmark = slow
+
 
 BLOCK = 4096
 A, B = b"a" * BLOCK, b"b" * BLOCK

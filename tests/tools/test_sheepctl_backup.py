@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.one_node import Site, one_node
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.transfer import files as transfer_files
@@ -32,6 +33,9 @@ from sheepfs.core.errors import (
 from sheepfs.feedback import SHOW_NOTE
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.volume import Volume
+
+pytestmark = slow
+
 
 MIB = 1 << 20
 

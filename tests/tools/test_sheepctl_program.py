@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from sheepctl import commands as commands_package
 from sheepctl.__main__ import main
 from sheepctl.commandline.completion import script
@@ -161,6 +162,7 @@ def complete(stub: Path, line: str, *names: str, breaks: str = " @:=") -> list[s
     return [reply.removesuffix(" ") for reply in done.stdout.splitlines() if reply]
 
 
+@slow
 @pytest.mark.parametrize(
     ("line", "replies"),
     [

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from offline.engines import ENGINES, node_at, place_of_block, spoil
 
+from e2e.soak import slow
 from sheepctl.__main__ import main
 from sheepctl.commands import rescue as sheepctl_rescue
 from sheepctl.offline.export_age import refuse_older
@@ -33,6 +34,9 @@ from sheepfs.core.records import (
 )
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
+
+pytestmark = slow
+
 
 CLUSTER = "c" * 32
 MAP = make_layer(4, 1, 3)

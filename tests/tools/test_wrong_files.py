@@ -10,6 +10,7 @@ import textwrap
 
 import pytest
 
+from e2e.soak import slow
 from sheepctl.__main__ import main
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.metadata import read_export
@@ -34,6 +35,7 @@ WRONG = {
 }
 
 
+@slow
 @pytest.mark.parametrize("kind", WRONG)
 @pytest.mark.parametrize(
     ("line", "file"),

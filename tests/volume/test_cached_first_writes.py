@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import NoSpaceError, Status
@@ -17,6 +18,9 @@ from sheepfs.volume.vdimap import VdiMap
 from volume.cached_writes import BLOCK, burst, held_up, written_once
 from volume.test_broken_snapshots import give_up_snapshot
 from volume.test_cache_faults import ZEROS, B, C, Space, answer_writes, restart
+
+pytestmark = slow
+
 
 AT = OBJECT_SIZE
 OBJECTS = 6

@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
@@ -24,6 +25,9 @@ from sheepfs.core.geometry import (
     pg_of,
 )
 from sheepfs.core.wire import Op
+
+pytestmark = slow
+
 
 BLOCK = 4096
 A, B, C = b"a" * BLOCK, b"b" * BLOCK, b"c" * BLOCK

@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 
+from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
@@ -164,6 +165,7 @@ async def test_a_holder_removes_what_is_of_no_use_when_it_is_asked_to(tmp_path: 
         assert on_disk(cluster) == {b"a" * BLOCK}
 
 
+@slow
 @pytest.mark.parametrize("nodes", [(1,), (2,), (3,), (2, 3)])
 async def test_what_a_holder_was_about_to_make_goes_wherever_it_is(
     tmp_path: Path, nodes: tuple[int, ...]

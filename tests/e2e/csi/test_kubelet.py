@@ -12,11 +12,11 @@ import pytest
 import sheepfs_csi
 from e2e.csi.host import EXT4, MIB, Host, connect, missing_for_driver, served_here, write
 from e2e.csi.kubernetes import IMAGE, NODE, Kubernetes, missing_for_kubernetes
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import process_start
 from sheepfs_csi.identity import DRIVER
 
-pytestmark = slow
+pytestmark = in_soak
 
 MANIFEST = Path(sheepfs_csi.__file__).with_name("kubernetes.yaml")
 DEFAULT = "/api/v1/namespaces/default"

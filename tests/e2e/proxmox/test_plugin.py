@@ -323,6 +323,7 @@ def test_a_disk_is_streamed_whole_or_not_at_all(nodes, tmp_path):
     wait_for(lambda: a.sizes(170) == {disk: len(content)}, WAIT_S, "only the first disk to stay")
 
 
+@in_soak
 def test_a_guest_with_a_tpm_moves_as_under_proxmox(shared_cluster, nodes, tmp_path):
     a, b = nodes
     volumes = [a.alloc(180, size_kib) for size_kib in (256 * KIB, 4 * KIB)]
