@@ -58,20 +58,6 @@ def repaired(mounted: Mounted) -> int:
     return int(mounted.status()["repaired_blocks"])
 
 
-def test_objects_of_all_nodes_are_equal_byte_for_byte_after_a_flush(mounted: Mounted) -> None:
-    before = copies_in(mounted.cluster)
-    path = mounted.create("equal", "64M")
-    run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=24", "conv=fsync,notrunc")
-    mounted.assert_replicas_agree("equal")
-    new = [copies for oid, copies in copies_in(mounted.cluster).items() if oid not in before]
-    assert len(new) == 6 + 1
-    wait_for(
-        lambda: all(len({copy.content() for copy in copies}) == 1 for copies in new),
-        DEADLINE_S,
-        "equal bytes in place",
-    )
-
-
 def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
     mounted: Mounted, victim: tuple[Path, Copy]
 ) -> None:

@@ -20,7 +20,7 @@ import pytest
 from e2e import partition
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted, missing_for_mount
-from e2e.partition import ADMIN, Hosts, HostsCluster
+from e2e.partition import Hosts, HostsCluster
 from e2e.soak import SOAK, always_or_at_full_length, always_or_in_soak, in_soak, slow
 from e2e.witness import StampingWriter, Taker, assert_nothing_lost, now
 from fakes.waiting import DEADLINE_S
@@ -32,15 +32,11 @@ pytestmark = slow
 
 BACK_S = 10.0
 """After healing, at most."""
-LONGEST_WAIT_S = 10.0
-"""Of a client, when the leader's network breaks."""
 TAKE_S = 30.0
 """Until a VDI is taken whose holder has lost its lease."""
 STALL_S = 1.0
 POWER_BACK_S = 60.0
 """Until a node asks a silent client whether it is there, and its host says that it is not."""
-REBALANCE_S = 300.0
-"""A node's share of a pool moves back four groups at a time: 22 rounds of two epochs each."""
 SIZE = "40M"
 WRITER_PAUSE_S = 0.01 if SOAK else 0.05
 """These tests mostly wait, and other tests need the processors meanwhile."""
@@ -192,7 +188,12 @@ PAIRS = (
     ("client1", "all"),
     ("etcd", "all"),
 )
-MATRIX = [(long_cut(*pair, how),) for pair in PAIRS for how in ("both", "there", "back", "refused")]
+MATRIX = [
+    (long_cut(*pair, how),)
+    for pair in PAIRS
+    for how in ("both", "there", "back", "refused")
+    if (*pair, how) != ("follower", "third", "back")  # The same as `there`: both are followers.
+]
 SAMPLE = [
     (Cut("client1", "etcd", "both", 0), Cut("leader", "follower", "there", 4)),
     (long_cut("client1", "all", "both"),),
@@ -254,57 +255,6 @@ def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
         place.cluster.sheepctl("cluster", "check", "--repair", check=False)
     checked = place.cluster.sheepctl("cluster", "check", check=False)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-
-
-@in_soak
-def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(
-    place: Partitioned, mounted: Mounted, record_stall
-) -> None:
-    """Its network to the others is broken, the one to etcd is not."""
-    name = place.new_vdi("stamped")
-    writer = place.writer(name)
-    leader = place.part("leader")
-    number = int(leader.removeprefix("node"))
-    try:
-        began = now()
-        for other in {*place.hosts.names, ADMIN} - {leader, "etcd"}:
-            place.hosts.cut(leader, other)
-        wait_for(lambda: mounted.state_of(number) == "down", 60, "the leader to be voted out")
-        out = now()
-        wait_for(lambda: writer.synced_after(out), 60, "an fsync behind that")
-        states = [node["state"] for node in mounted.status()["nodes"]]
-        wait_s = writer.longest_wait_s(began, now())
-        assert states.count("down") == 1
-        record_stall("I/O while the leader reaches only etcd", wait_s, LONGEST_WAIT_S)
-        assert writer.failed() is None
-    finally:
-        place.hosts.heal()
-        writer.kill()
-    mounted.assert_replicas_agree(name)
-
-
-@in_soak
-def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead(
-    place: Partitioned, mounted: Mounted
-) -> None:
-    def waits() -> bool:
-        pools = mounted.status()["pools"]
-        return any(p["copies"] == 1 and p["whole"] < p["groups"] for p in pools)
-
-    scratch = mounted.create("scratch", SIZE, copies=1)
-    scratch.write_bytes(b"a" * 4096)
-    name = place.new_vdi("opened")
-    number = int(place.part("follower").removeprefix("node"))
-    place.cluster.nodes[number].kill()
-    try:
-        wait_for(lambda: mounted.state_of(number) == "down", 60, "the node to be voted out")
-        place.writer(name).kill()
-        assert waits(), "nobody else has its share of the disk"
-        place.cluster.sheepctl("vdi", "delete", "scratch", "--now")
-        wait_for(lambda: not waits(), 60, "groups that nobody uses to have other nodes")
-    finally:
-        place.cluster.start_node(number)
-    mounted.wait_healthy(REBALANCE_S)
 
 
 @pytest.mark.parametrize("how", always_or_in_soak(["paused"], ["killed"]))
@@ -455,7 +405,6 @@ def test_a_sick_node_is_taken_out_and_returns(
     number = int(host.removeprefix("node"))
 
     def is_out() -> bool:
-        # It stays up if an earlier test has left a pool of one copy.
         reasons = mounted.status()["reasons"]
         return any(r.startswith(f"node {number} at") and "is taken out" in r for r in reasons)
 

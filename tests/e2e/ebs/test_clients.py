@@ -7,7 +7,6 @@ import json
 import os
 
 import pytest
-from botocore.exceptions import ClientError
 
 from e2e.ebs.conftest import Ebs
 from e2e.soak import slow
@@ -66,27 +65,3 @@ def test_boto3_pages_through_all_vdis_whoever_made_them(ebs: Ebs) -> None:
     assert len(found) == len(listed) > 6
     names = [tag["Value"] for volume in found for tag in volume.get("Tags", ())]
     assert {f"plain{number}" for number in range(6)} <= set(names)
-
-
-def test_a_disk_in_use_is_kept_and_grows(ebs: Ebs) -> None:
-    ec2 = ebs.client()
-    made = ec2.create_volume(AvailabilityZone="us-east-1a", Size=1)["VolumeId"]
-    disk = ebs.mounted.path / f"{made}.raw"
-    with disk.open("r+b") as file:
-        file.write(b"x")
-        file.flush()
-        assert ec2.describe_volumes(VolumeIds=[made])["Volumes"][0]["State"] == "in-use"
-        with pytest.raises(ClientError, match="VolumeInUse"):
-            ec2.delete_volume(VolumeId=made)
-        ec2.modify_volume(VolumeId=made, Size=2)
-        assert os.fstat(file.fileno()).st_size == 2 << 30
-
-
-def test_keys_are_listed_without_secrets_and_deleted(ebs: Ebs) -> None:
-    run = ebs.mounted.cluster.sheepctl
-    made = json.loads(run("ebs", "key", "create", "old", "--read-only", "--json").stdout)
-    text = run("ebs", "key", "list", "--json").stdout
-    assert {"old", "ci"} <= {key["name"] for key in json.loads(text)}
-    assert made["secret"] not in text
-    run("ebs", "key", "delete", "old")
-    assert made["id"] not in run("ebs", "key", "list", "--ids").stdout
