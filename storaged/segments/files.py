@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from itertools import pairwise
 
 from xxhash import xxh3_64_intdigest
 
@@ -21,13 +22,18 @@ from storaged.store.disk import (
     Disk,
     DiskHealth,
     FileDisk,
+    copies_on_write,
+    fits,
     prefetcher,
     read_around,
     trusts_syncfs,
     write_all,
 )
+from storaged.store.extent_map import Extent
 
 TABLES = 1 << 48
+PIECE = 256
+"""Room goes back to the file system in aligned runs of so many blocks."""
 LOG, SEGMENT = "log", "segments/"
 """What a start can do without. A segment's number follows."""
 _write = kernels.pick(block_writes.write)
@@ -50,6 +56,12 @@ def extents(addresses: Iterable[int]) -> list[list[int]]:
     return found
 
 
+def _is_dense(fd: int, size_bytes: int) -> bool:
+    """Return whether a file has at least this size, and no holes."""
+    status = os.fstat(fd)
+    return size_bytes <= status.st_size <= status.st_blocks * 512
+
+
 def refuse_loss(part: str, reason: str) -> None:
     """Serve as `Files.on_loss` for a caller that needs the whole store."""
     raise CorruptError(reason)
@@ -65,6 +77,7 @@ class Files:
         """Nothing is synced or mended on the way."""
         self.disk = disk
         self._prefetch = prefetcher(disk)
+        self._is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
         self.segments: dict[int, list[int]] = {}
@@ -121,6 +134,17 @@ class Files:
     def reaches(self, fd: int, block: int) -> bool:
         """Return whether a file is long enough to have a block."""
         return len(read_around(self.disk, fd, BLOCK_SIZE, block * BLOCK_SIZE)[0]) == BLOCK_SIZE
+
+    def has_full_length(self, fd: int) -> bool:
+        """Return whether a segment reaches its last block."""
+        if isinstance(self.disk, FileDisk):
+            return os.fstat(fd).st_size >= self.span * BLOCK_SIZE
+        return self.reaches(fd, self.span - 1)
+
+    def layout(self, number: int) -> list[Extent]:
+        """Return the extents that the file system has allocated for a segment, if it tells."""
+        disk, fd = self.disk, self.segments[number][0]
+        return disk.extents(fd, 0, self.span) if hasattr(disk, "extents") else []
 
     def read(self, address: int, count: int) -> bytes:
         """Read consecutive blocks, unverified."""
@@ -188,9 +212,45 @@ class Files:
         for fd in self.segments[start // self.span]:
             if not isinstance(self.disk, FileDisk):
                 write_all(self.disk, fd, bytes(length), offset)
-            # A table file has no holes, and a full file system may refuse even what it has given.
-            elif start < TABLES or offset + length > os.fstat(fd).st_size:
-                os.posix_fallocate(fd, offset, length)
+            # A full file system may refuse even what it has given already.
+            elif start < TABLES or not _is_dense(fd, offset + length):
+                # btrfs frees only whole extents, so there no extent may span two pieces.
+                step = (PIECE if self._is_btrfs and start < TABLES else self.span) * BLOCK_SIZE
+                cuts = range(offset - offset % step + step, offset + length, step)
+                for low, high in pairwise([offset, *cuts, offset + length]):
+                    os.posix_fallocate(fd, low, high - low)
+
+    def update_free_space(self) -> None:
+        """Make `Disk.space` show what was allocated. btrfs does so only after a commit."""
+        if self._is_btrfs:
+            self.health.sync_all(self.disk.syncfs)
+
+    def fill_holes(self, fd: int, blocks: int, *, by_writing: bool = False) -> bool:
+        """Durably allocate the holes in a file's first blocks; return whether all have room.
+
+        The file keeps its size and content. `by_writing` is for a file whose later writes must not
+        change the file system's metadata.
+        """
+        if not isinstance(self.disk, FileDisk):
+            return True
+        end = min(blocks, os.fstat(fd).st_size // BLOCK_SIZE)
+        edges = [0, *(at for extent in self.disk.extents(fd, 0, end) for at in extent[:2]), end]
+        holes = [hole for hole in map(range, edges[::2], edges[1::2]) if hole]
+
+        def fill() -> None:
+            for hole in holes:
+                os.posix_fallocate(fd, hole.start * BLOCK_SIZE, len(hole) * BLOCK_SIZE)
+                # A file system that copies on write gains nothing, and may store zeros as holes.
+                if by_writing and not copies_on_write(self.disk):
+                    for at in hole[::PIECE]:
+                        # Not zeros: with smaller blocks than ours, a part may hold data.
+                        data = self.read_file(fd, at, min(PIECE, hole.stop - at))
+                        write_all(self.disk, fd, data, at * BLOCK_SIZE)
+
+        has_room = fits(fill)
+        if holes:
+            self.sync_file(fd)
+        return has_room
 
     def punch(self, start: int, end: int) -> None:
         """Give the room of free blocks back to the file system."""

@@ -64,6 +64,11 @@ class Manifests:
         for fd in self._fds:
             write_all(self._files.disk, fd, bytes(BLOCK_SIZE + 2 * most_segments * _BITMAP.size), 0)
 
+    def fill_holes(self) -> bool:
+        """Allocate what a sparse copy left out; return whether it fits."""
+        fitted = [self._files.fill_holes(fd, _MOST_BYTES // BLOCK_SIZE) for fd in self._fds]
+        return all(fitted)
+
     def load(self) -> Manifest:
         """Return the later one, and complete the other. Raises CorruptError, WrongClusterError."""
         self._files.drop_caches()

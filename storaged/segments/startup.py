@@ -8,6 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 
@@ -26,6 +27,7 @@ from storaged.segments.unflushed import Unflushed
 from storaged.segments.watermark import Watermark
 from storaged.store.disk import make_directory
 
+log = logging.getLogger(__name__)
 FOLDERS = ("segments", "tables")
 
 
@@ -45,7 +47,7 @@ def recover(
     state: State, ring: Ring, manifests: Manifests, tail: int, nonce: int
 ) -> tuple[int, int]:
     """Replay the log, and begin a run with a new nonce; return the log's tail and head."""
-    files, sizes = state.files, state.sizes
+    files = state.files
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
     tail, blocks = _replay_for_good(state, ring, tail)
@@ -53,6 +55,7 @@ def recover(
     unsynced = state.data.mend(state.taken)
     for address, data in blocks:
         unsynced |= files.write({address: data})
+    _fill_holes(state, ring, manifests)
     ring.nonce = nonce
     head = ring.write(tail, ring.encode(tail))
     state.tables.pool += state.tables.provide(state.index.root.pages_for(len(state.index.changes)))
@@ -60,10 +63,22 @@ def recover(
     checkpoint.adopt(checkpoint.write(manifests, unsynced))
     checkpoint.release()
     Watermark(tail, tail).store(files)
-    state.data.punch_leftovers()
+    state.data.find_leftovers()
     for space in (state.tables, state.data):
-        space.pool[:0] = space.provide(sizes.pool - len(space.pool))
+        space.fill_pools()
     return tail, head
+
+
+def _fill_holes(state: State, ring: Ring, manifests: Manifests) -> None:
+    """Allocate reserved room again: a copy by `rsync -S` has holes wherever it held zeros (S7)."""
+    fitted = [
+        state.files.fill_holes(ring.fd, ring.size, by_writing=True),
+        state.data.fill_holes(),
+        manifests.fill_holes(),
+        state.tables.fill_holes(),
+    ]
+    if not all(fitted):
+        log.error("the store is a sparse copy and its reserved room does not fit: free some space")
 
 
 def _replay_for_good(

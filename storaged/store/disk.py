@@ -30,7 +30,7 @@ from sheepfs import syscalls
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
-from storaged.store import file_systems
+from storaged.store import extent_map, file_systems
 
 log = logging.getLogger(__name__)
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
@@ -193,6 +193,7 @@ class FileDisk:
     pwrite = staticmethod(os.pwrite)
     truncate = staticmethod(os.ftruncate)
     fdatasync = staticmethod(os.fdatasync)
+    extents = staticmethod(extent_map.read)
 
     def open(self, path: str, *, create: bool = False, truncate: bool = False) -> int:
         flags = os.O_RDWR | os.O_CLOEXEC

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, TypeVar
 
 from sheepfs.core.wire import Buffer
+from storaged.segments.files import extents
 from storaged.store.disk import Activity, DiskSpace, Inodes
 
 BLOCK = 4096
@@ -288,6 +289,11 @@ class FaultyDisk:
     @_locked
     def allocated(self, fd: int, /) -> int:
         return BLOCK * len(self._file(fd).blocks)
+
+    @_locked
+    def extents(self, fd: int, start: int, end: int, /) -> list[tuple[int, int, int]]:
+        runs = extents(self._file(fd).blocks)
+        return [(max(a, start), min(b, end), 0) for a, b in runs if a < end and b > start]
 
     def space(self) -> DiskSpace:
         return DiskSpace(self.capacity, max(0, self.capacity - self._used()))

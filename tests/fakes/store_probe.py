@@ -91,7 +91,9 @@ class Probe:
     def fill_unnoticed(self, blocks=0):
         """Refuse new blocks, but go on telling mounts that there is room."""
         data = self._state.data
-        data.provide = lambda *_: []
+        data.provide = data.provide_gaps = lambda *_: []
+        data.pool += data.gap_pool
+        data.gap_pool.clear()
         self._withheld += data.pool[blocks:]
         del data.pool[blocks:]
 
@@ -99,6 +101,7 @@ class Probe:
         """Undo `fill` or `fill_unnoticed`."""
         self._space._reserve = 0
         vars(self._state.data).pop("provide", None)
+        vars(self._state.data).pop("provide_gaps", None)
         self._state.data.pool += self._withheld
         self._withheld = []
 

@@ -160,7 +160,8 @@ def audit(state):
             start = (space._first + index) * state.files.span
             used.update(range(start + space._head, start + state.files.span))
             used.difference_update(*space.free_runs(index))
-        assert sorted(space.pool + space.spare) == sorted(space._out - used), "a pool leaks"
+        out = set().union(*space._out.values()) - used
+        assert sorted(space.pool + space.gap_pool + space.spare) == sorted(out), "a pool leaks"
     assert sorted(owned + private) == sorted(used), "a block has two owners, or none"
     assert used >= named.keys(), "a free block is named"
     assert all(named[address] == 1 for address in private), "a private block is shared"

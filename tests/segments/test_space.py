@@ -158,7 +158,8 @@ def test_crashes_leave_no_room_behind():
     rig.rest()
     rig.restart()
     paths = rig.disk.paths("segments")
-    assert sum(len(rig.disk.blocks_of(path)) - 4 for path in paths) == 60 + SMALL.pool
+    assert sum(len(rig.disk.blocks_of(path)) - 4 for path in paths) == 60 + SMALL.pool + 4
+    assert rig.state.data.gaps == 4, "they share a piece with a file's bitmaps"
 
 
 @slow

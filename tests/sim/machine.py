@@ -252,7 +252,7 @@ def _passed_on(name: str) -> Callable[..., Any]:
 for _name in (
     "truncate", "fsync_dir",
     "rename", "unlink", "mkdir", "listdir", "space", "allocated",
-    "lock", "write_out", "changed", "set_changed",
+    "lock", "write_out", "changed", "set_changed", "extents",
 ):  # fmt: skip
     setattr(ProcessDisk, _name, _passed_on(_name))
 
