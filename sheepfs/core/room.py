@@ -14,6 +14,25 @@ FULL = 0.99
 """A node that is fuller refuses writes, or is about to."""
 ALL_FULL = 0.8
 """When the disks are fuller on average, nothing moves: none has room to spare."""
+_MOST_HEADROOM = 4 << 30
+
+
+def rebuild_headroom(total_bytes: int) -> int:
+    """Return the bytes above the reserve that a rebuild leaves to clients, on a drive of a size.
+
+    They last until the leader has noticed that the node fills up, or an operator has added room.
+    """
+    return min(total_bytes // 7, _MOST_HEADROOM)
+
+
+def is_mirrored(cluster_map: ClusterMap, pool: int, pg: int) -> bool:
+    """Return whether a group's sync members have the whole pool, as with three nodes and copies.
+
+    A node that joins them needs no `rebuild_headroom`: it only gets what they already have.
+    """
+    groups = cluster_map.pools[pool]
+    members = set(groups[pg].sync)
+    return all(members.issubset(group.sync) for group in groups)
 
 
 class Room(NamedTuple):

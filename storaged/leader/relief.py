@@ -2,7 +2,8 @@
 
 A node's weight is its disk's size, but groups differ in size: of two equal disks one may be full
 while the other has room. So a node has a share, 1 at first, that scales its weight down. If a node
-fills up anyway, it is demoted to `joining` until it has room, and writes continue.
+fills up anyway, it is demoted to `joining` until it has room, and writes continue. That happens
+while some room is left, because the leader learns of disk usage only every few seconds.
 
 Always holds:
 - Share and fullness are in the map: a new leader keeps them, and nothing moves back.
@@ -19,6 +20,7 @@ from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.room import (
     ALL_FULL,
     FULL,
@@ -26,6 +28,7 @@ from sheepfs.core.room import (
     Room,
     average_used,
     can_relieve,
+    rebuild_headroom,
     rooms_by_class,
 )
 
@@ -79,9 +82,22 @@ def full_nodes(
         node = cluster_map.nodes.get(n)
         if node is not None:
             # If its share is not reduced, no other node could take its place.
-            limit = HAS_ROOM if node.is_full else FULL
-            found[n] = has_room and shares.get(n, node.share) < 1 and room.used > limit
+            is_short = _is_still_full(room) if node.is_full else _is_full(room)
+            found[n] = has_room and shares.get(n, node.share) < 1 and is_short
     return {n: is_full for n, is_full in found.items() if is_full != cluster_map.nodes[n].is_full}
+
+
+def _is_full(room: Room) -> bool:
+    return room.used > FULL or room.free < rebuild_headroom(room.total) // 2
+
+
+def _is_still_full(room: Room) -> bool:
+    return room.used > HAS_ROOM or _stops_rebuild(room)
+
+
+def _stops_rebuild(room: Room) -> bool:
+    """Return whether a rebuild may have no room for its next object, with its checksums."""
+    return room.used > ALL_FULL and room.free < rebuild_headroom(room.total) + 2 * OBJECT_SIZE
 
 
 def _takes_data(node: Node | None) -> bool:
@@ -96,16 +112,18 @@ class Relief:
         self._epoch = -1
         self._since = 0.0
         self._next = 0.0
+        self._rooms: Mapping[int, Room] = {}
 
     def look(self, cluster_map: ClusterMap, rooms: Mapping[int, Room], now: float) -> Changes:
         """Return what changes now. `rooms`: the nodes' disk usage, where known."""
         if cluster_map.epoch != self._epoch:
             self._epoch, self._since = cluster_map.epoch, now
-        if now < self._next or not rooms:
+        is_new, self._rooms = rooms is not self._rooms, rooms
+        if not rooms or (now < self._next and not (is_new and any(map(_is_full, rooms.values())))):
             return NO_CHANGES
         self._next = now + LOOK_EVERY_S
         shares: dict[int, float] = {}
-        is_settled = now >= self._since + SETTLED_S and not _is_moving(cluster_map)
+        is_settled = now >= self._since + SETTLED_S and not _is_moving(cluster_map, rooms)
         full: dict[int, bool] = {}
         for peers in rooms_by_class(cluster_map, rooms):
             if is_settled or _is_urgent(cluster_map, peers):
@@ -119,12 +137,13 @@ class Relief:
 
 def _is_urgent(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> bool:
     nodes = cluster_map.nodes
-    return any(room.used > FULL and n in nodes and nodes[n].share == 1 for n, room in rooms.items())
+    return any(_is_full(room) and n in nodes and nodes[n].share == 1 for n, room in rooms.items())
 
 
-def _is_moving(cluster_map: ClusterMap) -> bool:
+def _is_moving(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> bool:
     """Return whether any group is still getting a copy; full nodes only wait for room."""
     full = {n for n, node in cluster_map.nodes.items() if node.is_full}
+    full |= {n for n, room in rooms.items() if _stops_rebuild(room)}
     return any(
         not full.issuperset(group.joining)
         for groups in cluster_map.pools.values()

@@ -479,7 +479,7 @@ class Recovery:
         if own is not None and join.too_large.get(oid) != size_bytes:
             return True  # Only its patch tells whether it needs any.
         missing = max(0, size_bytes - (own.info().allocated if own else 0))
-        floor = self._local.resync_floor(join.group.pool, join.group.pg)
+        floor = self._local.resync_floor(join.group.pool, join.group.pg, oid)
         try:
             self._replica.store.check_room(missing + BLOCK_SIZE + TABLE_SIZE, floor)
         except NoSpaceError:

@@ -18,6 +18,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
+from sheepfs.core.room import is_mirrored
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.core.withheld import TAG, seems_withheld
@@ -213,7 +214,11 @@ class Local:
             return space.holder_floor  # Until it is equal, no discard of it can make room.
         if not self.gate.map.writable(pool, pg):
             return space.urgent_floor  # Until it is, no discard can make room.
-        return space.recovery_floor if self.joins.is_current(join) and not join.is_complete else 0
+        if not self.joins.is_current(join) or join.is_complete:
+            return 0
+        has_copy = oid is not None and self.store.has(oid)
+        catches_up = has_copy or is_mirrored(self.gate.map, pool, pg)
+        return space.recovery_floor if catches_up else space.rebuild_floor
 
     async def patch(
         self, oid: int, patch: Patch, *, check: Callable[[], None] = lambda: None

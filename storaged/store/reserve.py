@@ -20,6 +20,7 @@ from collections.abc import Callable
 
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.room import rebuild_headroom
 from storaged.store import ballast
 from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
 
@@ -30,7 +31,7 @@ _STRIDE = 64 << 20
 _EARLY_ROOM = 64 << 20
 """Bytes above the reserve, as much as the write caches of four mounts; or half of the reserve."""
 _ROOM_FOR_CLIENTS = 64 << 20
-"""Recovery stops this far above the reserve, or at a hundredth of a smaller disk."""
+"""A node that catches up stops this far above the reserve, or at a hundredth of a smaller disk."""
 _FREED_FOR_ONE = 8
 """Spare files that one write waits for at most: if that is not enough, the disk is full."""
 
@@ -52,6 +53,8 @@ class SpaceGuard:
         self.repacking_floor = -reserve_bytes * 7 // 8
         self.holder_floor = -reserve_bytes * 15 // 16
         self.recovery_floor = min(_ROOM_FOR_CLIENTS, disk.space().total // 100)
+        self.rebuild_floor = 0
+        """Replaces `recovery_floor` for objects that the node takes over from other nodes."""
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
         """Whether mounts may acknowledge a write before this node has it."""
@@ -125,6 +128,7 @@ class SpaceGuard:
         Bytes for which no inodes are left do not count: the leader then moves groups away.
         """
         total, free = self._disk.space()
+        self.rebuild_floor = rebuild_headroom(total)  # The leader goes by the same size.
         self.has_room = free > self._reserve + self._early_room
         free = max(0, free - self._reserve)
         self._budget = min(self._budget, free)

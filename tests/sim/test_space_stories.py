@@ -129,10 +129,12 @@ def test_writes_go_on_when_one_node_is_full_and_others_have_room(monkeypatch) ->
         assert await write_to_all_groups(0)
         node = world.nodes[2]
         node.disk.fill(0)
-        for first in 300, 400, 500:
-            if not await write_to_all_groups(first):  # Its pool of blocks lasts a while.
-                break
-        assert not await write_to_all_groups(100)
+        with monkeypatch.context() as unnoticed:  # The leader's next poll may come at any time.
+            unnoticed.setattr("storaged.leader.relief.Relief.look", lambda *_: {})
+            for first in 300, 400, 500:
+                if not await write_to_all_groups(first):  # Its pool of blocks lasts a while.
+                    break
+            assert not await write_to_all_groups(100)
         with trio.fail_after(60):
             while not await write_to_all_groups(200):
                 await trio.sleep(1)
