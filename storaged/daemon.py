@@ -27,6 +27,7 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.restore_hold import check_in
+from sheepfs.metadata.restored import refuse_lost_write
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
@@ -38,6 +39,7 @@ from storaged.engine.opening import open_store
 from storaged.leader.ping import ping
 from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored, seen_by
+from storaged.membership.etcd_witness import saved_memory
 from storaged.membership.membership import (
     REMOVED,
     Announcer,
@@ -182,6 +184,8 @@ class Daemon:
                 return
             try:
                 await refuse_restored(store, keys, objects.directory)
+                memory = saved_memory(objects.directory)
+                await refuse_lost_write(store, keys, "this data directory", memory)
                 known_as = objects.directory.superblock
                 node = await register(store, keys, known_as.uuid, known_as.node)
                 if known_as.node is None:
@@ -276,6 +280,7 @@ class Daemon:
             await self._stop.wait()
             if self._disk_error is None:
                 await self._leave(parts, announcer)
+                await parts.etcd_witness.save()
             nursery.cancel_scope.cancel()
 
     def _watch_machine(

@@ -80,6 +80,7 @@ async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> Sto
 def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
     """Describe what would stop working without a host."""
     problems = [etcd_without(members, host), *(etcd_alarms(members) if host.nodes else ())]
+    problems += after.obstacles
     if after.stopped:
         problems.append(say_without(after))
     if host.disks:

@@ -24,6 +24,7 @@ from sheepfs.api.analysis.node_groups import (
     shard_problem,
     without,
 )
+from sheepfs.api.analysis.restore_health import etcd_refusals
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.client import with_session
@@ -243,7 +244,8 @@ async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False
     nodes, _ = await known_nodes(session, ids)
     after = await check_stop(session, nodes, wait=wait)
     stopped = [say_without(after)] if after.stopped else []
-    return StopCheck(tuple(nodes), after, (*stopped, *etcd_alarms(await session.store.members())))
+    alarms = etcd_alarms(await session.store.members())
+    return StopCheck(tuple(nodes), after, (*stopped, *after.obstacles, *alarms))
 
 
 @with_session
@@ -276,7 +278,10 @@ async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
 
 def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
     """Like `look_without`, from statuses that were already fetched."""
-    return without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
+    after = without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
+    if nodes and (refusals := etcd_refusals(statuses)):
+        return after._replace(may_change=False, obstacles=tuple(refusals))
+    return after
 
 
 def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:

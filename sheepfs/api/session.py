@@ -18,11 +18,10 @@ from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig, Record
-from sheepfs.core.seen import HighestSeen
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.restored import refuse_restored
+from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.link import Link, connect_node
@@ -129,12 +128,12 @@ class Session:
         Raises:
             UsageError: a daemon has seen more than etcd knows.
         """
-        witnesses: list[tuple[str, HighestSeen]] = []
+        links: dict[str, Link] = {}
 
         async def ask(node: Node, nursery: trio.Nursery) -> None:
             with suppress(SheepError):
                 async with self.connect(node.address, self.config.cluster) as link:
-                    witnesses.append((f"node {node.id}", link.seen))
+                    links[f"node {node.id}"] = link
                     nursery.cancel_scope.cancel()
 
         nodes = (await self.cluster_map()).nodes.values()
@@ -144,7 +143,9 @@ class Session:
                 nursery.start_soon(ask, node, nursery)
                 if count == heartbeat.PEERS:
                     await trio.sleep(ASK_ALL_AFTER_S)
-        await refuse_restored(self.store, self.keys, witnesses)
+        await refuse_restored(self.store, self.keys, [(who, links[who].seen) for who in links])
+        for who, link in links.items():
+            await refuse_lost_write(self.store, self.keys, who, link.etcd_memory)
 
     async def statuses(self, cluster_map: ClusterMap) -> Answers:
         """Ask all nodes for their status, and add `clock_offset_s` to each."""

@@ -19,7 +19,7 @@ from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
-from sheepfs.metadata.restored import refuse_restored
+from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.monitoring.logs import watch_slow
@@ -54,6 +54,7 @@ async def join(
     store.trust(keys.fencing)
     catalog = Catalog(store, keys)
     config = await catalog.config()
+    journal = journal or Journal()
     router: Router = Router(
         config.cluster, lambda: fetch_map(store, keys, router.map), network=network
     )
@@ -65,8 +66,10 @@ async def join(
             await nursery.start(router.run)
             await _wait_for_a_node(router)
             witnesses = [(f"node {link.node}", link.seen) for link in router.links.values()]
+            memory, node = max((link.etcd_memory, link.node) for link in router.links.values())
             await refuse_restored(store, keys, witnesses)
-            me = Cluster(catalog, router, owner, nursery, journal or Journal())
+            await refuse_lost_write(store, keys, f"node {node}", memory)
+            me = Cluster(catalog, router, owner, nursery, journal)
             volumes = me.volumes
             nursery.start_soon(volumes.report_stalls)
             nursery.start_soon(RequestServer(store, keys.requests, me.serve_request).run)
@@ -98,7 +101,8 @@ async def connect(
 
     Raises:
         UnreachableError: etcd does not answer, or no storage daemon is up.
-        UsageError: there is no such cluster, or a storage daemon has seen more than etcd knows.
+        UsageError: there is no such cluster, the journal is of another one, or a storage daemon has
+            seen more than etcd knows.
     """
     async with Etcd(etcd) as store, join(store, cluster, owner, stays=stays, journal=journal) as me:
         try:

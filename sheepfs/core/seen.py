@@ -23,3 +23,36 @@ class HighestSeen(NamedTuple):
                 return cls(*content)
             case _:
                 raise ValueError(f"{content!r} is not [epoch, token, layer]")
+
+
+class LastWrite(NamedTuple):
+    """The last transaction that somebody has seen in etcd (`sheepfs.metadata.history`)."""
+
+    number: int = 0
+    """How many transactions etcd had counted by then; 0: none was seen."""
+    revision: int = 0
+
+    def may_follow(self, earlier: LastWrite) -> bool:
+        """Return whether an etcd that had the `earlier` write could now have this as its last."""
+        return self == earlier or (
+            self.number > earlier.number and self.revision > earlier.revision
+        )
+
+
+class EtcdMemory(NamedTuple):
+    """What a program remembers of etcd. Nodes save it, and tell it to programs that start."""
+
+    base: int = 0
+    """Of the record `fencing`. An import or accept changes it, which voids the other fields."""
+    last_write: LastWrite = LastWrite()
+    is_refused: bool = False
+    """The program has found etcd restored from older data."""
+
+    @classmethod
+    def parse(cls, content: object) -> EtcdMemory:
+        """Parse the JSON of one. Anything else, as from an older version, remembers nothing."""
+        match content:
+            case [int(base), [int(number), int(revision)], bool(is_refused), *_]:
+                return cls(base, LastWrite(number, revision), is_refused)
+            case _:
+                return cls()

@@ -31,6 +31,7 @@ import trio
 
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import KeyValue, Transaction
+from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.identity.files import refuse_byte_order_mark
 from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
@@ -121,7 +122,8 @@ class Etcd:
     ) -> None:
         self.endpoints = endpoints
         self.deadline_s = deadline_s
-        history = History()
+        history = self._history = History()
+        self._is_refused = False
         if identity is None and TCP.identity is not None:
             identity = TCP.identity.directory
         found = parse_endpoints(endpoints)
@@ -157,13 +159,20 @@ class Etcd:
         for member in self._members:
             member.fencing = encode_key(key)
 
+    def memory(self) -> EtcdMemory:
+        """Return what this client has seen (see Store)."""
+        known = self._history.known
+        return EtcdMemory(known.base, known.last_write, self._is_refused)
+
+    async def last_write(self, revision: int = 0) -> LastWrite | None:
+        """Read the last counted transaction (see Store)."""
+        return await self._run(partial(Member.last_write, revision=revision))
+
     async def get(self, key: str) -> KeyValue | None:
         """Read one key, linearizably (see Store)."""
 
         def call(member: Member, client: Any, timeout_s: float) -> KeyValue | None:
-            reply = member.linear(
-                client.kvstub.Range, etcdrpc.RangeRequest(key=encode_key(key)), timeout_s
-            )
+            reply = member.read(client, etcdrpc.RangeRequest(key=encode_key(key)), timeout_s)
             return key_value(reply.kvs[0]) if reply.kvs else None
 
         return await self._run(call)
@@ -181,7 +190,7 @@ class Etcd:
             request = etcdrpc.RangeRequest(
                 key=pages.start, range_end=pages.end, limit=PAGE_KEYS, revision=revision
             )
-            reply = member.linear(client.kvstub.Range, request, timeout_s)
+            reply = member.read(client, request, timeout_s)
             return list(map(key_value, reply.kvs)), reply.header.revision, reply.more
 
         while True:
@@ -219,7 +228,7 @@ class Etcd:
                 if known and not first:
                     read_if_changed(request, known)
                 left_s = max(until - time.monotonic(), 0)
-                reply = member.linear(client.kvstub.Txn, request, left_s)
+                reply = member.read(client, request, left_s)
                 if known and not first and reply.succeeded:
                     found.append(known)
                 revision = revision or reply.header.revision
@@ -249,7 +258,7 @@ class Etcd:
 
         def call(member: Member, client: Any, timeout_s: float) -> int | None:
             try:
-                reply = member.linear(client.kvstub.Txn, request, timeout_s)
+                reply = member.write(client, request, timeout_s)
             except grpc.RpcError as error:
                 if PART_FAILED in reason_of(error):
                     return None
@@ -360,7 +369,8 @@ class Etcd:
                 channel = self._connect(member, self.deadline_s).channel
                 return etcdrpc.WatchStub(channel).Watch(requests, metadata=_NEEDS_LEADER)
 
-            stream = WatchStream(open_stream, wanted, hint)
+            follow = partial(member.follow_writes, timeout_s=MOMENT_S)
+            stream = WatchStream(open_stream, wanted, hint, follow)
             try:
                 await trio.to_thread.run_sync(
                     stream.run, abandon_on_cancel=True, limiter=self._watches
@@ -402,7 +412,9 @@ class Etcd:
         finally:
             call.end()
         if call.answers:
+            self._is_refused = False
             return call.answers[0]
+        self._is_refused |= isinstance(call.refused, WentBackError)
         if call.error is not None:
             raise call.error
         if send_once and call.was_sent:

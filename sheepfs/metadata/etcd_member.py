@@ -1,7 +1,8 @@
 """One member of etcd: its channel, and the only place that loads etcd3.
 
 Always holds:
-- The first request on a new connection is a read, which detects an etcd rollback.
+- The first request on a new connection is a read. Before the connection is used, the member
+  has shown the revision and the last write that were known: that detects an etcd rollback.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from sheepfs.core.seen import LastWrite
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_messages import replace_generated_modules
-from sheepfs.metadata.history import History, RevisionGuard, base_of
+from sheepfs.metadata.history import LAST_WRITE, History, RevisionGuard, base_of
 from sheepfs.metadata.store import Endpoint
 
 if TYPE_CHECKING:
@@ -67,6 +69,7 @@ class Member:
         """It seemed rolled back, and is known not to belong to the etcd in use."""
         self.fencing = b"\0"
         """The key that is read first over a new connection."""
+        self._may_read_writes = True
         self._endpoint = endpoint
         self._identity = identity
         self._client: Any = None
@@ -116,9 +119,70 @@ class Member:
         client = self.client()
         if client is self._connected and self.heard >= self._doubted:
             return client
+        until = time.monotonic() + timeout_s
         self.look(client, timeout_s)
+        if client is not self._connected and self.guard.known.last_write.number:
+            try:
+                self._find_last_write(client, until)
+            except grpc.RpcError:
+                self.forget(client)
+                raise
         self._connected = client
         return client
+
+    def _find_last_write(self, client: Any, until: float) -> None:
+        """Check that the last write seen still exists. Raises grpc.RpcError, WentBackError."""
+        known = self.guard.known
+        # The write's own revision is proof even if others have written much since a restore. If it
+        # was compacted, the latest state has to do.
+        for revision in (known.last_write.revision, 0):
+            if found := self.last_write(client, until - time.monotonic(), revision):
+                self.guard.note_write(found, found.revision, known)
+                return
+
+    def last_write(self, client: Any, timeout_s: float, revision: int = 0) -> LastWrite | None:
+        """See `Store.last_write`. Raises grpc.RpcError."""
+        request = etcdrpc.RangeRequest(key=LAST_WRITE.encode(), revision=revision)
+        try:
+            found = client.kvstub.Range(request, max(timeout_s, 0)).kvs
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                self._may_read_writes = False  # A monitor, which cannot write either.
+            elif error.code() != grpc.StatusCode.OUT_OF_RANGE:
+                raise
+            return None
+        self._may_read_writes = True
+        return LastWrite(found[0].version, found[0].mod_revision) if found else LastWrite()
+
+    def follow_writes(self, revision: int, timeout_s: float) -> None:
+        """Learn the last write, if a reply's revision shows that there may be a new one.
+
+        Raises WentBackError. If the member does not answer, the next reply leads to another try.
+        """
+        known = self.guard.known
+        if revision > known.checked and self._may_read_writes:
+            with suppress(grpc.RpcError):
+                if found := self.last_write(self._connected, timeout_s):
+                    self.guard.note_write(found, revision, known)
+
+    def read(self, client: Any, request: Any, timeout_s: float) -> Any:
+        """Like `linear`, for a range or a transaction of ranges; also follows the last write."""
+        until, stub = time.monotonic() + timeout_s, client.kvstub
+        is_range = isinstance(request, etcdrpc.RangeRequest)
+        reply = self.linear(stub.Range if is_range else stub.Txn, request, timeout_s)
+        # Only a part of the time that is left: the caller's answer is there already.
+        self.follow_writes(reply.header.revision, (until - time.monotonic()) / 4)
+        return reply
+
+    def write(self, client: Any, request: Any, timeout_s: float) -> Any:
+        """Like `linear`, for a transaction from `encode_transaction`; it becomes the last write."""
+        known = self.guard.known
+        reply = self.linear(client.kvstub.Txn, request, timeout_s)
+        if reply.succeeded and request.success[-1].request_put.prev_kv:
+            number = reply.responses[-1].response_put.prev_kv.version + 1
+            revision = reply.header.revision
+            self.guard.note_write(LastWrite(number, revision), revision, known)
+        return reply
 
     def look(self, client: Any, timeout_s: float) -> None:
         """Read the latest state. Raises grpc.RpcError, WentBackError."""

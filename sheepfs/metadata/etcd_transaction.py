@@ -13,11 +13,12 @@ from typing import Any
 
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.metadata.etcd_member import etcdrpc
+from sheepfs.metadata.history import LAST_WRITE, is_counted
 
 _LIMIT = 128
 _PART = _LIMIT // 2
 _OUTER = 2
-"""The last operations are not nested, so that etcd's check of its quota sees a put: the mark."""
+"""The last operations are not nested, so that etcd's check of its quota sees a put."""
 PART_FAILED = "etcdserver: key not found"
 """How etcd refuses a request in which a condition of a part does not hold."""
 
@@ -29,6 +30,14 @@ def encode_key(key: str) -> bytes:
 
 def encode_transaction(txn: Transaction) -> Any:
     """Return the TxnRequest of a transaction that ends with its mark (outcomes.py)."""
+    if not is_counted(txn):
+        return _encode(txn)
+    request = _encode(Transaction(txn.conditions, [*txn.changes, Put(LAST_WRITE, b"")]))
+    request.success[-1].request_put.prev_kv = True  # The reply then has the key's version.
+    return request
+
+
+def _encode(txn: Transaction) -> Any:
     request = etcdrpc.TxnRequest()
     if max(len(txn.conditions), len(txn.changes)) <= _LIMIT:
         _fill(request, txn.conditions, txn.changes)

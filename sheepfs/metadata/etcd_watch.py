@@ -19,16 +19,22 @@ class WatchStream:
     Args:
         requests: The watch requests to send.
         hint: Called in trio once a watch is established and at each change.
+        on_revision: Called in the thread after each hint, with the revision of etcd's message.
     """
 
     def __init__(
-        self, open_stream: OpenStream, requests: Sequence[Any], hint: Callable[[], None]
+        self,
+        open_stream: OpenStream,
+        requests: Sequence[Any],
+        hint: Callable[[], None],
+        on_revision: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.was_created = False
         self.failure = "the stream ended"
         self._open_stream = open_stream
         self._wanted = requests
         self._hint = hint
+        self._on_revision = on_revision
         self._trio = trio.lowlevel.current_trio_token()
         self._stopped = threading.Event()
         self._call: Any = None
@@ -45,6 +51,7 @@ class WatchStream:
                     return
                 self.was_created = True
                 self._trio.run_sync_soon(self._hint, idempotent=True)
+                self._on_revision(reply.header.revision)
         except grpc.RpcError as error:
             self.failure = reason_of(error)
         except ValueError as error:  # grpc: the channel was closed

@@ -3,11 +3,16 @@
 Always holds: a rolled-back etcd is not used until an operator vouches for it. It would give out
 ids, tokens and epochs a second time. `sheepctl metadata import` and `accept` prevent that: both
 raise the base of `fencing` above all earlier revisions.
+
+A lower revision reveals a rollback, but a higher one proves nothing: etcd's recovery guide advises
+`--bump-revision`. So transactions also rewrite the key `LAST_WRITE`, whose version counts them.
+Nothing deletes that key, and neither a bump nor a compaction changes its version.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import threading
 import time
 from collections.abc import Iterable
@@ -15,13 +20,25 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from sheepfs.core.errors import ProtocolError, UnreachableError
+from sheepfs.core.kv import Transaction
 from sheepfs.core.records import FencingRecord
+from sheepfs.core.seen import LastWrite
+from sheepfs.metadata.outcomes import MARKS, marks_of
 
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 1.0
 REMIND_S = 300.0
 """A store that went back is logged this often (I12)."""
+LAST_WRITE = marks_of("mount") + "last-write"
+"""Among the marks of mounts, because every role that writes at all may already write there."""
+_UNCOUNTED = re.compile(f"{MARKS}|/sheepfs/[^/]+/(curves/|trash-ages$)")
+"""Keys whose loss does no harm. An idle cluster rewrites them, and must not wake its nodes."""
+
+
+def is_counted(txn: Transaction) -> bool:
+    """Return whether a transaction has to rewrite `LAST_WRITE`."""
+    return not all(_UNCOUNTED.match(change.key) for change in txn.changes)
 
 
 class WentBackError(UnreachableError):
@@ -33,10 +50,13 @@ class Known(NamedTuple):
 
     base: int = 0
     revision: int = 0
+    last_write: LastWrite = LastWrite()
+    checked: int = 0
+    """The revision up to which `last_write` is known to be the last."""
 
 
 class History:
-    """The highest revision that any member of a store has reported."""
+    """The highest revision and the last write that any member of a store has reported."""
 
     def __init__(self) -> None:
         self.known = Known()
@@ -90,7 +110,7 @@ class RevisionGuard:
         """
         with self._lock:
             latest = self._history.known
-            if base > latest.base and base + revision >= sum(latest):
+            if base > latest.base and base + revision >= latest.base + latest.revision:
                 self._history.known = latest = Known(base, revision)
             if self._reason and base == latest.base > self._lost_at:
                 log.warning("%s went back and was accepted: using it again", self._what)
@@ -133,20 +153,43 @@ class RevisionGuard:
             WentBackError: the revision is lower than that.
         """
         with self._lock:
-            base, highest = self._history.known
-            if known.base != base or self._reason:
+            latest = self._history.known
+            if known.base != latest.base or self._reason:
                 pass  # An operator has vouched for it meanwhile, or it is not used anyway.
-            elif revision >= known.revision:
-                self._history.known = Known(base, max(highest, revision))
-            else:
-                self._reason = _reason(self._what, revision, known.revision)
-                self._lost_at = base
+            elif revision > latest.revision:
+                self._history.known = latest._replace(revision=revision)
+            elif revision < known.revision:
+                self._refuse(f"went back from revision {known.revision} to {revision}")
         self.check()
 
+    def note_write(self, found: LastWrite, revision: int, known: Known) -> None:
+        """Check the last write that the member had at a revision.
 
-def _reason(what: str, revision: int, seen: int) -> str:
+        Args:
+            known: what was known when the request was sent.
+
+        Raises:
+            WentBackError: the member lacks the last write that was known then.
+        """
+        with self._lock:
+            latest = self._history.known
+            if known.base != latest.base or self._reason:
+                pass  # As in `note`.
+            elif found.may_follow(known.last_write):
+                self._history.known = latest._replace(
+                    last_write=max(latest.last_write, found), checked=max(latest.checked, revision)
+                )
+            else:
+                self._refuse(f"has lost the write of revision {known.last_write.revision}")
+        self.check()
+
+    def _refuse(self, finding: str) -> None:
+        self._reason, self._lost_at = _reason(self._what, finding), self._history.known.base
+
+
+def _reason(what: str, finding: str) -> str:
     return (
-        f"{what} went back from revision {seen} to {revision}: it was restored from older data, and"
+        f"{what} {finding}: it was restored from older data, and"
         " nothing is changed in it any more. Bring the newer data back, or stop all storage"
         " daemons, accept the older one with: sheepctl metadata accept, and restart daemons "
         "and mounts"

@@ -1,8 +1,8 @@
 """Detecting an etcd restored from older data by comparing it with what others have seen.
 
 Such an etcd would reissue numbers (tokens, epochs, layers), and data unknown to it would count as
-free. A running program notices the lower revisions (`history.py`). This check is for programs that
-are just starting, and for an etcd whose revisions were bumped.
+free. A running program notices that by itself (`history.py`). These checks are for programs that
+are just starting.
 
 Always holds:
 - The witnesses are read before etcd, so the delay can only make etcd look newer.
@@ -16,7 +16,7 @@ from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.map_log import epoch_of
 from sheepfs.core.records import FencingRecord
-from sheepfs.core.seen import HighestSeen
+from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
 
@@ -56,9 +56,29 @@ async def refuse_restored(
     for who, seen in witnesses:
         for kind, there, here in zip(("epoch", "token", "layer"), known, seen, strict=True):
             if there < here:
-                raise UsageError(
-                    f"etcd knows less than {who}: the last {kind} there is {there}, here {here}. It"
-                    " was restored from older data, or is another's. Bring newer data back, or stop"
-                    " all storage daemons, accept what there is with: sheepctl metadata accept, and"
-                    " restart daemons and mounts"
-                )
+                raise _refusal(who, f"the last {kind} there is {there}, here {here}")
+
+
+async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemory) -> None:
+    """Check that etcd has the last write that somebody has seen. Raises as `refuse_restored`."""
+    seen = memory.last_write
+    latest = await store.last_write() if seen.number else None
+    if latest is None or latest == seen:
+        return
+    if then := await store.last_write(seen.revision):
+        is_there = then == seen
+    else:
+        # Writes to a restored etcd raise its count again, so only proof ends a refusal.
+        is_there = latest.may_follow(seen) and not memory.is_refused
+    if not is_there:
+        fencing = await Records(store, keys).get(keys.fencing, FencingRecord) or FencingRecord()
+        if fencing.base == memory.base:
+            raise _refusal(who, f"it has lost the write of revision {seen.revision}")
+
+
+def _refusal(who: str, finding: str) -> UsageError:
+    return UsageError(
+        f"etcd knows less than {who}: {finding}. It was restored from older data, or is another's."
+        " Bring newer data back, or stop all storage daemons, accept what there is with: sheepctl"
+        " metadata accept, and restart daemons and mounts"
+    )

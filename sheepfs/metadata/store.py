@@ -27,6 +27,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.kv import KeyValue, Transaction
+from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors, sleep_about
 
@@ -93,6 +94,17 @@ class Store(Protocol):
         """Name the record of `fencing` that vouches for a store that went back.
 
         To be called before anything else. Without it such a store is never used again.
+        """
+        ...
+
+    def memory(self) -> EtcdMemory:
+        """Return the last write that this client has seen, and whether it refuses the store."""
+        ...
+
+    async def last_write(self, revision: int = 0) -> LastWrite | None:
+        """Read the last counted transaction (`history.py`) as of a revision; 0: as of now.
+
+        Returns None if the store does not have that revision, or does not tell this program.
         """
         ...
 

@@ -11,7 +11,7 @@ older = server.save(); ...; server.restore(older) # as from a snapshot
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from itertools import count
 from typing import NamedTuple, Self
 
@@ -19,8 +19,9 @@ import trio
 
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.kv import KeyValue, Put, Transaction
+from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.metadata.history import RevisionGuard, base_of
+from sheepfs.metadata.history import LAST_WRITE, RevisionGuard, WentBackError, base_of, is_counted
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
 from sheepfs.metadata.store import (
     PATIENCE_S,
@@ -31,7 +32,7 @@ from sheepfs.metadata.store import (
     hint_channel,
 )
 
-MAX_OPERATIONS = 62 * 64 + 2  # Nested: see sheepfs.metadata.etcd_transaction.
+MAX_OPERATIONS = 62 * 64 + 1  # Nested: see sheepfs.metadata.etcd_transaction.
 FIRST_LEASE = 0x7000
 KEPT_REVISIONS = 500
 
@@ -42,6 +43,7 @@ class Saved(NamedTuple):
     revision: int
     keys: dict[str, KeyValue]
     leases: dict[int, int]
+    last_write: LastWrite = LastWrite()
 
 
 class FakeServer:
@@ -49,6 +51,8 @@ class FakeServer:
 
     def __init__(self) -> None:
         self.revision = 1
+        self.last_write = LastWrite()
+        """Stands for the key `LAST_WRITE`, whose earlier revisions count as compacted."""
         self.keys: dict[str, KeyValue] = {}
         self.history: dict[int, Revision] = {}
         self.members = [EtcdMember("host1", ("10.0.0.1",), True)]
@@ -83,6 +87,9 @@ class FakeServer:
                 self.keys[change.key] = KeyValue(
                     change.key, bytes(change.value), created, self.revision, change.lease
                 )
+        if changes and is_counted(txn):
+            self.last_write = LastWrite(self.last_write.number + 1, self.revision)
+            self._notify([LAST_WRITE])
         if changes:
             self._record([change.key for change in changes])
         return self.revision
@@ -127,10 +134,15 @@ class FakeServer:
         """Take a snapshot."""
         self.expire()
         leases = {lease: ttl_s for lease, (ttl_s, _) in self._leases.items()}
-        return Saved(self.revision, dict(self.keys), leases)
+        return Saved(self.revision, dict(self.keys), leases, self.last_write)
 
-    def restore(self, saved: Saved, bump: int = 0) -> None:
-        """Go back to a snapshot, `bump` revisions later than it (`--bump-revision`)."""
+    def restore(self, saved: Saved, bump: int = 0, *, is_hidden: bool = False) -> None:
+        """Go back to a snapshot, `bump` revisions later than it (`--bump-revision`).
+
+        `is_hidden`: the lost writes were not counted, like those of older versions.
+        """
+        if not is_hidden:
+            self.last_write = saved.last_write
         now = trio.current_time()
         self.revision = saved.revision + bump
         self.history.clear()
@@ -204,6 +216,14 @@ class FakeEtcd:
     def trust(self, key: str) -> None:
         self._fencing = key
 
+    def memory(self) -> EtcdMemory:
+        known = self._guard.known
+        return EtcdMemory(known.base, known.last_write, self._guard.went_back)
+
+    async def last_write(self, revision: int = 0) -> LastWrite | None:
+        await self._call()
+        return None if revision else self.server.last_write
+
     async def get(self, key: str) -> KeyValue | None:
         await self._call()
         return self.server.keys.get(key)
@@ -249,6 +269,7 @@ class FakeEtcd:
                 self.partition()
             raise AnswerLostError("etcd (fake) took a change and did not answer")
         self._guard.note(self.server.revision, self._guard.known)
+        self._follow_writes()
         return revision
 
     async def grant(self, ttl_s: int) -> int:
@@ -285,6 +306,8 @@ class FakeEtcd:
             if is_news and not is_blind:
                 is_news = False
                 hint()
+                with suppress(WentBackError):
+                    self._look()
 
         hint()
         stop_listening = self.server.listen(look)
@@ -320,7 +343,15 @@ class FakeEtcd:
                 await self._hang(self.deadline_s)
             raise UnreachableError("etcd (fake) does not answer (partitioned)")
         self.server.expire()
+        self._look()
+
+    def _look(self) -> None:
         # As the read over a new connection: nothing is changed in a server that went back.
         found = self.server.keys.get(self._fencing)
         base = base_of([found] if found else [])
         self._guard.look(base, self.server.revision, self._guard.known)
+        self._follow_writes()
+
+    def _follow_writes(self) -> None:
+        if (known := self._guard.known).last_write != self.server.last_write:
+            self._guard.note_write(self.server.last_write, self.server.revision, known)

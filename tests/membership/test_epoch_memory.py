@@ -289,7 +289,7 @@ async def test_a_running_daemon_makes_no_map_after_an_older_one_of_higher_revisi
     async with node.running():
         epoch = node.epoch()
         await wait_until(lambda: node.epoch() > epoch)
-        node.server.restore(older, 1 << 30)
+        node.server.restore(older, 1 << 30, is_hidden=True)
         await put(node.server.client(), KEYS.pool(2), b"")
         await trio.sleep(2.5)
         assert node.epoch() == epoch
@@ -304,7 +304,7 @@ async def test_nothing_is_freed_while_etcd_does_not_know_the_newest_layer(tmp_pa
     async with node.running():
         await wait_until(lambda: node.epoch() > epoch)
         current = node.server.keys[KEYS.map].value
-        node.server.restore(older, 1 << 30)
+        node.server.restore(older, 1 << 30, is_hidden=True)
         etcd = node.server.client()
         # The map is no older, and an id was given out again; so the file has no name.
         await put(etcd, KEYS.map, current)

@@ -49,7 +49,9 @@ async def test_whatever_happens_they_are_as_if_read_anew(
         if rng.random() < 0.05:
             saved = etcd.server.save()
         if rng.random() < 0.05:
-            etcd.server.restore(saved, bump=rng.choice((1, 1000)) + etcd.server.revision)
+            etcd.server.restore(
+                saved, bump=rng.choice((1, 1000)) + etcd.server.revision, is_hidden=True
+            )
             await put(etcd, KEYS.fencing, b"accepted %d" % number)
         if rng.random() < 0.1:
             # One who asks gives up half-way.

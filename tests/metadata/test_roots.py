@@ -113,7 +113,7 @@ async def test_what_is_back_in_an_etcd_that_was_restored_is_a_root_again() -> No
     await catalog.snapshots.delete("vm1.raw", "kept")
     await catalog.trash.purge_all()
     assert len((await catalog.roots.of(record.family)).maps) == 1
-    etcd.server.restore(saved, bump=1000)
+    etcd.server.restore(saved, bump=1000, is_hidden=True)
     await put(etcd, KEYS.fencing, b"accepted")
     assert len((await catalog.roots.of(record.family)).maps) == 2
 

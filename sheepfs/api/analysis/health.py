@@ -16,7 +16,7 @@ from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
-from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
+from sheepfs.api.analysis.restore_health import etcd_refusals, hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
@@ -126,7 +126,8 @@ def assess(
     cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
     down = restore_stops(cluster_map, by_node)
     down += _what_stops(cluster_map, pools, bool(answers)) + cold.down
-    reasons = [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
+    reasons = etcd_refusals(statuses)
+    reasons += [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     expected_s = _expected_s(answers)
     for node in cluster_map.nodes.values():
         status = statuses.get(node.id, "not asked")

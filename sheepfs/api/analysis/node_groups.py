@@ -75,11 +75,13 @@ class Stopping(NamedTuple):
             how many.
         single: replicated groups that would be left with one good copy.
         may_change: waiting may help: other nodes resync, or will, a group that would stop.
+        obstacles: why no node may stop now, whatever its groups.
     """
 
     stopped: dict[int, int]
     single: int
     may_change: bool
+    obstacles: tuple[str, ...] = ()
 
 
 def without(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.restore import RELEASE
@@ -11,6 +12,18 @@ from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
 
 FORGOTTEN_S = 3600.0
 """A hold that is a mere precaution is advice for so long. Then it degrades: it fills the drives."""
+
+
+def etcd_refusals(statuses: Mapping[int, Mapping[str, Any] | str]) -> list[str]:
+    """Return a line if any node has found etcd restored from older data."""
+    count = sum(not isinstance(s, str) and bool(s.get("refuses_etcd")) for s in statuses.values())
+    if not count:
+        return []
+    return [
+        f"etcd was restored from older data, and is refused by {count} of {len(statuses)} nodes, so"
+        " a node that stops is not voted out and cannot start again. Stop all mounts and nodes,"
+        " then bring newer data back or run: sheepctl metadata accept"
+    ]
 
 
 def restore_stops(cluster_map: ClusterMap, answering: Collection[int]) -> list[str]:

@@ -11,7 +11,7 @@ from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
-from sheepfs.core.errors import NoSpaceError, UsageError
+from sheepfs.core.errors import NoSpaceError, TerminalError, UsageError
 from sheepfs.metadata.identities import Identities
 from sheepfs.version import age_key
 from storaged.conversion.beginning import room_to_convert
@@ -59,6 +59,8 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
             say(f"waiting until other nodes have what node {names} has")
             told = True
         await trio.sleep(POLL_S)
+    if without.obstacles:
+        raise TerminalError(without.obstacles[0])
     print(
         f"Now {host} (node {names}). Install version {__version__} there, then:\n"
         "  systemctl restart 'sheepfs-storaged@*'",
