@@ -36,6 +36,8 @@ _SERVING_VERSION = 2
 """The number until `leave`: a successor checks it before it asks this process to flush."""
 REQUESTS_VERSION = 1
 """Of the memory for requests. It has a number of its own: who does not know it can still serve."""
+CLUSTER = "cluster"
+"""The key of the mount's cluster: its `id` and `name`. Older versions keep it, but never set it."""
 Document = dict[str, Any]
 MergePatch = Mapping[str, Any]
 
@@ -141,15 +143,8 @@ class Journal:
             os.pwrite(self.file, header, 0)
             os.ftruncate(self.file, _RECORDS)
         (self._start,) = _START.unpack(header)
-        size = 0
-        if os.fstat(self.file).st_size > self._start:
-            # Behind a hole is the copy of a process that was killed while it moved the records.
-            size = os.lseek(self.file, self._start, os.SEEK_HOLE) - self._start
-        records = os.pread(self.file, size, self._start)
-        # A killed writer may have left a partial record after the last newline.
-        whole = records[: records.rfind(b"\n") + 1]
-        for record in whole.splitlines():
-            _merge(self.document, json.loads(record))
+        whole = _whole_records(self.file, self._start)
+        self.document = _replay(whole)
         self._end = max(self._start + len(whole), _RECORDS)
         os.ftruncate(self.file, self._end)
         self._limit = self._end + SLACK
@@ -199,6 +194,33 @@ def check_version(file: int) -> None:
                 f"the mount's {what} has version {version}, and this sheepfs knows up to {known}:"
                 " start the newer one again, or stop the mount first"
             )
+
+
+def peek(file: int) -> Document:
+    """Return the document of a journal that another process may be writing; nothing is changed."""
+    while True:
+        header = os.pread(file, _START.size, 0)
+        records = _whole_records(file, *_START.unpack(header)) if header else b""
+        # The writer frees records only after it has moved the start beyond them.
+        if os.pread(file, _START.size, 0) == header:
+            return _replay(records)
+
+
+def _whole_records(file: int, start: int) -> bytes:
+    size = 0
+    if os.fstat(file).st_size > start:
+        # Behind a hole is the copy of a process that was killed while it moved the records.
+        size = os.lseek(file, start, os.SEEK_HOLE) - start
+    records = os.pread(file, size, start)
+    # A killed writer may have left a partial record after the last newline.
+    return records[: records.rfind(b"\n") + 1]
+
+
+def _replay(records: bytes) -> Document:
+    document: Document = {}
+    for record in records.splitlines():
+        _merge(document, json.loads(record))
+    return document
 
 
 def create_file() -> int:

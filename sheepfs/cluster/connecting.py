@@ -12,6 +12,7 @@ from sheepfs.cluster.accounts import Reporter
 from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import RequestServer
+from sheepfs.cluster.mount_origin import record_cluster, refuse_other_cluster
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
@@ -55,6 +56,7 @@ async def join(
     catalog = Catalog(store, keys)
     config = await catalog.config()
     journal = journal or Journal()
+    refuse_other_cluster(journal, config.cluster, cluster)
     router: Router = Router(
         config.cluster, lambda: fetch_map(store, keys, router.map), network=network
     )
@@ -69,6 +71,7 @@ async def join(
             memory, node = max((link.etcd_memory, link.node) for link in router.links.values())
             await refuse_restored(store, keys, witnesses)
             await refuse_lost_write(store, keys, f"node {node}", memory)
+            await record_cluster(journal, config.cluster, catalog, router)
             me = Cluster(catalog, router, owner, nursery, journal)
             volumes = me.volumes
             nursery.start_soon(volumes.report_stalls)

@@ -25,7 +25,7 @@ from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
-from sheepfs.journal import Journal, check_version, create_file
+from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
 from sheepfs.mount import background as daemon
@@ -112,7 +112,7 @@ exit status: 0 mounted (in the foreground: unmounted), 1 failed, 2 wrong usage o
 
 _OPTIONS = frozenset(
     [
-        *("allow_other", "ro", "subtype", "etcd", "cluster", "identity"),
+        *("allow_other", "ro", "subtype", "etcd", "cluster", "cluster_id", "identity"),
         *("log_file", "log_format", "log_level", "metrics", "cache", "create_mask", "sigterm"),
     ]
 )
@@ -170,6 +170,7 @@ class Settings:
     wait_s: float
     create_mask: int = CREATE_MASK
     sigterm: str = STAY
+    cluster_id: str = ""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -191,7 +192,7 @@ def _parser() -> argparse.ArgumentParser:
         "--replace",
         action="store_true",
         help="take over the mount from another process, with all open files; just mount if there "
-        "is none",
+        "is none. The cluster must be the same",
     )
     parser.add_argument(
         "--wait",
@@ -210,8 +211,8 @@ def _parser() -> argparse.ArgumentParser:
         help="allow_other (for ordinary users: others may use the mount, too), ro, subtype= (the "
         f"type shown is fuse.SUBTYPE; default: {mountpoints.SUBTYPE}, which libvirt knows), etcd=, "
         "cluster=, cache=, log_file=, log_format=, log_level=, metrics=, create_mask= (default: "
-        "600), sigterm= (stay or unmount, while files are open); the usual options of "
-        "fstab are accepted",
+        "600), sigterm= (stay or unmount, while files are open), cluster_id= (confirms the cluster "
+        "of a mount that an older version has served); the usual options of fstab are accepted",
     )
     parser.add_argument(
         "--cache",
@@ -276,6 +277,7 @@ def parse(arguments: Sequence[str]) -> Settings:
         wait_s=args.wait,
         create_mask=create_mask,
         sigterm=options.get("sigterm", STAY),
+        cluster_id=options.get("cluster_id", ""),
     )
     if settings.log_format not in FORMATS or settings.log_level not in LEVELS:
         parser.error(f"log_format= takes {', '.join(FORMATS)}; log_level= {', '.join(LEVELS)}")
@@ -422,7 +424,7 @@ async def _take_journal(
     """Become the one process that serves the mount.
 
     Raises:
-        UsageError: another one does, and is not to be replaced.
+        UsageError: another one does, and is not to be replaced, or serves another cluster.
         SheepError: the cluster is unreachable, so the other process keeps serving; or the mount
             has ended meanwhile.
     """
@@ -430,10 +432,12 @@ async def _take_journal(
     file = create_file() if place.kept is None else place.kept.journal
     asked_at = None
     check_version(file)  # Before the process that can serve it is asked to leave.
-    if settings.replace and keeper.server(file):
-        await _reach_cluster(settings, place, connect, owner, probe)
+    trial = Journal()
+    if (settings.replace and keeper.server(file)) or (place.kept and settings.cluster_id):
+        trial = _trial_journal(settings, file)
+        await _reach_cluster(settings, place, connect, owner, probe, trial)
         # That may have taken minutes, and the process may be another one by now.
-        if process := keeper.server(file):
+        if settings.replace and (process := keeper.server(file)):
             log.info("process %d is asked to leave %s", process, place.path)
             asked_at = trio.current_time()
             with contextlib.suppress(ProcessLookupError):
@@ -450,11 +454,22 @@ async def _take_journal(
     journal.writes.is_used = settings.cache == WRITEBACK
     if "owner" not in journal.document:
         journal.change({"owner": owner})
+    if CLUSTER in trial.document and CLUSTER not in journal.document:
+        journal.change({CLUSTER: trial.document[CLUSTER]})
     return journal
 
 
+def _trial_journal(settings: Settings, file: int) -> Journal:
+    """Return a journal that only identifies the mount: connecting with it checks the cluster."""
+    trial, document = Journal(), peek(file)
+    if settings.cluster_id:
+        trial.change({CLUSTER: {"id": settings.cluster_id, "name": settings.cluster}})
+    trial.change({key: document[key] for key in (CLUSTER, "owner", "init") if key in document})
+    return trial
+
+
 async def _reach_cluster(
-    settings: Settings, place: Place, connect: Connect, owner: str, probe: Probe
+    settings: Settings, place: Place, connect: Connect, owner: str, probe: Probe, trial: Journal
 ) -> None:
     """Wait until this process could serve the mount. Raises SheepError, also if the mount ends."""
     number = mountpoints.connection_at(place.path)
@@ -467,7 +482,7 @@ async def _reach_cluster(
         check_mount()  # The programs of a mount that has ended hang while we have its device.
         await probe()
 
-    async with _connected(settings, connect, owner, Journal(), check_and_probe):
+    async with _connected(settings, connect, owner, trial, check_and_probe):
         check_mount()
 
 
