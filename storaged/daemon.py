@@ -373,6 +373,7 @@ async def _watch_room(objects: SegmentObjects) -> None:
     while True:
         await sleep_about(ROOM_EVERY_S)
         with suppress(SheepError):  # A failed disk ends the daemon by itself.
+            objects.segments.compact_if_short()
             room = objects.room()
             level = max((limit for limit in (NEARLY_FULL, FULL) if room.used > limit), default=0.0)
             if level > told:

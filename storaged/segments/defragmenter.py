@@ -1,8 +1,10 @@
 """When scattered blocks are moved together: after a long read has found them so.
 
+The steps of compaction (compaction.py) take turns with these moves, and pause with them.
+
 Always holds:
-- What nobody reads in sequence is never rewritten, and a move changes no byte that is read (I16).
-- It makes at most one row in a tick, and none on a drive that is nearly full (I18).
+- Only compaction rewrites what nobody reads in sequence, and no move changes what is read (I16).
+- It makes one step at a time, and moves nothing for readers on a drive that is nearly full (I18).
 - Its list is a hint. What a start, a pause or a conflict loses of it, the next read enters again.
 """
 
@@ -12,16 +14,20 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from sheepfs.core.errors import ObjectNotFoundError
+from sheepfs.core.errors import NoSpaceError, ObjectNotFoundError
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.withheld import is_intact
 from storaged.segments import reading, relocation
 from storaged.segments.admission import Admission
+from storaged.segments.checkpoints import Checkpoints
+from storaged.segments.compaction import Compaction
 from storaged.segments.draft import Draft
 from storaged.segments.keys import record_key
 from storaged.segments.record import PAGES
 from storaged.segments.relocation import Relocation
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
+from storaged.store.disk import copies_on_write
 
 MOST_WAITING = 1 << 14
 KEPT_TICKS = 72_000
@@ -34,18 +40,23 @@ _LEAST_FREE = 0.1
 class Defragmenter:
     """Goes through the objects that reads have reported, page by page."""
 
-    def __init__(self, state: State, admission: Admission) -> None:
+    def __init__(self, state: State, admission: Admission, checkpoints: Checkpoints) -> None:
         self._state = state
         self._admission = admission
         self._waiting: OrderedDict[int, tuple[int, int]] = OrderedDict()
         """Name -> the next of its `PAGES`, and the tick at which it expires. Oldest first."""
         self._is_running = False
         self._ticks = self._rest_ticks = self._pauses = 0
-        state.on_scattered = self._note
+        self._compaction = Compaction(state, checkpoints, self._vacate)
+        self._is_compacting = False
+        """The latest step was one of compaction."""
+        state.on_scattered, state.data.on_change = self._note, self._wake
 
     @property
     def has_work(self) -> bool:
-        return self._is_running or bool(self._waiting and not self._pauses)
+        return self._is_running or (
+            not self._pauses and (bool(self._waiting) or self._compaction.has_work)
+        )
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -56,6 +67,12 @@ class Defragmenter:
         finally:
             self._pauses -= 1
             self._wake()
+
+    def check_room(self) -> None:
+        """Start compaction if shards or other programs have taken the room of an idle store."""
+        with suppress(OSError):
+            self._state.data.room()
+        self._wake()
 
     def _note(self, name: int) -> None:
         if name not in self._waiting and len(self._waiting) < MOST_WAITING:
@@ -78,38 +95,63 @@ class Defragmenter:
         return self._is_running
 
     def step(self) -> Task[None]:
-        """Deal with the next scattered page of the first object."""
-        state = self._state
-        name, (first, expiry) = self._waiting.popitem(last=False)
+        """Do a bounded part of the work."""
+        is_its_turn = not (self._is_compacting and self._waiting)
+        self._is_compacting = is_its_turn and self._compaction.has_work
         try:
-            with suppress(ObjectNotFoundError):
-                for page in range(first, PAGES.stop):
-                    window = yield from relocation.survey(state, name, page)
-                    if window.records:
-                        self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
-                        self._waiting[name] = page + 1, expiry
-                        self._waiting.move_to_end(name, last=False)
-                        if window.chosen:
-                            yield from self._move(name, page, list(window.chosen))
-                        return
+            if self._is_compacting:
+                yield from self._compaction.step()
+            elif self._waiting:
+                with suppress(ObjectNotFoundError, NoSpaceError):
+                    yield from self._join_next_page()
         finally:
             self._is_running = False
 
-    def _move(self, name: int, page: int, blocks: list[int]) -> Task[None]:
+    def _join_next_page(self) -> Task[None]:
+        """Deal with the next scattered page of the first object."""
         state = self._state
-        if not (yield from state.tasks.read(self._has_room)):
-            self._waiting.clear()
-            return
+        name, (first, expiry) = self._waiting.popitem(last=False)
+        for page in range(first, PAGES.stop):
+            window = yield from relocation.survey(state, name, page)
+            if window.records:
+                self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
+                self._waiting[name] = page + 1, expiry
+                self._waiting.move_to_end(name, last=False)
+                if not window.chosen:
+                    return
+                if (yield from state.tasks.read(self._has_room)):
+                    yield from self._move(name, page, list(window.chosen), False)
+                else:
+                    self._waiting.clear()
+                return
+
+    def _vacate(self, name: int, page: int) -> Task[int]:
+        state = self._state
+        if copies_on_write(state.files.disk) and not (yield from state.tasks.read(self._has_room)):
+            raise NoSpaceError("the disk is nearly full")
+        window = yield from relocation.survey(state, name, page, vacates=True)
+        if window.chosen:
+            yield from self._move(name, page, list(window.chosen), True)
+        elif window.records:
+            yield from state.tasks.pause()
+        return len(window.chosen)
+
+    def _move(self, name: int, page: int, blocks: list[int], vacates: bool) -> Task[None]:
+        state = self._state
         value = yield from state.cache.one(state.index.get, record_key(name))
         table, data, found = yield from reading.contents(state, name, lambda _: blocks)
         if all(is_intact(table.checksums[n], checksum) for n, checksum in found.items()):
-            row = Relocation(name, page, value, data)
-            yield from self._admission.apply([row], {Relocation: self._plan})
+            row = Relocation(name, page, value, data, vacates)
+            (error,) = yield from self._admission.apply([row], {Relocation: self._plan})
+            if isinstance(error, NoSpaceError):
+                raise error
 
     def _has_room(self) -> bool:
+        disk, space = self._state.files.disk, self._state.data
+        gaps = 0 if copies_on_write(disk) else space.gaps + len(space.gap_pool)
         with suppress(OSError):
-            total, free = self._state.files.disk.space()
-            return free >= _LEAST_FREE * total
+            total, free = disk.space()
+            return free + gaps * BLOCK_SIZE >= _LEAST_FREE * total
         return False
 
     def _plan(self, draft: Draft, row: Relocation) -> None:

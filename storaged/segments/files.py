@@ -2,7 +2,7 @@
 
 Always holds:
 - An address from `TABLES` on is that of a *page*, which lies at the same offset of two files.
-- No run of addresses in use spans two files, since each begins with its bitmaps (space.py).
+- No run of addresses in use spans two files, since each begins with its bitmaps (bitmaps.py).
 - All methods but `read_cached` block and raise OSError, and several threads may call them at once.
 """
 
@@ -247,8 +247,9 @@ class Files:
                         data = self.read_file(fd, at, min(PIECE, hole.stop - at))
                         write_all(self.disk, fd, data, at * BLOCK_SIZE)
 
+        before = self.disk.allocated(fd)
         has_room = fits(fill)
-        if holes:
+        if self.disk.allocated(fd) != before:
             self.sync_file(fd)
         return has_room
 

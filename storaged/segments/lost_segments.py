@@ -78,7 +78,7 @@ class _Search:
                 blocks.update(hit)
                 if hit and record.name < SHELF:
                     oids.append(record.name)
-        self.has_room &= self._space.allocate_again(blocks)
+        self.has_room &= self._space.stored.allocate_again(blocks)
         return oids.tobytes()
 
     def _addresses(self, record: Record) -> Iterator[int]:

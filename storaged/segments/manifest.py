@@ -16,8 +16,8 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments.bitmaps import Bitmap
 from storaged.segments.files import Files
-from storaged.segments.space import Bitmap
 from storaged.segments.tree import Root
 from storaged.store.disk import write_all
 

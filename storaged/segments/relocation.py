@@ -6,7 +6,7 @@ was shared stays shared, and owners, versions and checksums stay as they are (S4
 Always holds:
 - All that name a block move with it in the same row. What is retired stays for the sweeper, and
   what a lost page may name stays too.
-- A move lessens the breaks of the whole family, so two readers cannot undo each other's moves.
+- A move for a reader lessens the breaks of the whole family, so no other reader undoes it.
 """
 
 from __future__ import annotations
@@ -44,26 +44,32 @@ class Relocation(NamedTuple):
     page: int
     value: bytes
     blocks: Mapping[int, bytes]
+    vacates: bool = False
 
 
 class Window:
     """The blocks of one page of an object, as of this step. Raises as `State.record` does.
 
     `chosen`: block -> address, of those to move; none unless that pays.
+    If it `vacates`, they are those that compaction wants out of the way.
     """
 
-    def __init__(self, state: State, name: int, page: int) -> None:
+    def __init__(self, state: State, name: int, page: int, vacates: bool = False) -> None:
         self._state, self._page = state, page
         self._blocks = _blocks(page)
         self.records: list[Record] = []
         self.chosen: dict[int, int] = {}
         own = _addresses(state, name, page)
-        if lookup.breaks(own) < state.sizes.breaks:
+        if not _is_candidate(state, own, vacates):
             return
         family = _family(state, name)
         self.records = [state.record(each) for each in family or [name]]
         tables = [_addresses(state, each.name, page) for each in self.records]
         owned = self._owned(tables, bool(family))
+        if vacates:
+            movable = [each for each in to_vacate(state, name, page).items() if each[1] in owned]
+            self.chosen = dict(movable[: state.data.available // 2])
+            return
         pool = state.data.pool
         # Half of the pool is left to clients.
         scattered = _scattered(own, owned, 2 * state.sizes.breaks)[: len(pool) // 2]
@@ -87,29 +93,40 @@ class Window:
         return owned - {0} if pages <= owned else set()
 
 
-def survey(state: State, name: int, page: int) -> Task[Window]:
+def to_vacate(state: State, name: int, page: int) -> dict[int, int]:
+    """Return block -> address, for the blocks of a page that compaction wants out of the way."""
+    addresses = zip(_blocks(page), _addresses(state, name, page), strict=True)
+    return {block: at for block, at in addresses if at and state.data.is_vacating(at)}
+
+
+def _is_candidate(state: State, addresses: list[int], vacates: bool) -> bool:
+    if vacates:
+        return any(map(state.data.is_vacating, filter(None, addresses)))
+    return lookup.breaks(addresses) >= state.sizes.breaks
+
+
+def survey(state: State, name: int, page: int, vacates: bool = False) -> Task[Window]:
     """Return a window. By itself, it would load its family's pages one by one."""
     cache = state.cache
     own = yield from cache.one(_addresses, state, name, page)
-    if lookup.breaks(own) >= state.sizes.breaks:
+    if _is_candidate(state, own, vacates):
         family = yield from cache.one(_family, state, name)
         yield from cache.each(lambda each: state.record(each).page(cache, page), family)
-    return (yield from cache.one(Window, state, name, page))
+    return (yield from cache.one(Window, state, name, page, vacates))
 
 
 def plan(draft: Draft, row: Relocation) -> None:
     """Fill a draft, or leave it empty if anything that matters has changed since the read."""
-    state, pool = draft.state, draft.state.data.pool
+    state = draft.state
     # Not just the slots: a guest can overwrite a block in place, and keep its checksum.
     if state.index.get(record_key(row.name)) != row.value:
         return
-    window = Window(state, row.name, row.page)
+    window = Window(state, row.name, row.page, row.vacates)
     if not window.chosen or not window.chosen.keys() <= row.blocks.keys():
         return
-    moves = dict(zip(window.chosen.values(), reversed(pool), strict=False))
-    draft.new_blocks = len(moves)
+    addresses = draft.take_blocks(len(window.chosen), may_fill_gaps=False)
+    moves = dict(zip(window.chosen.values(), addresses, strict=True))
     draft.freed += moves
-    draft.taken += moves.values()
     draft.bypassing = {moves[address]: row.blocks[n] for n, address in window.chosen.items()}
     pages: dict[bytes, bytes] = {}
     for record in window.records:

@@ -52,7 +52,7 @@ def recover(
         files.health.sync(files.disk.fsync_dir, folder)
     tail, blocks = _replay_for_good(state, ring, tail)
     state.tables.claim(state.taken)
-    unsynced = state.data.mend(state.taken)
+    unsynced = state.data.stored.mend(state.taken)
     for address, data in blocks:
         unsynced |= files.write({address: data})
     _fill_holes(state, ring, manifests)
@@ -73,9 +73,9 @@ def _fill_holes(state: State, ring: Ring, manifests: Manifests) -> None:
     """Allocate reserved room again: a copy by `rsync -S` has holes wherever it held zeros (S7)."""
     fitted = [
         state.files.fill_holes(ring.fd, ring.size, by_writing=True),
-        state.data.fill_holes(),
+        state.data.stored.fill_holes(),
         manifests.fill_holes(),
-        state.tables.fill_holes(),
+        state.tables.stored.fill_holes(),
     ]
     if not all(fitted):
         log.error("the store is a sparse copy and its reserved room does not fit: free some space")

@@ -1,0 +1,32 @@
+"""Sets of the blocks of one file, as the bits of a number. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+_SET_BITS = re.compile("1+")
+
+
+def mask_of(runs: Iterable[Sequence[int]], span: int) -> int:
+    """Return a bit for each block of one file, set within the runs [start, end) of addresses."""
+    digits = bytearray(b"0") * span
+    for run in runs:
+        start, count = run[0] % span, run[1] - run[0]
+        digits[start : start + count] = b"1" * count
+    return int(digits[::-1], 2)
+
+
+def runs_in(mask: int, start: int = 0) -> Iterator[range]:
+    """Return the runs of set bits, as addresses of the file that begins at `start`."""
+    runs = _SET_BITS.finditer(f"{mask:b}"[::-1])
+    return (range(start + run.start(), start + run.end()) for run in runs)
+
+
+def first_blocks(runs: Iterable[range], count: int) -> Iterator[range]:
+    """Yield runs until they have `count` blocks together."""
+    for run in runs:
+        if count <= 0:
+            return
+        yield run[:count]
+        count -= len(run)

@@ -1,0 +1,185 @@
+"""Room goes back in whole pieces, small writes fill the gaps, and compaction merges them."""
+
+import os
+import subprocess
+from collections import Counter
+from contextlib import suppress
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+
+from segments.model import Story
+from segments.rig import MEDIUM, Rig, block, oid
+from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments import relocation, space
+from storaged.segments.files import extents
+from storaged.segments.rows import NOTHING
+from storaged.store.disk import FileDisk
+
+SIZES = MEDIUM._replace(pool=256, segment=1024, large=8)
+PIECE, BLOCKS, OBJECTS = 32, 128, 16
+
+
+def filled(objects=OBJECTS, blocks=BLOCKS, sizes=SIZES):
+    rig = Rig(sizes)
+    for n in range(objects):
+        rig.write(oid(1, n), 0, block(n + 1) * blocks, NOTHING)
+    rig.used()
+    rig.disk.punch = Mock(wraps=rig.disk.punch)
+    return rig
+
+
+def thinned(step=8):
+    rig = filled()
+    for n in range(OBJECTS):
+        for first in range(0, BLOCKS, step):
+            rig.write(oid(1, n), first, BLOCK_SIZE)
+    rig.used()
+    return rig
+
+
+def addresses(rig, name):
+    return list(filter(None, rig.call("table", name).addresses))
+
+
+def free(rig):
+    return rig.store.usage().free // BLOCK_SIZE
+
+
+def idle(rig):
+    for _ in range(1000):
+        has_work = rig.store.tick()
+        rig.rest()
+        if not has_work:
+            return
+    raise AssertionError("the store does not come to rest")
+
+
+def test_only_whole_pieces_are_punched_and_the_pool_of_gaps_keeps_none_back():
+    rig = thinned()
+    assert rig.state.data.gap_pool
+    assert not rig.disk.punch.called
+    for n in range(OBJECTS):
+        rig.delete(oid(1, n))
+    rig.used()
+    bounds = [at for call in rig.disk.punch.mock_calls for at in call.args[1:]]
+    assert {at % (PIECE * BLOCK_SIZE) for at in bounds} == {0}
+    assert rig.state.data.unused <= SIZES.pool + PIECE * (2 + len(rig.disk.paths("segments")))
+
+
+def test_small_writes_fill_gaps_unless_these_would_scatter_them():
+    rig = thinned()
+    end = max(addresses(rig, oid(1, OBJECTS - 1)))
+    for blocks in 1, 6, 16:
+        rig.write(oid(2, blocks), 0, block(1) * blocks, NOTHING)
+        ((start, _),) = extents(addresses(rig, oid(2, blocks)))
+        assert (start < end) == (blocks == 1)
+
+
+@pytest.mark.parametrize("blocks", [3, 50])
+@pytest.mark.parametrize("steps", [0, 30])
+def test_all_room_that_is_reported_can_be_written_also_during_compaction(blocks, steps):
+    rig = thinned(step=2)
+    rig.restart()
+    rig.disk.fill(SIZES.reserve * BLOCK_SIZE)
+    before, promised = rig.used(), free(rig)
+    assert promised >= OBJECTS * BLOCKS // 2 + SIZES.pool
+    for _ in range(steps):
+        if not rig.state.data.vacating:
+            rig.store.tick()
+            rig.rest()
+    assert bool(rig.state.data.vacating) == bool(steps)
+    with suppress(NoSpaceError):
+        for n in count():
+            index, row = divmod(n, 1000 // blocks)
+            rig.write(oid(2, index), row * blocks, block(1) * blocks, 0 if row else NOTHING)
+    assert promised - blocks < rig.used() - before <= promised
+
+
+def test_checkpoints_go_on_between_the_punches_of_a_large_deletion(monkeypatch):
+    monkeypatch.setattr(space, "_MOST_CALLS", 2)
+    rig = filled(64, 2 * PIECE, SIZES._replace(pool=2048))
+    for n in range(0, 64, 2):
+        rig.delete(oid(1, n))
+    rig.call("settle")
+    rig.write(oid(1, 1), 0, block(7))
+    rig.call("settle")
+    assert rig.disk.punch.call_count < 12
+    rig.rest()
+    assert rig.disk.punch.call_count >= 24
+
+
+def test_gaps_go_back_to_the_file_system_when_something_else_has_taken_its_room():
+    rig = thinned()
+    for n in range(OBJECTS):
+        rig.write(oid(2, n), 1, block(99), oid(1, n))
+    names = [oid(serial, n) for serial in (1, 2) for n in range(OBJECTS)]
+    before = rig.used(), [rig.read(name, 1, 7) for name in names]
+    idle(rig)
+    assert not rig.disk.punch.called
+    rig.disk.fill(SIZES.reserve * BLOCK_SIZE)
+    rig.store.watch(wake := Mock())
+    rig.store.compact_if_short()
+    assert wake.called
+    idle(rig)
+    assert rig.state.data.room() >= PIECE
+    assert (rig.used(), [rig.read(name, 1, 7) for name in names]) == before
+
+
+def test_compaction_comes_to_rest_if_nothing_can_move(monkeypatch):
+    monkeypatch.setattr(relocation, "plan", plan := Mock())
+    idle(rig := thinned(step=2))
+    assert plan.called
+    assert not rig.store.tick()
+
+
+def test_vacating_any_blocks_survives_crashes(monkeypatch):
+    class Vacating(Story):
+        def act(self):
+            compaction, state = self.rig.store._defragmenter._compaction, self.rig.state
+            if not compaction._steps:
+                files = range(len(state.data.bitmaps))
+                batch = {index: self.rng.getrandbits(state.files.span) for index in files}
+                compaction._steps = compaction._vacate(batch, are_fragments=True)
+            self.rig.store.tick()
+            super().act()
+            if self.rng.random() < 0.5:
+                self.rig.rest()
+
+    def counted(draft, row, plan=relocation.plan):
+        plan(draft, row)
+        moved[row.vacates] += len(draft.bypassing)
+
+    moved = Counter()
+    monkeypatch.setattr(relocation, "plan", counted)
+    for seed in range(int(os.environ.get("SHEEPFS_SEGMENT_SEEDS", "36")) // 6):
+        story = Vacating(seed)
+        story.rig.sizes = story.rig.sizes._replace(pool=max(64, story.rig.sizes.pool))
+        story.rig.restart()
+        story.run()
+    assert moved[True]
+
+
+def test_a_start_allocates_what_a_sparse_copy_left_out(tmp_path):
+    def allocated(root):
+        files = [path for path in root.rglob("*") if path.is_file()]
+        return {str(path.relative_to(root)): path.stat().st_blocks // 8 for path in files}
+
+    (old := tmp_path / "old").mkdir()
+    rig = Rig(MEDIUM._replace(segment=1 << 18, most_segments=4096), FileDisk(old))
+    rig.write(oid(1), 0, block(1) * 100, NOTHING)
+    rig.write(oid(1), 0, block(2))
+    rig.call("flush")
+    rig.store.close()
+    subprocess.run(
+        ["cp", "-r", "--sparse=always", "--reflink=never", old, tmp_path / "new"], check=True
+    )
+    assert sum(allocated(tmp_path / "new").values()) < 200
+    rig.disk = FileDisk(tmp_path / "new")
+    rig.open()
+    for name, blocks in allocated(tmp_path / "new").items():
+        assert blocks >= (old / name).stat().st_size // BLOCK_SIZE, name
+    assert rig.read(oid(1), 0, 2) == block(2) + block(1)
+    rig.store.close()
