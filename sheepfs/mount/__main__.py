@@ -79,7 +79,7 @@ examples:
   sheepfs /mnt/vdis                                mount the cluster of the etcd on this host
   sheepfs --etcd 10.0.0.1:2379 /mnt/vdis           ... of the etcd on another host
   qemu-img create -f raw /mnt/vdis/vm1.raw 20G     a disk of 20 GiB; takes no space yet
-  qemu-system-x86_64 -drive file=/mnt/vdis/vm1.raw,format=raw,cache=none,aio=io_uring ...
+  qemu-system-x86_64 -drive file=/mnt/vdis/vm1.raw,format=raw,cache=none,aio=threads ...
   umount /mnt/vdis                                 (ordinary users: fusermount3 -u /mnt/vdis)
   127.0.0.1:2379 /mnt/vdis fuse.sheepfs _netdev 0 0        a line of /etc/fstab
 

@@ -72,7 +72,7 @@ def disk_xml(volume: str, device: str, file: Path, taken: set[str]) -> str:
     )
     return f"""
 <disk type="file" device="disk">
-  <driver name="qemu" type="raw" cache="none" io="io_uring" discard="unmap"/>
+  <driver name="qemu" type="raw" cache="none" io="threads" discard="unmap"/>
   <source file={quoteattr(str(file))}/>
   <target dev="{target}" bus="scsi"/>
   <serial>{volume.replace("-", "")}</serial>

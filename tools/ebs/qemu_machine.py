@@ -199,7 +199,7 @@ class QemuMachine:
             controller = await self._controller()
             direct = {"direct": True}
             protocol = {
-                "driver": "file", "filename": str(file), "aio": "io_uring", "discard": "unmap",
+                "driver": "file", "filename": str(file), "aio": "threads", "discard": "unmap",
                 "cache": direct,
             }  # fmt: skip
             node = {

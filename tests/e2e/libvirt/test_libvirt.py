@@ -35,7 +35,7 @@ DOMAIN = """
     <controller type="usb" model="none"/>
     <memballoon model="none"/>
     <disk type="file" device="disk">
-      <driver name="qemu" type="{disk_format}" cache="none" io="io_uring" discard="unmap"/>
+      <driver name="qemu" type="{disk_format}" cache="none" io="threads" discard="unmap"/>
       <source file="{disks}/{disk}"/>
       <target dev="vda" bus="virtio"/>
     </disk>
