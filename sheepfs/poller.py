@@ -19,8 +19,8 @@ import os
 import select
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from heapq import heapify, heappop, heappush
 from itertools import count
 from time import monotonic
@@ -41,7 +41,6 @@ _START_S = 100_000.0
 _LONGEST_WAIT_S = 3600.0
 _ROUND = 16
 """Maximum number of descriptors served before checking on trio; epoll rotates through them."""
-_PROMPT_S = 0.0005
 
 
 class Poller(trio.abc.Clock, trio.abc.Instrument):
@@ -63,7 +62,6 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._from_threads: deque[Callable[[], None]] = deque()
         self._is_trios_turn = False
         self._has_polled = False
-        self.between_tasks = _BetweenTasks(lambda: self.serve(self._epoll.poll(0, _ROUND)))
         # A file object: a thread that ends after `close` must not write to a reused number.
         self._bell = open(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b", 0)  # noqa: SIM115
         self._watch(self._bell.fileno(), self._hear_bell)
@@ -231,23 +229,6 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         return True
 
 
-class _BetweenTasks(trio.abc.Instrument):
-    """Gives handlers rounds within a turn of trio. It costs each step a call, so is mostly off."""
-
-    def __init__(self, serve: Callable[[], None]) -> None:
-        self.users = 0
-        self._serve = serve
-        self._due = 0.0
-
-    def after_io_wait(self, timeout: float) -> None:
-        self._due = monotonic() + _PROMPT_S
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        if monotonic() >= self._due:
-            self._serve()
-            self._due = monotonic() + _PROMPT_S
-
-
 class _Running(threading.local):
     poller: Poller | None = None
 
@@ -268,23 +249,6 @@ def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Argumen
     finally:
         _running.poller = None
         poller.close()
-
-
-@contextmanager
-def handlers_first() -> Iterator[None]:
-    """Meanwhile a handler waits for the step of one task, not for those of all that are ready."""
-    if (poller := current()) is None:
-        yield
-        return
-    instrument = poller.between_tasks
-    instrument.users += 1
-    trio.lowlevel.add_instrument(instrument)
-    try:
-        yield
-    finally:
-        instrument.users -= 1
-        if not instrument.users:
-            trio.lowlevel.remove_instrument(instrument)
 
 
 def sleep_until(deadline: float) -> Awaitable[None]:

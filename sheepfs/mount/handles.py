@@ -40,8 +40,9 @@ from sheepfs.mount.appends import Appends
 from sheepfs.mount.holder import RETRY_S as RETRY_S
 from sheepfs.mount.holder import Holder
 from sheepfs.mount.interrupts import Interrupts
+from sheepfs.mount.lanes import Lanes
 from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, denies_writers, means_writing
-from sheepfs.mount.window import Window
+from sheepfs.scheduler import Scheduler
 
 log = logging.getLogger(__name__)
 
@@ -61,18 +62,17 @@ class Node:
         "held_elsewhere",
         "holder",
         "id",
+        "lanes",
         "locks",
-        "reads",
         "traffic",
         "unlocked",
         "volume",
         "waiting",
         "writable",
-        "writes",
     )
 
     def __init__(
-        self, vdi: int, volume: OpenVolume, on_locks: Callable[[Sequence[Lock]], None]
+        self, vdi: int, volume: OpenVolume, lanes: Lanes, on_locks: Callable[[Sequence[Lock]], None]
     ) -> None:
         self.id = vdi
         self.volume = volume
@@ -83,8 +83,7 @@ class Node:
         self.holder: Holder
         self.attached = False
         self.appends = Appends()
-        self.reads, self.writes = Window(), Window()
-        """Separate, so that reads go on while the cluster takes no writes."""
+        self.lanes = lanes
         self.held_elsewhere = False
         """The last try to attach failed since another mount holds the VDI."""
         self.locks = LockTable(on_locks)
@@ -162,6 +161,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
+        self._scheduler = Scheduler(nursery, partial(setattr, journal.writes, "is_contended"))
         self.holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
@@ -217,7 +217,8 @@ class Handles:
     def _add(self, fh: int, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
         node = self._alive.get(vdi)
         if node is None or node.volume is not volume:
-            node = self._alive[vdi] = Node(vdi, volume, partial(self._locked, vdi))
+            lanes = Lanes(self._scheduler)
+            node = self._alive[vdi] = Node(vdi, volume, lanes, partial(self._locked, vdi))
             node.holder = Holder(
                 vdi, volume, self.holds, self.sharing, node.is_locked_by_writer,
                 partial(self._follow, node),

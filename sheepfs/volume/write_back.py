@@ -27,6 +27,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.scheduler import NARROW_WINDOW, REQUEST_COST
 from sheepfs.volume.cacheable import LARGEST as LARGEST
 from sheepfs.volume.cacheable import cacheable
 from sheepfs.volume.first_writes import FirstWrites
@@ -38,6 +39,8 @@ log = logging.getLogger(__name__)
 MOST_AHEAD = 192
 MOST_AHEAD_BYTES = 4 << 20
 """Up to so many incomplete writes of a VDI are acknowledged. A flush waits for them."""
+CONTENDED_AHEAD_COST = NARROW_WINDOW // 2
+"""The same while disks compete. The scheduler counts a write only until it is acknowledged."""
 _WRITE = int(Op.WRITE)
 _Row = tuple[int, ObjectState, int, Buffer]
 """A write's place in the cache, its object, its offset in the VDI, and its data."""
@@ -104,12 +107,19 @@ class WriteBack:
         if states and (count := replicator.sender.count_with_room(states)):
             places = self._cache.add_all(replicator.vdi, offsets[:count], data, firsts)
             taken = len(places)
-            self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // max(map(len, data[:count])))
+            largest = max(map(len, data[:count]))
+            if self._cache.is_contended:
+                self._most_ahead = CONTENDED_AHEAD_COST // (REQUEST_COST + largest)
+            else:
+                self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // largest)
             told = min(taken, max(self._most_ahead - len(self._under_way), 0))
             writes = self._track(zip(places, states, offsets, data, strict=False), firsts)
             for index in range(told, taken):
                 self._untold[writes[index]] = done, first + index
             replicator.submit(writes)
+            if told < taken and self._cache.is_contended:
+                # A narrow window may never fill a frame, and a program waits.
+                replicator.sender.send_gathered()
         if replicator.table.newcomers:
             replicator.table.evict()
         if told:

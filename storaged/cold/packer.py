@@ -37,11 +37,6 @@ from storaged.store.patch import Difference
 
 PRESSED = 0.75
 """A node whose disk is fuller needs the room."""
-REST = 12.0
-BUSY_REQUESTS = 200.0
-LONGEST_REST_S = 10.0
-"""After each pack it rests `REST` times as long as that took, if clients sent so many requests a
-second; less for fewer. Packing is never urgent, unlike recovery."""
 
 Users = Mapping[int, Collection[int]]
 """Object -> some of its blocks, the oldest object first."""
@@ -67,7 +62,6 @@ class Packer:
         self._gate = replica.gate
         self._pacer = replica.pacer
         self._store = replica.store
-        self._counters = replica.counters
         self._cluster = cluster_hash(replica.store.directory.superblock.cluster)
         self._client = client
         self._adoption = adoption
@@ -79,13 +73,10 @@ class Packer:
 
     @asynccontextmanager
     async def _paced(self, users: Users) -> AsyncIterator[None]:
-        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
-        async with self._pacer.piece(Work.MOVE):
-            began, requests = trio.current_time(), self._counters.client_requests
+        size_bytes = BLOCK_SIZE * len(set[int]().union(*users.values()))
+        await self._pacer.turn(size_bytes)
+        async with self._pacer.piece(Work.MOVE if self.is_pressed else Work.PACK, size_bytes):
             yield
-        busy_s = (self._counters.client_requests - requests) / BUSY_REQUESTS
-        if busy_s and not self.is_pressed:
-            await trio.sleep(min(REST * min(trio.current_time() - began, busy_s), LONGEST_REST_S))
 
     async def pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
         """Move blocks into a new pack. Objects that share a block have the same bytes there."""

@@ -7,6 +7,7 @@ import trio
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import FLAG_YIELD, Header
+from sheepfs.scheduler import REQUEST_COST
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
 
@@ -36,7 +37,7 @@ class Fetcher:
         join = replica.local.joins.of(oid)
         link = replica.peers.source(*replica.gate.place_of(oid))
         transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
-        async with replica.pacer.piece(replica.priority.work):
+        async with replica.pacer.piece(replica.priority.work, REQUEST_COST):
             if store.get(oid) is None:
                 await replica.requests.until_free(oid)
             before = store.get(oid)
@@ -68,7 +69,8 @@ class Fetcher:
         """Ask for all pieces; return the last's header, and whether all are of one version."""
         versions, offset = set(), 0
         while offset < OBJECT_SIZE:
-            header = await self._ask_in_turn(transfer, offset, self._replica.pacer.piece_bytes)
+            size = self._replica.pacer.piece_bytes(self._replica.priority.work)
+            header = await self._ask_in_turn(transfer, offset, size)
             versions.add((header.version, header.span))
             # An older version sends all the rest, and names no end.
             offset = header.offset if header.offset > offset else OBJECT_SIZE
@@ -83,7 +85,7 @@ class Fetcher:
             await pacer.turn(size)
             used = 0
             try:
-                async with pacer.piece(self._replica.priority.work):
+                async with pacer.piece(self._replica.priority.work, size):
                     header, used = await transfer.ask(FLAG_YIELD, **part)
                 return header
             except UnreachableError:

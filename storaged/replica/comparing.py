@@ -162,14 +162,14 @@ class Comparing:
             await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:
-        async with self._pacer.piece(Work.SERVE):
+        async with self._pacer.piece(Work.SERVE, self._pacer.piece_bytes(Work.SERVE)):
             piece = await self._first_piece(header, hashes)
             self._gate.check_sync(header)
             await self._export(client, piece, hashes)
 
     async def _first_piece(self, header: Header, hashes: bytes) -> Header:
         """Shorten a pull's range, if `prev` allows it, to as many differing blocks as both take."""
-        most = min(header.prev, self._pacer.piece_bytes // BLOCK_SIZE)
+        most = min(header.prev, self._pacer.piece_bytes(Work.SERVE) // BLOCK_SIZE)
         if 0 < most < header.span // BLOCK_SIZE:
             first, unpack = header.offset // BLOCK_SIZE, SUMS[BLOCKS_PER_OBJECT].unpack
             with suppress(CorruptError):  # The export tells.

@@ -98,8 +98,6 @@ class Peers:
 class Counters:
     """Events since the start, shown in STATUS."""
 
-    client_requests: int = 0
-    """Reads, changes and flushes: what recovery yields to."""
     corrupt_blocks: int = 0
     repaired_blocks: int = 0
     restored_objects: int = 0

@@ -1,69 +1,90 @@
-"""Sharing a node between its clients and background work.
+"""Background work as parties of the node's scheduler, and that scheduler's link to the store.
 
-Without clients, work runs at full speed. Beside them it is done in small pieces, so that no request
-waits long, and rests in proportion to the time that they took.
+While no disk is active, work runs at full speed. Beside disks it is done in small pieces, which
+take turns with their requests (docs/internals/scheduling.md).
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from enum import Enum, auto
-from math import inf
+from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.poller import handlers_first
-from storaged.replica.pace import Bandwidth, DutyCycle, Moment
+from sheepfs.scheduler import Lane, Party, Scheduler, Turn
+from storaged.disk_queues import Sharing
+from storaged.replica.pace import Bandwidth
+from storaged.segments.store import SegmentStore
+from storaged.segments.tasks import Chore
 
 PIECE = 512 << 10
+"""How much data is moved at once by work that gives way."""
 BUSY_PIECE = 2 << 20
-"""Each piece queues behind the requests of busy clients, so small ones would starve."""
-CLIENT_TURNS = 10
-"""Time slices for a connection's backlog, beside pieces of work. Each of their tasks takes one in
-every round of the loop, so a connection that got only one would fall ever further behind."""
-ALL_TURNS = 40
-"""What all connections with a backlog share: a round of the loop must not grow tenfold."""
-IDLE_S = 0.5
-"""Clients count as gone after so long without a request."""
-REQUEST_S = 500e-6
-"""What a client's request counts for, with network and drive. Measuring would slow each down."""
+"""The same beside disks that use more than the work does. Each piece queues behind them."""
+LONGEST_PIECE_S = 1.0
+"""A piece that took longer has waited rather than worked, and earns no longer a rest."""
 LOOK_EVERY_S = 0.02
 """While it waits for bandwidth: others may give some back, or the limit may change."""
+_WRITES_PER_PIECE = 8
+"""What a piece counts as for the write throttle. Only its scattered blocks go through the log."""
 
 
 class Work(Enum):
-    """Kinds of background work. None waits for the rests of another."""
+    """Kinds of background work, besides the store's own `Chore`s."""
 
     REPAIR = auto()
     """Getting copies or shards that are missing."""
     MOVE = auto()
-    """Rebalancing, conversion and packing: no redundancy depends on them."""
+    """Rebalancing, conversion, and packing on a full drive: no redundancy depends on them."""
     SERVE = auto()
     """Reading for other nodes' repairs and moves, however many ask."""
+    RECLAIM = auto()
+    SCRUB = auto()
+    PACK = auto()
 
 
-SHARES = {Work.REPAIR: 0.5, Work.MOVE: 0.2, Work.SERVE: 0.5}
-"""Of the time, beside clients. Small pieces cost more, so a third of the rate takes half of it."""
+class Terms(NamedTuple):
+    """How a kind of work shares the node with disks."""
+
+    price: int
+    """See `Party`."""
+    rest: float
+    """While it gives way, it rests so many times as long as each piece took."""
+    writes: bool = False
+    """Its pieces leave data for the store to write."""
 
 
-class Pacer:
-    """Throttles one node's work. `requests` returns the number of client requests so far."""
+TERMS: dict[Work | Chore, Terms] = {
+    Work.REPAIR: Terms(price=2, rest=0, writes=True),
+    Work.SERVE: Terms(price=2, rest=0),
+    Work.MOVE: Terms(price=8, rest=1, writes=True),
+    Work.RECLAIM: Terms(price=4, rest=1),
+    Chore.SWEEP: Terms(price=4, rest=1),
+    Work.SCRUB: Terms(price=64, rest=4),
+    Work.PACK: Terms(price=256, rest=9),
+    Chore.DEFRAGMENT: Terms(price=64, rest=9, writes=True),
+}
 
-    def __init__(self, requests: Callable[[], int]) -> None:
-        self._requests = requests
+
+class Pacer(Sharing):
+    """Gives one node's background work its turns. It is also the store's `Pacing`."""
+
+    def __init__(self, scheduler: Scheduler, store: SegmentStore) -> None:
+        super().__init__(scheduler)
+        self.now = scheduler.now
+        self.write_delay_s = store.write_delay_s
+        self._store = store
         self._setting: Callable[[], RecoveryRecord] = RecoveryRecord
-        self._cycles = {work: DutyCycle(share) for work, share in SHARES.items()}
         self._bandwidth = Bandwidth()
-        self._sampled = Moment(-inf, 0.0)
-        self._is_busy = False
-        self._pieces = 0
-        self._backlogged: dict[int, float] = {}
-        """Connection -> when it last used up a time slice; the oldest first."""
-        self._seen = 0
-        self._requested_at = -inf
+        self._lanes = {
+            work: Lane(scheduler, Party(terms.price, is_background=True))
+            for work, terms in TERMS.items()
+        }
 
     @property
     def setting(self) -> RecoveryRecord:
@@ -74,53 +95,61 @@ class Pacer:
         """Use what `setting` returns instead of the defaults."""
         self._setting = setting
 
-    @property
-    def piece_bytes(self) -> int:
-        """How much data to move at once."""
-        now = self._now()
-        if (passed_s := now.at - self._sampled.at) >= IDLE_S:
-            self._is_busy = now.clients_s - self._sampled.clients_s > passed_s / 2
-            self._sampled = now
-        if not self._has_clients():
-            return OBJECT_SIZE
-        return BUSY_PIECE if self._is_busy else PIECE
+    def is_shared(self) -> bool:
+        """Return whether a disk may have to wait for the work of another party."""
+        return self.scheduler.disks > 1 or self.scheduler.is_contended
 
-    def client_turns(self, connection: int) -> int:
-        """Return how many time slices in a row a connection may take, which has used up one."""
-        if not self._pieces:
-            return 1
-        backlogged, now = self._backlogged, trio.current_time()
-        backlogged.pop(connection, None)
-        backlogged[connection] = now
-        while backlogged[oldest := next(iter(backlogged))] < now - IDLE_S:
-            del backlogged[oldest]
-        return max(1, min(CLIENT_TURNS, ALL_TURNS // len(backlogged)))
+    def end_when_stored(self, turn: Turn) -> None:
+        # A narrow window holds less than what starts an append by its size alone.
+        self._store.when_stored(lambda _: turn.end(), hurries=turn.lane.party.gives_way)
+
+    def piece_bytes(self, work: Work) -> int:
+        """Return how much data to move at once."""
+        if not self.scheduler.disks:
+            return OBJECT_SIZE
+        return PIECE if self._lanes[work].party.gives_way else BUSY_PIECE
 
     @asynccontextmanager
-    async def piece(self, work: Work) -> AsyncIterator[None]:
-        """Wait for the turn of a piece of work, and charge the time that it takes."""
-        began = await self._rest(work)
-        self._pieces += 1
+    async def piece(self, work: Work, cost: int = PIECE) -> AsyncIterator[None]:
+        """Do a piece of work in its turn. `cost`: about how many bytes it moves."""
+        turn = await self._lanes[work].turn(cost)
+        began = self.now()
         try:
-            # Pieces end their rests together, and a request would wait for them all.
-            with handlers_first() if self.piece_bytes == PIECE else nullcontext():
-                yield
+            yield
         finally:
-            self._pieces -= 1
-            self._charge(work, began)
+            self._end(work, turn, began)
+
+    def take_turn(self, chore: Chore, start: Callable[[Callable[[], None]], None]) -> None:
+        """Like `piece`, for a task of the store: `start` gets the function that ends the turn."""
+        lane = self._lanes[chore]
+        lane.submit(PIECE, lambda turn: start(partial(self._end, chore, turn, self.now())))
 
     def steps(self, work: Work) -> Callable[[int], Awaitable[None]]:
         """Return a `turn` for a task that does one piece of work from each call to the next."""
-        began: Moment | None = None
+        began = self.now()
 
         async def step(size_bytes: int) -> None:
             nonlocal began
-            if began:
-                self._charge(work, began)
+            self._rest(work, began)
             await self.turn(size_bytes)
-            began = await self._rest(work)
+            # It takes no room in the window, because no call would end the last piece.
+            (await self._lanes[work].turn(size_bytes)).end()
+            began = self.now()
 
         return step
+
+    def _end(self, work: Work | Chore, turn: Turn, began: float) -> None:
+        self._rest(work, began)
+        if TERMS[work].writes:
+            turn.lane.rest(self.write_delay_s(_WRITES_PER_PIECE, 0))
+            self.end_when_stored(turn)
+        else:
+            turn.end()
+
+    def _rest(self, work: Work | Chore, began: float) -> None:
+        lane = self._lanes[work]
+        if lane.party.gives_way:
+            lane.rest(TERMS[work].rest * min(self.now() - began, LONGEST_PIECE_S))
 
     async def turn(self, size_bytes: int) -> None:
         """Wait until the operators' limit allows `size_bytes` more."""
@@ -133,23 +162,3 @@ class Pacer:
     def give_back(self, size_bytes: int) -> None:
         """Refund bytes that `turn` admitted but that were not moved."""
         self._bandwidth.give_back(size_bytes)
-
-    async def _rest(self, work: Work) -> Moment:
-        cycle, until = self._cycles[work], trio.current_time()
-        while until < cycle.free_at:  # Pieces that end meanwhile move it.
-            until = cycle.free_at
-            await trio.sleep_until(until)
-        return self._now()
-
-    def _charge(self, work: Work, began: Moment) -> None:
-        if self._has_clients():
-            self._cycles[work].charge(began, self._now())
-
-    def _now(self) -> Moment:
-        return Moment(trio.current_time(), self._requests() * REQUEST_S)
-
-    def _has_clients(self) -> bool:
-        now, count = trio.current_time(), self._requests()
-        if count != self._seen:
-            self._seen, self._requested_at = count, now
-        return now < self._requested_at + IDLE_S

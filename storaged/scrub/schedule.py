@@ -27,11 +27,6 @@ MIN_INTERVAL_S = 1.0
 MAX_DAYS = 3650.0
 MIN_RATE = 1 << 16
 """Bytes per second; less would never end."""
-QUIET_REQUESTS = 100.0
-BUSY_REQUESTS = 1000.0
-"""Client requests per second: a pass runs at its full rate up to `QUIET_REQUESTS`, and at
-`BUSY_SHARE` of it from `BUSY_REQUESTS` on."""
-BUSY_SHARE = 0.1
 PLANNED = 0.5
 """A pass is paced to take this share of its interval. The rest is for outages and recovery."""
 CATCH_UP = 4.0
@@ -192,29 +187,6 @@ class Schedule:
                     self.passes[kind].begin(now)
                 return kind
         return None
-
-
-@dataclass(slots=True)
-class ClientLoad:
-    """The rate of client requests."""
-
-    per_second: float = 0.0
-    _count: int = 0
-    _at: float = float("-inf")
-
-    def observe(self, count: int, now: float) -> None:
-        """Update from the total of requests served, at most every half second."""
-        passed = now - self._at
-        if passed < 0.5:
-            return
-        self.per_second = max(0, count - self._count) / passed
-        self._count, self._at = count, now
-
-
-def allowed_rate(limit: float, requests_per_s: float) -> float:
-    """Return the bytes per second to read now."""
-    busy = (requests_per_s - QUIET_REQUESTS) / (BUSY_REQUESTS - QUIET_REQUESTS)
-    return limit * (1 - (1 - BUSY_SHARE) * min(1.0, max(0.0, busy)))
 
 
 # -- comparing ------------------------------------------------------------------------------

@@ -21,19 +21,20 @@ from typing import Any
 import trio
 
 from sheepfs.core.errors import DiskError, ProtocolError, ShortageError, UsageError
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import ScrubRecord
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.replica.damage import OF_OBJECTS
+from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.scrub.agreement import Agreement
 from storaged.scrub.damage_keeper import DamageKeeper
 from storaged.scrub.findings import Findings, decode, encode
 from storaged.scrub.schedule import (
     END_OF_GROUP,
-    ClientLoad,
     Groups,
     Kind,
     Pass,
@@ -88,7 +89,6 @@ class Scrubber:
             replica, catalog, self._selfcheck, self._agreement, shards, self._pace
         )
         self._skipped = _Skipped(0)
-        self._activity = ClientLoad()
         self._timetable = Timetable()
         self._wanted = trio.Event()
         self._saving = trio.Lock()
@@ -185,7 +185,9 @@ class Scrubber:
             oids, check = await self._to_check(pool, pg)
             self._plan(Kind.DEEP, groups, len(oids))
             for oid in (oid for oid in oids if oid > done):
-                await self._pace(await check(oid))
+                async with self._replica.pacer.piece(Work.SCRUB, OBJECT_SIZE):
+                    read_bytes = await check(oid)
+                await self._pace(read_bytes)
                 work.advance(number, Position(pool, pg, oid))
                 await self._save_now_and_then()
                 if self._is_interrupted(Kind.DEEP, number):
@@ -253,12 +255,8 @@ class Scrubber:
 
     async def _pace(self, read_bytes: int) -> None:
         """Sleep to keep to the allowed rate; the time spent reading counts."""
-        now = trio.current_time()
-        self._activity.observe(self._replica.counters.client_requests, now)
         began, is_limit = max(self._free_at, self._paced_at), not self._setting.value.is_automatic
-        self._free_at = self._timetable.next_at(
-            began, read_bytes, self._policy().rate, is_limit, self._activity.per_second
-        )
+        self._free_at = self._timetable.next_at(began, read_bytes, self._policy().rate, is_limit)
         await trio.sleep_until(self._free_at)
         passed = max(1e-6, trio.current_time() - self._paced_at)
         weight = min(1.0, passed / 5)

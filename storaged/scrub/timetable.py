@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from math import inf
 
-from storaged.scrub.schedule import allowed_rate
-
 
 class Timetable:
     """Of one node. Times are monotonic seconds."""
@@ -26,12 +24,10 @@ class Timetable:
         """End the plan."""
         self._due = inf
 
-    def next_at(
-        self, began: float, read_bytes: int, rate: float, is_limit: bool, requests_per_s: float
-    ) -> float:
+    def next_at(self, began: float, read_bytes: int, rate: float, is_limit: bool) -> float:
         """Return when the object after one that `began` then may follow."""
-        gentle = began + read_bytes / allowed_rate(rate, requests_per_s)
-        earliest = began + read_bytes / rate if is_limit else began
+        gentle = began + read_bytes / rate
+        earliest = gentle if is_limit else began
         # A delay is left to the later groups, rather than made up for at full speed.
         self._due = max(self._due, began - self._step_s) + self._step_s
         return max(earliest, min(gentle, self._due))

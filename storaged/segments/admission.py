@@ -254,6 +254,11 @@ class Admission:
         if self.decided < (turn := self.arrived):
             yield self._decided, turn
 
+    def until_stored(self, hurries: bool) -> Task[None]:
+        """Like `Journal.until_stored`, for all rows that have arrived."""
+        yield from self._until_decided()
+        yield from self._journal.until_stored(hurries)
+
     def flush(self) -> Task[None]:
         """Wait until all rows that have arrived are refused or durable."""
         yield from self._until_decided()

@@ -60,7 +60,7 @@ def recover(
     head = ring.write(tail, ring.encode(tail))
     state.tables.pool += state.tables.provide(state.index.root.pages_for(len(state.index.changes)))
     checkpoint = Checkpoint(state, nonce, tail)
-    checkpoint.adopt(checkpoint.write(manifests, unsynced))
+    checkpoint.adopt(checkpoint.write(manifests, unsynced, files.write))
     checkpoint.release()
     Watermark(tail, tail).store(files)
     state.data.find_leftovers()

@@ -25,7 +25,7 @@ from storaged.segments.draft import RETIRED_BLOCK, Draft
 from storaged.segments.keys import KEY, RETIRED, record_key
 from storaged.segments.record import LOST_SLOT, PAGES, SLOT
 from storaged.segments.state import State
-from storaged.segments.tasks import Task
+from storaged.segments.tasks import Chore, Task
 from storaged.segments.tree import Items
 
 _Retired: TypeAlias = tuple[int, int]
@@ -87,7 +87,7 @@ class Sweeper:
                 if items:
                     place = KEY.unpack(items[0][0])[1]
                     items, start = yield from self._gather(items[0][0], place)
-                    yield from self._settle(place, items)
+                    yield from state.tasks.in_turn(Chore.SWEEP, self._settle(place, items))
                     yield from state.tasks.pause()
         finally:
             self.is_running, state.surveyed = False, None

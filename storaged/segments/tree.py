@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Mapping
 from itertools import accumulate
 from typing import NamedTuple, TypeAlias
 
@@ -25,6 +26,8 @@ from storaged.segments import strings
 from storaged.segments.files import Files
 
 CHILD = struct.Struct("<QQ")
+WritePages: TypeAlias = Callable[[Mapping[int, bytes]], set[int]]
+"""Does the job of `Files.write`."""
 Items: TypeAlias = list[tuple[bytes, bytes]]
 _ROOM = BLOCK_SIZE - strings.LENGTH_SIZE
 _WRITE_PAGES = 256
@@ -102,11 +105,12 @@ def _ends(items: Items) -> list[int]:
 class Rewrite:
     """One change of a tree, into pages from the end of `pool`. Blocks."""
 
-    def __init__(self, files: Files, pool: list[int]) -> None:
+    def __init__(self, files: Files, pool: list[int], write: WritePages | None = None) -> None:
         self.taken: list[int] = []
         self.freed: list[int] = []
         self.unsynced: set[int] = set()
         self._files = files
+        self._write = write or files.write
         self._pool = pool
         self._unwritten: dict[int, bytes] = {}
         self._inner = 0
@@ -124,7 +128,7 @@ class Rewrite:
         while not height or len(items) > 1:
             items = self._store(items, height)
             height += 1
-        self.unsynced |= self._files.write(self._unwritten)
+        self.unsynced |= self._write(self._unwritten)
         address, checksum = CHILD.unpack(items[0][1])
         return Root(address, checksum, height - 1, self._inner)
 
@@ -218,6 +222,6 @@ class Rewrite:
         self.taken.append(address := self._pool.pop())
         self._unwritten[address] = page
         if len(self._unwritten) >= _WRITE_PAGES:
-            self.unsynced |= self._files.write(self._unwritten)
+            self.unsynced |= self._write(self._unwritten)
             self._unwritten.clear()
         return CHILD.pack(address, xxh3_64_intdigest(page) or 1)

@@ -23,7 +23,9 @@ from sheepfs.core.geometry import index_of, is_map_object
 from sheepfs.core.restore import HELD
 from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
+from storaged.disk_queues import REMOVAL_COST
 from storaged.engine.waiting import change_if
+from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.space.live import LiveIndexes, Order
@@ -103,7 +105,8 @@ class Removal:
         for oids in store.of_layer(order.layer):
             for oid in _dead(oids, order, in_use):
                 with suppress(ShortageError):  # Removing the others makes room.
-                    removed += await change_if(partial(self._may_go, order), remove, oid)
+                    async with self._replica.pacer.piece(Work.RECLAIM, REMOVAL_COST):
+                        removed += await change_if(partial(self._may_go, order), remove, oid)
                 await turn.give_way()
             await turn.give_way()
         return removed

@@ -166,29 +166,3 @@ def test_a_sleep_that_is_cancelled_when_it_is_due_ends_once():
         assert scope.cancelled_caught
 
     poller.run(main)
-
-
-def test_handlers_may_be_served_between_tasks_that_are_ready_together(ready, monkeypatch):
-    monkeypatch.setattr(poller, "_PROMPT_S", 0)
-    calls = []
-
-    async def rounds_seen():
-        seen = set()
-
-        async def look():
-            seen.add(len(calls))
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(4):
-                nursery.start_soon(look)
-        return len(seen)
-
-    async def main():
-        poller.current().watch(ready, lambda: calls.append(None))
-        with poller.handlers_first():
-            with poller.handlers_first():
-                assert await rounds_seen() == 4
-            assert await rounds_seen() == 4
-        assert await rounds_seen() == 1
-
-    poller.run(main)

@@ -121,8 +121,7 @@ async def test_what_nobody_else_has_any_more_gives_others_their_turn(
         assert ran >= OFTEN if slow else not ran
 
 
-@pytest.mark.parametrize("slices", [1, 100_000])
-async def test_requests_that_came_together_give_others_their_turn(tmp_path, slices):
+async def test_requests_that_came_together_give_others_their_turn(tmp_path):
     handled = 0
     seen: set[int] = set()
 
@@ -139,8 +138,6 @@ async def test_requests_that_came_together_give_others_their_turn(tmp_path, slic
 
     async with static_cluster(tmp_path, nodes=1, copies=1) as (cluster, router):
         cluster.nodes[1].server.handlers[Op.PING] = slowly
-        for client in cluster.nodes[1].server.clients:
-            client.connection.turns = lambda: slices
         link = router.link(1)
         assert link is not None
         answers = trio.Event()
@@ -154,7 +151,7 @@ async def test_requests_that_came_together_give_others_their_turn(tmp_path, slic
                 )
             await answers.wait()
             nursery.cancel_scope.cancel()
-    assert (len(seen - {0, count}) >= count // 20) == (slices == 1)
+    assert len(seen - {0, count}) >= count // 20
 
 
 async def test_vdis_that_flush_at_the_same_time_do_not_wait_for_what_others_wrote(

@@ -121,6 +121,7 @@ class StaticNode:
                     directory=self.store.directory.disk.root,
                 )
                 self.server.sift = self.replica.changes.sift
+                self.server.sharing = self.replica.pacer
                 self.server.offer = self.replica.reads.offer
                 listener = await TCP.listen("127.0.0.1:0")
                 self.address = f"127.0.0.1:{listener.port}"

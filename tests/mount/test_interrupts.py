@@ -20,7 +20,7 @@ from sheepfs.mount import protocol
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
-from sheepfs.mount.window import WINDOW_BYTES
+from sheepfs.scheduler import WIDE_WINDOW
 
 
 @asynccontextmanager
@@ -64,17 +64,19 @@ async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
     """It would land on top of what the program wrote after the error."""
     async with tap_with_a_disk(nursery) as (tap, handles, vdi):
         handle = await handles.open(vdi, os.O_RDWR)
+        monkeypatch.setattr("sheepfs.scheduler.STUCK_S", 2 * INTERRUPT_GRACE_S)
         started: dict[int, Done] = {}
         monkeypatch.setattr(
             handle.node.volume, "write", lambda offset, data, done: started.update({offset: done})
         )
         for number in (1, 2, 3):
-            write = protocol.TRANSFER.pack(handle.fh, number, WINDOW_BYTES, 0, 0, 0, 0)
-            request = bytes(protocol.IN_HEADER_SIZE) + write + bytes(WINDOW_BYTES)
+            write = protocol.TRANSFER.pack(handle.fh, number, WIDE_WINDOW, 0, 0, 0, 0)
+            request = bytes(protocol.IN_HEADER_SIZE) + write + bytes(WIDE_WINDOW)
             tap._take(protocol.Op.WRITE, number, memoryview(request))
         tap._interrupt(2)
         await trio.sleep(INTERRUPT_GRACE_S + 1)
         started[1](0)
+        await trio.testing.wait_all_tasks_blocked()
         assert list(started) == [1, 3]
 
 

@@ -3,8 +3,8 @@
 from fakes.waiting import wait_until
 from mount.test_write_bursts import burst, request, writing
 from sheepfs.mount import protocol
+from sheepfs.mount.lanes import LARGE
 from sheepfs.mount.protocol import Op
-from sheepfs.mount.window import LARGE
 
 
 def read(unique, fh, size):

@@ -1,26 +1,40 @@
-"""How fast a node works in the background beside its clients."""
+"""Background work takes turns with disks."""
 
 import pytest
 import trio
+from segments.rig import SMALL
 
+from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.records import RecoveryRecord
-from storaged.replica.pacing import BUSY_PIECE, PIECE, REQUEST_S, SHARES, Pacer, Work
+from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler
+from storaged.replica.pacing import BUSY_PIECE, PIECE, TERMS, Pacer, Work
+from storaged.segments import store
+from storaged.segments.tasks import Inline
+from storaged.store.disk import DiskHealth
 
 MIB = 1 << 20
 
 
-def beside(requests_per_s):
-    return Pacer(lambda: int(trio.current_time() * requests_per_s))
+@pytest.fixture
+async def pacer(nursery):
+    store.create(disk := FaultyDisk(), SMALL)
+    return Pacer(Scheduler(nursery), store.SegmentStore(disk, DiskHealth(), Inline(), SMALL))
 
 
-async def pieces_in(seconds, pacer, work, piece_s, workers=1, depth=1):
-    """Count the pieces done on a drive that takes `depth` at a time."""
-    done, drive = 0, trio.Semaphore(depth)
+async def guest(pacer, cost=4096, requests=10**9):
+    lane = Lane(pacer.scheduler, Party())
+    for _ in range(requests):
+        assert lane.admit(cost), "a disk never gives way to background work"
+        await trio.sleep(0.1)
+
+
+async def pieces_in(seconds, pacer, work, piece_s=0.1, workers=1):
+    done = 0
 
     async def worker():
         nonlocal done
         while True:
-            async with pacer.piece(work), drive:
+            async with pacer.piece(work):
                 await trio.sleep(piece_s)
             done += 1
 
@@ -31,75 +45,48 @@ async def pieces_in(seconds, pacer, work, piece_s, workers=1, depth=1):
     return done
 
 
-@pytest.mark.parametrize("work", [Work.REPAIR, Work.MOVE])
-@pytest.mark.parametrize("piece_s", [0.002, 0.2])
-@pytest.mark.parametrize(("workers", "depth"), [(1, 1), (4, 1), (4, 4)])
-async def test_work_gets_its_share_of_the_idle_rate(work, piece_s, workers, depth, autojump_clock):
-    idle = await pieces_in(100 * piece_s, beside(0), work, piece_s, workers, depth)
-    assert idle == pytest.approx(100 * depth, rel=0.02)
-    done = await pieces_in(200 * piece_s, beside(50), work, piece_s, workers, depth)
-    assert done / 2 / idle == pytest.approx(SHARES[work], rel=0.11)
+async def test_without_disks_work_runs_at_full_speed(pacer, autojump_clock):
+    assert await pieces_in(1.05, pacer, Work.PACK, workers=64) == 640
 
 
-async def test_a_repair_that_busy_clients_slow_down_does_not_rest_as_well(autojump_clock):
-    assert await pieces_in(1, beside(0.6 / REQUEST_S), Work.REPAIR, 0.01 / 0.4) > 100 / 3
+@pytest.mark.parametrize("work", Work)
+async def test_beside_a_quiet_disk_work_takes_its_share_of_the_time(
+    pacer, autojump_clock, nursery, work
+):
+    nursery.start_soon(guest, pacer)
+    assert await pieces_in(20, pacer, work) == pytest.approx(200 / (1 + TERMS[work].rest), rel=0.15)
 
 
-async def test_a_repair_waits_neither_for_moves_nor_for_one_that_hangs(nursery, autojump_clock):
-    pacer = beside(50)
+async def test_a_hung_piece_and_the_rests_of_other_work_do_not_stop_a_repair(
+    pacer, autojump_clock, nursery
+):
+    nursery.start_soon(guest, pacer)
     nursery.start_soon(pieces_in, 99, pacer, Work.MOVE, 0.5)
-    nursery.start_soon(pieces_in, 99, pacer, Work.REPAIR, 50)
-    assert await pieces_in(10, pacer, Work.REPAIR, 0.1) > 100 / 3
+    nursery.start_soon(pieces_in, 99, pacer, Work.REPAIR, 50, 2)
+    assert await pieces_in(10, pacer, Work.REPAIR) > 100 / 3
 
 
-async def test_a_timeout_is_not_followed_by_a_rest(autojump_clock):
-    assert await pieces_in(35, beside(50), Work.MOVE, 10) == 3
+@pytest.mark.parametrize(("cost", "size"), [(4096, PIECE), (10 * MIB, BUSY_PIECE)])
+async def test_pieces_are_small_while_disks_are_active(pacer, autojump_clock, nursery, cost, size):
+    nursery.start_soon(pieces_in, 99, pacer, Work.REPAIR)
+    await guest(pacer, cost, requests=10)
+    assert pacer.piece_bytes(Work.REPAIR) == size
+    await trio.sleep(2 * ACTIVE_S)
+    assert pacer.piece_bytes(Work.REPAIR) == 4 * MIB
 
 
-async def test_pieces_are_small_only_while_there_are_clients(autojump_clock):
-    pacer = Pacer(lambda: 1)
-    assert pacer.piece_bytes == PIECE
-    await trio.sleep(1)
-    assert pacer.piece_bytes == 4 * MIB
-
-
-@pytest.mark.parametrize(("requests_per_s", "size"), [(400, PIECE), (4000, BUSY_PIECE)])
-async def test_pieces_are_larger_beside_busy_clients(requests_per_s, size, autojump_clock):
-    pacer = beside(requests_per_s)
-    assert pacer.piece_bytes == 4 * MIB
-    await trio.sleep(1)
-    assert pacer.piece_bytes == size
-
-
-async def test_connections_get_longer_turns_only_beside_a_piece():
-    pacer = beside(50)
-    with trio.move_on_after(0):
-        async with pacer.piece(Work.SERVE):
-            assert pacer.client_turns(0) > 1
-            await trio.sleep_forever()
-    assert pacer.client_turns(0) == 1
-
-
-async def test_many_connections_share_the_longer_turns(autojump_clock):
-    pacer = beside(50)
-    async with pacer.piece(Work.SERVE):
-        rounds = [[pacer.client_turns(each) for each in range(50)] for _ in range(2)]
-        assert rounds[1] == [1] * 50
-        await trio.sleep(1)
-        assert pacer.client_turns(7) == rounds[0][0] > 1
-
-
-async def test_steps_are_charged_from_one_to_the_next(autojump_clock):
-    step = beside(50).steps(Work.MOVE)
+async def test_steps_are_charged_from_one_to_the_next(pacer, autojump_clock, nursery):
+    nursery.start_soon(guest, pacer)
+    step = pacer.steps(Work.MOVE)
     for _ in range(100):
         await step(MIB)
         await trio.sleep(0.1)
-    assert trio.current_time() == pytest.approx(10 / SHARES[Work.MOVE], rel=0.05)
+    assert trio.current_time() == pytest.approx(10 * (1 + TERMS[Work.MOVE].rest), rel=0.15)
 
 
 @pytest.mark.parametrize("limit", [2 * MIB, 20 * MIB])
-async def test_a_node_pulls_as_much_as_operators_allow(limit, autojump_clock):
-    pacer, moved = beside(0), 0
+async def test_a_node_pulls_as_much_as_operators_allow(pacer, autojump_clock, limit):
+    moved = 0
     pacer.follow(lambda: RecoveryRecord(bandwidth=limit))
     with trio.move_on_after(10):
         while True:

@@ -488,7 +488,7 @@ async def test_of_an_object_that_changes_while_it_is_fetched_only_the_changes_ar
         await holder.create(OID, b"a" * OBJECT_SIZE)
         await holder.flush()
         await node.start()
-        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
+        monkeypatch.setattr(node.replica.pacer, "piece_bytes", lambda work: PIECE)
         ask_in_turn = node.recovery.fetcher._ask_in_turn
         asked: list[int] = []
 
@@ -530,7 +530,7 @@ async def test_a_busy_object_is_fetched_once_and_its_gaps_cost_no_pieces(tmp_pat
             return reply
 
         monkeypatch.setattr(Transfer, "ask", ask_and_write)
-        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
+        monkeypatch.setattr(node.replica.pacer, "piece_bytes", lambda work: PIECE)
         cluster.publish([1, 2], [3])
         await wait_until(lambda: node.replica.counters.pulled_objects == 1)
         assert asked == [2, 1]
@@ -552,7 +552,7 @@ async def test_holes_that_are_filled_during_a_fetch_arrive_in_their_places(tmp_p
             return reply
 
         monkeypatch.setattr(Transfer, "ask", ask_and_write)
-        monkeypatch.setattr(node.replica.pacer, "_has_clients", lambda: True)
+        monkeypatch.setattr(node.replica.pacer, "piece_bytes", lambda work: PIECE)
         cluster.publish([1, 2], [3])
         await wait_until(lambda: node.replica.counters.pulled_objects == 1)
         assert on_disk(cluster, 3, length=OBJECT_SIZE) == on_disk(cluster, 1, length=OBJECT_SIZE)

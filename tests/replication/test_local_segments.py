@@ -19,6 +19,7 @@ from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import local_segments
+from sheepfs.scheduler import REQUEST_COST
 from storaged.replica.batched_reads import BatchedReads
 
 OID = data_object(LAYER, 0)
@@ -116,9 +117,12 @@ async def test_cached_cold_and_inherited_blocks_and_holes_need_no_node(tmp_path)
 async def test_the_node_still_sees_that_its_disk_is_read(tmp_path):
     async with holding(tmp_path) as host:
         evict(host.node.path / "segments/0")
-        before, host.local._sample_at = host.node.replica.counters.client_requests, 0
+        scheduler, host.local._sample_at = host.node.replica.pacer.scheduler, 0
+        scheduler.rank_at, scheduler.now = 1, lambda: 0  # So that no use fades.
+        before = sum(party.used for party in scheduler.active)
         assert await host.burst(5, 3, 1) == [A] * 3
-        assert host.node.replica.counters.client_requests == before + 3
+        used = sum(party.used for party in scheduler.active) - before
+        assert used == pytest.approx(3 * (REQUEST_COST + BLOCK))
 
 
 async def test_cached_writes_are_not_read_past(tmp_path):

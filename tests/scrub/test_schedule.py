@@ -20,13 +20,11 @@ from storaged.scrub.findings import (
 )
 from storaged.scrub.schedule import (
     BAD,
-    BUSY_SHARE,
     DAY_S,
     END_OF_GROUP,
     MISSING,
     START,
     Alarm,
-    ClientLoad,
     Copy,
     CopyState,
     Kind,
@@ -34,7 +32,6 @@ from storaged.scrub.schedule import (
     Position,
     Resync,
     Schedule,
-    allowed_rate,
     hold_the_same,
     judge,
     policy_of,
@@ -190,21 +187,6 @@ def test_senseless_settings_do_not_stop_or_flood_anything(number: float) -> None
     policy = policy_of(True, number, number, number)
     assert policy.rate > 0
     assert all(1 <= interval_s < math.inf for interval_s in policy.intervals_s.values())
-
-
-@given(st.floats(0, 1e6), st.floats(0, 1e6))
-def test_busier_clients_leave_less_but_always_something(one: float, other: float) -> None:
-    low, high = sorted((one, other))
-    assert 100 >= allowed_rate(100, low) >= allowed_rate(100, high) >= 100 * BUSY_SHARE * 0.999
-    assert allowed_rate(100, 50) == 100
-
-
-def test_activity_is_requests_per_second_between_two_looks() -> None:
-    activity = ClientLoad()
-    activity.observe(1000, 10.0)
-    activity.observe(1600, 10.2)
-    activity.observe(2000, 12.0)
-    assert activity.per_second == 500
 
 
 @given(

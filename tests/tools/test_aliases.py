@@ -21,6 +21,7 @@ GONE = {
     "storaged.replica.replica": "as_buffer",
     "storaged.replica.resync_from_peer": "Children",
     "storaged.replica.trust": "copy_map",
+    "storaged.scrub.schedule": "QUIET_REQUESTS BUSY_REQUESTS BUSY_SHARE ClientLoad allowed_rate",
     "storaged.space.emptypools": "waiting_pools",
     "storaged.space.reclaim": "tell CALL_TIMEOUT_S",
     "storaged.store.directory": "DataDirectory",
@@ -35,12 +36,13 @@ GONE = {
 }
 """Internals of the daemon whose jobs no longer exist."""
 GONE_MODULES = {
+    "sheepfs.mount.window",
     "sheepfs.replication.local_copies",
     "storaged.replica.durability",
     *(f"storaged.store.{name}" for name in ("dirtylog", "flush", "open_files")),
     *(f"storaged.store.{name}" for name in ("patcher", "sharing", "writer")),
 }
-"""Those that only served a file for each object."""
+"""Those that only served a file for each object, or that the scheduler has replaced."""
 
 
 def released_modules(release=RELEASE, packages=PACKAGES):

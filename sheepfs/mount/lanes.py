@@ -1,0 +1,27 @@
+"""An open disk's place in the mount's scheduler."""
+
+from __future__ import annotations
+
+from sheepfs.scheduler import Lane, Party, Scheduler
+
+LARGE = 32 << 10
+"""Reads and writes of more bytes are never batched, and have lanes of their own."""
+
+
+class Lanes:
+    """The queues of one disk.
+
+    Reads have their own, so that they go on while the cluster takes no writes. So have discards,
+    which a full cluster needs. Large requests queue apart from small ones, so that a guest does
+    not wait behind the backup of its own disk.
+    """
+
+    __slots__ = ("discards", "large_reads", "large_writes", "party", "reads", "writes")
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.party = party = Party()
+        self.reads = Lane(scheduler, party)
+        self.large_reads = Lane(scheduler, party)
+        self.writes = Lane(scheduler, party)
+        self.large_writes = Lane(scheduler, party)
+        self.discards = Lane(scheduler, party)

@@ -1,0 +1,304 @@
+"""Fair sharing of a mount or a node among disks and background work.
+
+Connections, the log and the drive's queue are all first in, first out. So a quiet disk is fast only
+if busy ones keep those queues short, and wait here instead. docs/internals/scheduling.md explains
+the rules.
+
+A *party* is a disk, or a kind of background work. It has a *lane* for each kind of request, and
+the work that a lane has in flight is counted in *turns*.
+
+Always holds:
+- The requests of one lane start in the order of their arrival.
+- The disk that has used least never gives way. So a disk that runs alone keeps its wide window.
+- Work that hangs delays its own lane by at most `STUCK_S`, and other lanes by `FRESH_S`.
+- A waiting request starts in a step of its own, never inside the call that ends another.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+import trio
+
+from sheepfs import poller
+
+REQUEST_COST = 16 << 10
+"""Costs are in bytes. A request costs its data and this much more, for the work of handling it."""
+SMALL_COST = 128 << 10
+"""A lane with no more than this in flight disturbs nobody, and waits for no other lane."""
+WIDE_WINDOW = 8 << 20
+"""The cost that a lane may have in flight."""
+NARROW_WINDOW = 1 << 20
+"""The same, while its party gives way."""
+SHARED_WINDOW = 2 << 20
+"""The cost that all parties that give way may have in flight together."""
+FRESH_S = 0.03
+"""An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
+STUCK_S = 1.0
+"""A lane that makes no progress for this long forgets its turns: they may wait for a dead node."""
+ACTIVE_S = 1.0
+"""Others give way to a disk for this long after its last request."""
+HALF_LIFE_S = 0.5
+"""Past use fades at this rate."""
+RANK_EVERY_S = 0.05
+_FEW_PARTIES = 16
+"""Up to so many are ranked anew at once when another becomes active. More would take too long."""
+REST_CREDIT_S = 0.02
+"""A lane that was idle skips this much rest, so that the few writes of a commit never wait."""
+
+
+class Party:
+    """A disk, or a kind of background work.
+
+    Args:
+        price: what each byte of cost counts as. A dearer party gives way sooner.
+        is_background: nobody gives way to it, and it has no window while no disk is active.
+    """
+
+    __slots__ = ("active_at", "gives_way", "is_background", "price", "used", "window")
+
+    def __init__(self, price: int = 1, *, is_background: bool = False) -> None:
+        self.price = price
+        self.is_background = is_background
+        self.used = 0.0
+        self.active_at = -inf
+        self.gives_way = False
+        self.window: float = WIDE_WINDOW
+
+
+class Turn:
+    """Work in flight. It takes room in its lane's window from its creation until `end`."""
+
+    __slots__ = ("cost", "lane")
+
+    def __init__(self, lane: Lane, cost: int) -> None:
+        self.lane = lane
+        self.cost = cost
+        lane.turns.add(self)
+        lane.in_flight += cost
+        if lane.party.gives_way and lane.in_flight > SMALL_COST:
+            lane.scheduler.fresh[self] = lane.scheduler.now()
+
+    def end(self, part: int | None = None) -> None:
+        """Give back all of its room, or the cost of the `part` of a batch that is done."""
+        lane, scheduler = self.lane, self.lane.scheduler
+        cost = self.cost if part is None or part > self.cost else part
+        self.cost -= cost
+        if not self.cost:
+            lane.turns.discard(self)
+        if self in scheduler.fresh or lane.waiting:
+            scheduler.release_soon(lane, cost)
+        else:
+            lane.in_flight -= cost
+
+
+class Lane:
+    """One party's queue for one kind of request."""
+
+    __slots__ = ("in_flight", "moved_at", "party", "rests_until", "scheduler", "turns", "waiting")
+
+    def __init__(self, scheduler: Scheduler, party: Party) -> None:
+        self.scheduler = scheduler
+        self.party = party
+        self.waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self.turns: set[Turn] = set()
+        self.in_flight = 0
+        self.rests_until = -inf
+        self.moved_at = -inf
+        """While requests wait: when they began to, or when a turn last began or ended."""
+
+    def admit(self, cost: int) -> bool:
+        """Charge for a request that may start now, or return False if it has to `wait`.
+
+        The caller makes a `Turn` for whatever work the request leaves in flight.
+        """
+        scheduler, party = self.scheduler, self.party
+        now = party.active_at = scheduler.now()
+        if now >= scheduler.rank_at or party not in scheduler.active:
+            scheduler.rank(party, now)
+        if self.waiting or self.in_flight >= party.window or now < self.rests_until:
+            return False
+        needs_shared = party.gives_way and self.in_flight + cost > SMALL_COST
+        if needs_shared and (scheduler.is_full or scheduler.shared_room_at(now) > now):
+            return False
+        party.used += cost * party.price
+        return True
+
+    def wait(self, cost: int, start: Callable[[], None]) -> None:
+        """Queue a request. It is charged for when `start` is called, which must not raise."""
+        self.waiting.append((cost, start))
+        if len(self.waiting) == 1:
+            self.scheduler.add_backlogged(self)
+
+    def submit(self, cost: int, start: Callable[[Turn], None]) -> None:
+        """Call `start` with a turn, now or later. Its work must end that turn."""
+        if self.admit(cost):
+            start(Turn(self, cost))
+        else:
+            self.wait(cost, lambda: start(Turn(self, cost)))
+
+    async def turn(self, cost: int) -> Turn:
+        """Like `submit`, for a task. Cancellation: the request leaves the queue."""
+        if self.admit(cost):
+            return Turn(self, cost)
+        granted: list[Turn] = []
+        is_granted = trio.Event()
+
+        def start() -> None:
+            granted.append(Turn(self, cost))
+            is_granted.set()
+
+        self.wait(cost, start)
+        try:
+            await is_granted.wait()
+        except BaseException:
+            if granted:
+                granted[0].end()
+            else:
+                self.waiting.remove((cost, start))
+            raise
+        return granted[0]
+
+    def rest(self, seconds: float) -> None:
+        """Start nothing for a while. Rests add up."""
+        self.rests_until = max(self.rests_until, self.scheduler.now() - REST_CREDIT_S) + seconds
+
+
+class Scheduler:
+    """Ranks the parties of one process, and starts their waiting requests.
+
+    Args:
+        nursery: runs timers in a program that has no poller.
+        on_contention: is told whether any party gives way.
+
+    Attributes:
+        disks: how many were active at the last ranking.
+        is_contended: some party gave way then.
+    """
+
+    def __init__(
+        self, nursery: trio.Nursery, on_contention: Callable[[bool], None] = lambda _: None
+    ) -> None:
+        self.now = trio.lowlevel.current_clock().current_time
+        self.disks = 0
+        self.is_contended = False
+        self.active: dict[Party, None] = {}
+        self.rank_at = self._ranked_at = self.now()
+        self.fresh: dict[Turn, float] = {}
+        """The turns in the shared window, and when each began; the oldest first."""
+        self.is_full = False
+        """A lane waits for the shared window, so new requests may not take what becomes free."""
+        self._backlogged: dict[Lane, None] = {}
+        self._released: list[tuple[Lane, int]] = []
+        self._alarms: set[float] = set()
+        self._nursery = nursery
+        self._poller = poller.current()
+        self._on_contention = on_contention
+
+    def rank(self, newest: Party, now: float) -> None:
+        """Decide who gives way: each party that has used over twice as much as some disk."""
+        self.active[newest] = None
+        if now < self.rank_at and len(self.active) > _FEW_PARTIES:
+            return
+        fade = 0.5 ** ((now - self._ranked_at) / HALF_LIFE_S)
+        self._ranked_at, self.rank_at = now, now + RANK_EVERY_S
+        for party in list(self.active):
+            party.used *= fade
+            if now > party.active_at + ACTIVE_S:
+                del self.active[party]
+                party.used, party.gives_way, party.window = 0, False, WIDE_WINDOW
+        disks = [party.used for party in self.active if not party.is_background]
+        fair_use = 2 * min(disks, default=inf) + SMALL_COST
+        for party in self.active:
+            party.gives_way = party.used > fair_use
+            if party.gives_way:
+                party.window = NARROW_WINDOW
+            else:
+                party.window = WIDE_WINDOW if disks else inf
+        self.disks = len(disks)
+        self.is_contended = any(party.gives_way for party in self.active)
+        self._on_contention(self.is_contended)
+
+    def shared_room_at(self, now: float) -> float:
+        """Return `now` if the shared window has room, or else when its oldest turn will leave."""
+        self.fresh = {
+            turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
+        }
+        if sum([turn.cost for turn in self.fresh]) < SHARED_WINDOW:
+            return now
+        return next(iter(self.fresh.values())) + FRESH_S
+
+    def add_backlogged(self, lane: Lane) -> None:
+        """Look after a lane in which a request has begun to wait."""
+        self._backlogged[lane] = None
+        lane.moved_at = self.now()
+        self._wake_at(-inf)
+
+    def release_soon(self, lane: Lane, cost: int) -> None:
+        """Give a lane room back in the event loop's next round.
+
+        Cached reads end at once. If that made room at once, they could keep the loop to themselves.
+        """
+        self._released.append((lane, cost))
+        self._wake_at(-inf)
+
+    def _start_waiting(self, alarm: float) -> None:
+        self._alarms.discard(alarm)
+        now, next_at = self.now(), inf
+        released, self._released = self._released, []
+        for lane, cost in released:
+            lane.in_flight -= cost
+            lane.moved_at = now
+        self.is_full = False
+        for lane in sorted(self._backlogged, key=lambda lane: lane.party.used):
+            next_at = min(next_at, self._serve(lane, now))
+        self._wake_at(next_at)
+
+    def _serve(self, lane: Lane, now: float) -> float:
+        """Start what a lane has room for; return when to look at it again if no turn ends."""
+        party = lane.party
+        party.active_at = now
+        if now >= self.rank_at or party not in self.active:
+            self.rank(party, now)
+        if now >= lane.moved_at + STUCK_S:
+            lane.moved_at = now
+            for turn in list(lane.turns):
+                turn.end()
+        while lane.waiting:
+            cost, start = lane.waiting[0]
+            if cost and now < lane.rests_until:
+                return lane.rests_until
+            if cost and lane.in_flight >= party.window:
+                return lane.moved_at + STUCK_S
+            needs_shared = cost and party.gives_way and lane.in_flight + cost > SMALL_COST
+            if needs_shared and (room_at := self.shared_room_at(now)) > now:
+                self.is_full = True
+                return room_at
+            party.used += cost * party.price
+            lane.moved_at = now
+            # To the back, so that the lanes of one party take turns too.
+            self._backlogged[lane] = self._backlogged.pop(lane)
+            start()
+            # Only now, so that a request that arrives during `start` queues behind the others.
+            lane.waiting.popleft()
+        del self._backlogged[lane]
+        return inf
+
+    def _wake_at(self, alarm: float) -> None:
+        if alarm >= min(self._alarms, default=inf):
+            return
+        self._alarms.add(alarm)
+        if self._poller:
+            delay_s = max(0.0, alarm - self.now())
+            self._poller.call_later(delay_s, partial(self._start_waiting, alarm))
+        else:
+            with suppress(RuntimeError):  # The nursery is closed: the program is ending.
+                self._nursery.start_soon(self._sleep_until, alarm)
+
+    async def _sleep_until(self, alarm: float) -> None:
+        await trio.sleep_until(alarm)
+        self._start_waiting(alarm)

@@ -1,0 +1,168 @@
+"""The requests of one connection, queued by disk for the node's scheduler.
+
+A request waits here before anything judges it. To the protocol that is the same as a delay in the
+network, as if each disk had a connection of its own.
+
+Always holds:
+- A disk's changes, flushes and questions about objects are carried out in the order of arrival.
+  Its reads keep their own order, as they do when a change waits for its object.
+- What still waits when its connection closes is never carried out: the client sends it again.
+- A waiting request and its reply count as memory of the connection, which bounds the queues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from sheepfs.core.errors import ProtocolError
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
+from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
+from storaged.client import Client, check_number, dispatch
+
+REMOVAL_COST = 256 << 10
+"""Of a PUNCH or a DELETE: it carries no data, but may free a thousand blocks."""
+_WAITING_BYTES = 1024
+"""Approximate memory of a waiting request, besides its payload."""
+_LEAST_KEPT = 256
+_READ, _READS, _WRITE, _WRITES = int(Op.READ), int(Op.READS), int(Op.WRITE), int(Op.WRITES)
+_FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
+_VDI = Header._fields.index("vdi")
+
+
+class Sharing:
+    """What the queues need of the node. The `Pacer` overrides this for a server with a store."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.write_delay_s: Callable[[int, int], float] = lambda writes, size_bytes: 0.0
+        """Returns how long a disk pauses after so many writes, for the drive to catch up."""
+
+    def end_when_stored(self, turn: Turn) -> None:
+        """End the turn of changes when their data is durable: flushes wait behind it until then."""
+        turn.end()
+
+
+class _Disk:
+    __slots__ = ("changes", "reads")
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        party = Party()
+        self.changes, self.reads = Lane(scheduler, party), Lane(scheduler, party)
+
+
+class DiskQueues:
+    """Stands between a client's frames and their handlers.
+
+    Args:
+        refuse: answers a request for which the client has no handler.
+        on_garbage: closes the connection, because a frame that had waited is malformed.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        sharing: Sharing,
+        refuse: Callable[[Client, Header], None],
+        on_garbage: Callable[[str], None],
+    ) -> None:
+        self._client = client
+        self._sharing = sharing
+        self._refuse = refuse
+        self._on_garbage = on_garbage
+        self._disks: dict[int, _Disk] = {}
+        self._prune_at = _LEAST_KEPT
+
+    def receive(self, header: Header, payload: memoryview) -> None:
+        """Carry out a request now, or when it is its disk's turn. Raises ProtocolError."""
+        check_number(self._client, header)
+        op, vdi, writes = header.op, header.vdi, 0
+        if op == _WRITES and len(payload) >= HEADER_SIZE:
+            # A batch has the writes of one disk, but names that disk only if it is a flush too.
+            vdi = vdi or HEADER.unpack_from(payload)[_VDI]
+            writes = min(header.span, MAX_WRITES)
+            cost = writes * REQUEST_COST + len(payload)
+        elif op == _READS:
+            # `span` counts the blocks that a mount on this host has read from the drive itself.
+            cost = (len(payload) // READS_ROW.size + header.span) * (REQUEST_COST + BLOCK_SIZE)
+        elif op == _READ:
+            cost = REQUEST_COST + _reply_bytes(header, payload)
+        elif op == _WRITE:
+            writes, cost = 1, REQUEST_COST + len(payload)
+        elif op in _REMOVALS:
+            writes, cost = 1, REMOVAL_COST
+        else:
+            self._keep_order(header, payload)
+            return
+        disk = self._disks.get(vdi) or self._add_disk(vdi)
+        lane = disk.changes if writes else disk.reads
+        if lane.admit(cost):
+            self._carry_out(lane, cost, writes, header, payload)
+        else:
+            self._wait(lane, cost, writes, header, payload)
+
+    def read_turn(self, vdi: int, reads: int, size_bytes: int) -> Turn:
+        """Count reads that have to wait for the drive, until the caller ends the turn."""
+        disk = self._disks.get(vdi) or self._add_disk(vdi)
+        return Turn(disk.reads, reads * REQUEST_COST + size_bytes)
+
+    def _keep_order(self, header: Header, payload: memoryview) -> None:
+        """A request that costs nothing waits only for the changes that it may depend on."""
+        disk = self._disks.get(header.vdi)
+        if disk and disk.changes.waiting and (header.oid or header.op == _FLUSH):
+            self._wait(disk.changes, 0, 0, header, payload)
+        else:
+            dispatch(self._refuse, self._client, header, payload)
+
+    def _carry_out(
+        self, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview
+    ) -> None:
+        dispatch(self._refuse, self._client, header, payload)
+        if writes:
+            if cost > SMALL_COST:
+                self._sharing.end_when_stored(Turn(lane, cost))
+            if delay_s := self._sharing.write_delay_s(writes, len(payload)):
+                lane.rest(delay_s)
+
+    def _wait(
+        self, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview
+    ) -> None:
+        client = self._client
+        kept, received_ns = memoryview(bytes(payload)), client.received_ns
+        held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
+
+        def start() -> None:
+            client.hold(-held_bytes)
+            if client.connection.closed:
+                return
+            # The writes of a batch are numbered between its own frame and the next one.
+            newest, client.last_request = client.last_request, header.request
+            try:
+                work = partial(self._carry_out, lane, cost, writes, header, kept)
+                client.connection.handle_late(received_ns, work)
+            except ProtocolError as error:
+                self._on_garbage(str(error))
+            client.last_request = max(newest, client.last_request)
+
+        client.hold(held_bytes)
+        lane.wait(cost, start)
+
+    def _add_disk(self, vdi: int) -> _Disk:
+        scheduler = self._sharing.scheduler
+        if len(self._disks) >= self._prune_at:
+            self._disks = {
+                number: disk
+                for number, disk in self._disks.items()
+                if disk.changes.waiting or disk.changes.party in scheduler.active
+            }
+            self._prune_at = max(_LEAST_KEPT, 2 * len(self._disks))
+        disk = self._disks[vdi] = _Disk(scheduler)
+        return disk
+
+
+def _reply_bytes(header: Header, payload: memoryview) -> int:
+    """Return how much data a request reads."""
+    if header.op == _READS:
+        return len(payload) // READS_ROW.size * BLOCK_SIZE
+    return min(header.span, OBJECT_SIZE) if header.op == _READ else 0

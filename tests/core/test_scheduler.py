@@ -1,0 +1,162 @@
+"""Parties share a resource that is first in, first out, as a connection or a drive is."""
+
+from collections import defaultdict
+from functools import partial
+from random import Random
+from statistics import median
+
+import pytest
+import trio
+
+from sheepfs import poller
+from sheepfs.scheduler import (
+    ACTIVE_S,
+    FRESH_S,
+    NARROW_WINDOW,
+    SHARED_WINDOW,
+    STUCK_S,
+    WIDE_WINDOW,
+    Lane,
+    Party,
+    Scheduler,
+    Turn,
+)
+
+MIB = 1 << 20
+RATE = 200 * MIB
+SMALL = 20 << 10
+
+
+class Host:
+    def __init__(self, nursery):
+        self.nursery, self.scheduler = nursery, Scheduler(nursery)
+        self.free_at, self.served = defaultdict(float), defaultdict(int)
+
+    def lane(self):
+        return Lane(self.scheduler, Party())
+
+    async def request(self, lane, cost, rate=RATE):
+        """Return how long it took. Each rate is a resource of its own."""
+        began = trio.current_time()
+        turn = await lane.turn(cost)
+        self.free_at[rate] = max(self.free_at[rate], trio.current_time()) + cost / rate
+        await trio.sleep_until(self.free_at[rate])
+        turn.end()
+        self.served[lane] += cost
+        return trio.current_time() - began
+
+    def busy(self, cost, rate=RATE):
+        async def work():
+            while True:
+                await self.request(lane, cost, rate)
+
+        lane = self.lane()
+        for _ in range(16):
+            self.nursery.start_soon(work)
+        return lane
+
+    async def quiet(self, seconds):
+        lane, waits = self.lane(), []
+        with trio.move_on_after(seconds):
+            while True:
+                waits.append(await self.request(lane, SMALL))
+                await trio.sleep(0.02)
+        return median(waits)
+
+
+@pytest.fixture
+async def host(nursery):
+    return Host(nursery)
+
+
+@pytest.mark.parametrize(("neighbours", "ahead"), [(1, NARROW_WINDOW), (6, SHARED_WINDOW)])
+async def test_a_quiet_disk_waits_for_one_window_and_the_resource_stays_busy(
+    host, autojump_clock, neighbours, ahead
+):
+    for _ in range(neighbours):
+        host.busy(MIB)
+    assert await host.quiet(2) <= (ahead + SMALL) / RATE
+    assert sum(host.served.values()) > 0.95 * 2 * RATE
+
+
+async def test_busy_disks_get_the_same_cost_whatever_the_size_of_their_requests(
+    host, autojump_clock
+):
+    lanes = [host.busy(cost) for cost in (MIB, MIB, MIB // 2, MIB // 4)]
+    await host.quiet(3)
+    served = [host.served[lane] for lane in lanes]
+    assert max(served) < 1.3 * min(served)
+
+
+async def test_a_disk_gets_its_wide_window_back_when_it_is_alone(host, autojump_clock):
+    lane = host.busy(MIB)
+    await host.quiet(0.5)
+    assert lane.in_flight == NARROW_WINDOW
+    await trio.sleep(ACTIVE_S + 0.1)
+    assert lane.in_flight == WIDE_WINDOW
+
+
+async def test_disks_on_a_slow_drive_leave_the_shared_window_to_others(host, autojump_clock):
+    for _ in range(4):
+        host.busy(MIB, rate=MIB / FRESH_S / 4)
+    fast = host.busy(MIB)
+    await host.quiet(3)
+    assert host.served[fast] > 0.9 * 3 * RATE
+
+
+async def test_requests_that_hang_hold_up_their_lane_only_briefly(host, autojump_clock):
+    lane = host.lane()
+    hung = await lane.turn(WIDE_WINDOW)
+    assert await host.request(lane, SMALL) == pytest.approx(STUCK_S, rel=0.01)
+    hung.end()
+    assert lane.in_flight == 0
+
+
+async def test_a_cancelled_request_takes_no_room(host, autojump_clock):
+    lane = host.lane()
+    first = await lane.turn(WIDE_WINDOW)
+    with trio.move_on_after(STUCK_S / 2):
+        await lane.turn(MIB)
+    first.end()
+    await trio.sleep(STUCK_S)
+    assert (lane.in_flight, len(lane.waiting), lane.turns) == (0, 0, set())
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_each_lane_starts_all_its_requests_in_order(host, autojump_clock, seed):
+    rng, lanes = Random(seed), [host.lane() for _ in range(3)]
+    asked, started = defaultdict(list), defaultdict(list)
+
+    async def finish(turn):
+        for part in (turn.cost // 2, None):
+            await trio.sleep(rng.choice([0, 0.01, 2]))
+            turn.end(part)
+
+    def start(number, turn):
+        assert turn.lane.in_flight - turn.cost < WIDE_WINDOW
+        started[turn.lane].append(number)
+        host.nursery.start_soon(finish, turn)
+
+    for number in range(200):
+        lane = rng.choice(lanes)
+        asked[lane].append(number)
+        lane.submit(rng.choice([SMALL, MIB, 4 * MIB]), partial(start, number))
+        lane.rest(rng.choice([0, 0, 0.05]))
+        await trio.sleep(rng.choice([0, 0.02]))
+    await trio.sleep(1000)
+    assert started == asked
+    assert not any(lane.in_flight or lane.turns for lane in lanes)
+
+
+def test_a_long_queue_may_end_at_once_with_the_pollers_timers():
+    async def main():
+        async with trio.open_nursery() as nursery:
+            lane = Lane(Scheduler(nursery), Party())
+            first = await lane.turn(WIDE_WINDOW)
+            for _ in range(5000):
+                lane.submit(SMALL, Turn.end)
+            first.end()
+            await lane.turn(SMALL)
+            assert not lane.waiting
+
+    poller.run(main)
