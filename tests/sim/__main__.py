@@ -48,9 +48,10 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
-    if not kind and size.has_neighbour:
+    is_drawn = int(number) % 7 == 3 and not (size.packs or size.converts)
+    if not kind and (size.has_neighbour or is_drawn):
         # The tiny stores that other seeds draw have no room for the neighbour's writes.
-        return run(int(number), size, one_by_one)
+        return run(int(number), replace(size, has_neighbour=True), one_by_one)
     size = replace(size, harsh=bool(kind), draws_sizes=True)
     if kind == "f":
         return run(int(number), size, KINDS[kind], segment_stores.fit_whole_objects)
@@ -86,7 +87,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
     parser.add_argument("--converting", action="store_true", help="nodes restart on old files")
     parser.add_argument("--splitting", action="store_true", help="groups split in every seed")
-    parser.add_argument("--neighbours", action="store_true", help="slow drives and a busy disk")
+    parser.add_argument("--neighbours", action="store_true", help="a busy disk in every seed")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")

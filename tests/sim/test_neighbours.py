@@ -1,0 +1,144 @@
+"""Stories about a quiet disk beside a busy one. With `-s`, they print what they measure."""
+
+from statistics import median
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from sim.drive_queue import DEPTH
+from sim.kernel import SimMount
+from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_drives
+from sim.promises import PROMISES, QUIET
+from sim.scenario import Size, run
+from sim.world import down
+
+BUSY_BYTES = 64 * MIB
+LOG_BLOCKS = 16384
+"""A slow drive needs over 15 s to put a full log's random writes in place."""
+BUSY_S = 5.0
+PAUSE_S = 0.02
+LINK_BYTES_PER_S = 12.5e6
+STOP_S = START_S = 5.0
+
+
+class Pair:
+    """A quiet disk and its neighbour, on three nodes."""
+
+    def __init__(self, world, quiet, neighbour):
+        self.world, self.quiet, self.neighbour = world, quiet, neighbour
+
+    async def commits(self, seconds):
+        """Return how long each commit of the quiet disk takes."""
+        waits, end = [], trio.current_time() + seconds
+        while (began := trio.current_time()) < end:
+            await self.quiet.write(0, b"q" * 4096)
+            await self.quiet.fsync()
+            waits.append(trio.current_time() - began)
+            await trio.sleep(PAUSE_S)
+        return waits
+
+    async def check_sharing(self, good_median_s, least_bytes_per_s):
+        """The quiet disk waits little, and not because the neighbour is starved."""
+        alone_s, epoch = median(await self.commits(0.5)), self.world.map().epoch
+        async with trio.open_nursery() as nursery:
+            self.neighbour.work(nursery, BUSY_S)
+            began, waits = trio.current_time(), await self.commits(BUSY_S)
+            rate = self.neighbour.written_bytes / (trio.current_time() - began)
+        median_s, longest_s = median(waits), max(waits)
+        print(f"{alone_s=:.4f} {median_s=:.4f} {longest_s=:.3f}, neighbour {rate / 1e6:.1f} MB/s")
+        assert longest_s <= QUIET.io.seconds
+        assert median_s <= max(8 * alone_s, good_median_s)
+        assert rate >= least_bytes_per_s
+        assert self.world.map().epoch == epoch, "a busy node was taken for a sick one"
+
+
+def tell(story, load, mount="same"):
+    def prepare(world):
+        world.knobs.clear()
+        world.scrub_every_s, world.out_after_s = 0.0, 600.0
+        world.sizes = world.sizes._replace(log=LOG_BLOCKS, pool=4096)
+
+    async def main(world, *_):
+        async with world.running():
+            await world.wait_nodes()
+            mounts = {n: SimMount(world, n, has_bursts=True) for n in sorted({"same", mount})}
+            for each in mounts.values():
+                await each.start()
+            quiet = await full_disk(mounts["same"], "quiet.raw", MIB)
+            # Only small random writes need many places to build a backlog.
+            size = BUSY_BYTES if load == "random" else BUSY_BYTES // 4
+            busy = await full_disk(mounts[mount], "busy.raw", size)
+            pair = Pair(world, quiet, Neighbour(busy, size, LOADS[load]))
+            await world.wait_whole()
+            try:
+                await story(pair)
+            except AssertionError as error:
+                world.fail(error)
+                return
+            await pair.neighbour.check()
+            for each in mounts.values():
+                await each.unmount()
+
+    outcome = run(0, Size(nodes=3), main, prepare)
+    if outcome.problem:
+        pytest.fail("\n".join([*outcome.history[-20:], outcome.problem]), pytrace=False)
+
+
+@slow
+@pytest.mark.parametrize("mount", ["same", "other"])
+@pytest.mark.parametrize("load", LOADS)
+def test_disks_share_slow_drives(load, mount):
+    size_bytes, depth, _ = LOADS[load]
+    write_s = SLOW_DRIVE.time_s(size_bytes)
+    # On plain files, a commit's write and its flush each wait for the neighbour's queue.
+    plain_s = 2 * min(depth, DEPTH) * write_s
+
+    async def story(pair):
+        set_drives(pair.world, SLOW_DRIVE)
+        # Half of the drive, which gets small writes twice.
+        await pair.check_sharing(plain_s, size_bytes / write_s / 4)
+
+    tell(story, load, mount)
+
+
+@slow
+@pytest.mark.parametrize("load", ["deep", "stream"])
+def test_disks_share_a_slow_link(load):
+    async def story(pair):
+        for node in pair.world.nodes:
+            pair.world.network.bytes_per_s["same", node.name] = LINK_BYTES_PER_S
+        # Two of the largest writes keep the link busy, and a commit cannot overtake them.
+        await pair.check_sharing(2.5 * MIB / LINK_BYTES_PER_S, LINK_BYTES_PER_S / 2)
+
+    tell(story, load)
+
+
+@slow
+@pytest.mark.parametrize("fault", ["stop_node", "kill_node"])
+def test_a_busy_node_restarts_within_seconds(fault):
+    async def restart(node, took):
+        await trio.sleep(BUSY_S / 2)
+        began = trio.current_time()
+        with down(node):
+            await (node.stop() if fault == "stop_node" else node.kill(power=False))
+        stopped = trio.current_time()
+        while not node.host.listeners:
+            await trio.sleep(0.1)
+        took += stopped - began, trio.current_time() - stopped
+
+    async def story(pair):
+        set_drives(pair.world, SLOW_DRIVE)
+        took = []
+        async with trio.open_nursery() as nursery:
+            pair.neighbour.work(nursery, 2 * BUSY_S)
+            nursery.start_soon(restart, pair.world.nodes[-1], took)
+            longest_s = max(await pair.commits(2 * BUSY_S))
+        stop_s, start_s = took
+        print(f"{stop_s=:.1f} {start_s=:.1f} {longest_s=:.3f}")
+        assert stop_s <= STOP_S
+        assert start_s <= START_S
+        assert longest_s <= PROMISES[fault].io.seconds
+        await pair.world.wait_whole()
+
+    tell(story, "random")
