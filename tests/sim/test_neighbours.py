@@ -5,21 +5,24 @@ from statistics import median
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
+from sheepfs.scheduler import Lane
 from sim.drive_queue import DEPTH
 from sim.kernel import SimMount
 from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_drives
 from sim.promises import PROMISES, QUIET
 from sim.scenario import Size, run
 from sim.world import down
+from storaged.segments.journal import Journal
 
 BUSY_BYTES = 64 * MIB
 LOG_BLOCKS = 16384
 """A slow drive needs over 15 s to put a full log's random writes in place."""
 BUSY_S = 5.0
 PAUSE_S = 0.02
-LINK_BYTES_PER_S = 12.5e6
+LINK_BYTES_PER_S = 6e6
 STOP_S = START_S = 5.0
+IN_GATE = {("random", "same"), ("stream", "other")}
 
 
 class Pair:
@@ -47,7 +50,7 @@ class Pair:
             rate = self.neighbour.written_bytes / (trio.current_time() - began)
         median_s, longest_s = median(waits), max(waits)
         print(f"{alone_s=:.4f} {median_s=:.4f} {longest_s=:.3f}, neighbour {rate / 1e6:.1f} MB/s")
-        assert longest_s <= QUIET.io.seconds
+        assert longest_s <= QUIET.io.seconds, "the quiet disk waited too long"
         assert median_s <= max(8 * alone_s, good_median_s)
         assert rate >= least_bytes_per_s
         assert self.world.map().epoch == epoch, "a busy node was taken for a sick one"
@@ -86,8 +89,14 @@ def tell(story, load, mount="same"):
 
 
 @slow
-@pytest.mark.parametrize("mount", ["same", "other"])
-@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize(
+    ("load", "mount"),
+    [
+        pytest.param(load, mount, marks=() if (load, mount) in IN_GATE else pytest.mark.soak)
+        for load in LOADS
+        for mount in ("same", "other")
+    ],
+)
 def test_disks_share_slow_drives(load, mount):
     size_bytes, depth, _ = LOADS[load]
     write_s = SLOW_DRIVE.time_s(size_bytes)
@@ -103,7 +112,7 @@ def test_disks_share_slow_drives(load, mount):
 
 
 @slow
-@pytest.mark.parametrize("load", ["deep", "stream"])
+@pytest.mark.parametrize("load", ["deep", pytest.param("stream", marks=pytest.mark.soak)])
 def test_disks_share_a_slow_link(load):
     async def story(pair):
         for node in pair.world.nodes:
@@ -115,7 +124,7 @@ def test_disks_share_a_slow_link(load):
 
 
 @slow
-@pytest.mark.parametrize("fault", ["stop_node", "kill_node"])
+@pytest.mark.parametrize("fault", [pytest.param("stop_node", marks=pytest.mark.soak), "kill_node"])
 def test_a_busy_node_restarts_within_seconds(fault):
     async def restart(node, took):
         await trio.sleep(BUSY_S / 2)
@@ -142,3 +151,17 @@ def test_a_busy_node_restarts_within_seconds(fault):
         await pair.world.wait_whole()
 
     tell(story, "random")
+
+
+@in_soak
+def test_planted_bug_without_the_write_throttle_is_found(monkeypatch):
+    monkeypatch.setattr(Journal, "write_delay_s", lambda *_: 0.0)
+    with pytest.raises(pytest.fail.Exception, match="the quiet disk waited too long"):
+        test_disks_share_slow_drives("random", "same")
+
+
+@in_soak
+def test_planted_bug_without_turns_is_found(monkeypatch):
+    monkeypatch.setattr(Lane, "admit", lambda *_: True)
+    with pytest.raises(pytest.fail.Exception, match="the quiet disk waited too long"):
+        test_disks_share_a_slow_link("deep")
