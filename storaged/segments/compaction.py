@@ -106,7 +106,10 @@ class Compaction:
         if space.has_surplus or gaps <= min(space.last_room, self._state.sizes.pool):
             return False
         is_wasteful = gaps > min(space.last_room, space.used // 4)
-        return is_wasteful and gaps - self._futile_gaps > self._least
+        least = self._least
+        if space.last_room <= 0:  # Shards are being refused, so less is worth a walk.
+            least = min(least, 4 * space.piece + self._state.sizes.reserve)
+        return is_wasteful and gaps - self._futile_gaps > least
 
     def _empty_sparse_pieces(self) -> _Steps:
         space, gaps_before, used_before = self._space, self._gaps, self._space.used

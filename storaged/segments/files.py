@@ -77,7 +77,7 @@ class Files:
         """Nothing is synced or mended on the way."""
         self.disk = disk
         self._prefetch = prefetcher(disk)
-        self._is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
+        self.is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
         self.segments: dict[int, list[int]] = {}
@@ -215,14 +215,14 @@ class Files:
             # A full file system may refuse even what it has given already.
             elif start < TABLES or not _is_dense(fd, offset + length):
                 # btrfs frees only whole extents, so there no extent may span two pieces.
-                step = (PIECE if self._is_btrfs and start < TABLES else self.span) * BLOCK_SIZE
+                step = (PIECE if self.is_btrfs and start < TABLES else self.span) * BLOCK_SIZE
                 cuts = range(offset - offset % step + step, offset + length, step)
                 for low, high in pairwise([offset, *cuts, offset + length]):
                     os.posix_fallocate(fd, low, high - low)
 
     def update_free_space(self) -> None:
         """Make `Disk.space` show what was allocated. btrfs does so only after a commit."""
-        if self._is_btrfs:
+        if self.is_btrfs:
             self.health.sync_all(self.disk.syncfs)
 
     def fill_holes(self, fd: int, blocks: int, *, by_writing: bool = False) -> bool:

@@ -18,15 +18,13 @@ pytestmark = slow
 
 RESERVE = 1 << 30
 BLOCK = 4096
-HOG = 3 * MIB
-"""It covers an aligned piece of 1 MiB: less does not go back to the file system."""
 
 
 async def two_disks(cluster):
     for name in "kept.raw", "hog.raw":
         await cluster.catalog.vdis.create(name, 16 * MIB, 3)
     await change(cluster, "kept.raw", 0, b"k" * BLOCK)
-    await change(cluster, "hog.raw", 0, b"h" * HOG)
+    await change(cluster, "hog.raw", 0, b"h" * MIB)
 
 
 async def crash(world, left_bytes):
@@ -47,7 +45,7 @@ async def first_block(cluster, name):
 async def discard(cluster):
     async with cluster.opened((await cluster.lookup("hog.raw")).id) as volume:
         await volume.attach()
-        await volume.punch(0, HOG)
+        await volume.punch(0, MIB)
         await completion(volume.flush)
 
 
@@ -98,7 +96,7 @@ def test_without_a_free_byte_a_template_gives_up_what_its_clone_has_replaced():
     async def story(world, cluster):
         await two_disks(cluster)
         await cluster.clone((await cluster.lookup("hog.raw")).id, "clone.raw")
-        await change(cluster, "clone.raw", BLOCK, b"c" * HOG)
+        await change(cluster, "clone.raw", BLOCK, b"c" * MIB)
         for node in world.nodes:
             node.disk.fill(0)
         await delete(cluster)
