@@ -55,7 +55,7 @@ class Party:
     """A disk, or a kind of background work.
 
     Args:
-        price: what each byte of cost counts as. A dearer party gives way sooner.
+        price: what each byte of cost counts as. A more expensive party gives way sooner.
         is_background: nobody gives way to it, and it has no window while no disk is active.
     """
 
@@ -228,7 +228,10 @@ class Scheduler:
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
         }
-        if sum([turn.cost for turn in self.fresh]) < SHARED_WINDOW:
+        background = sum([turn.cost for turn in self.fresh if turn.lane.party.is_background])
+        disks = sum([turn.cost for turn in self.fresh]) - background
+        # One large piece of background work must not shut the disks out.
+        if disks + min(background, SHARED_WINDOW // 2) < SHARED_WINDOW:
             return now
         return next(iter(self.fresh.values())) + FRESH_S
 

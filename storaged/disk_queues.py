@@ -4,14 +4,15 @@ A request waits here before anything judges it. To the protocol that is the same
 network, as if each disk had a connection of its own.
 
 Always holds:
-- A disk's changes, flushes and questions about objects are carried out in the order of arrival.
-  Its reads keep their own order, as they do when a change waits for its object.
+- A disk's changes and flushes are carried out in the order of arrival, and so are all its requests
+  on one object, except reads. A mount lays its unanswered writes over what it reads.
 - What still waits when its connection closes is never carried out: the client sends it again.
 - A waiting request and its reply count as memory of the connection, which bounds the queues.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
@@ -26,9 +27,11 @@ REMOVAL_COST = 256 << 10
 _WAITING_BYTES = 1024
 """Approximate memory of a waiting request, besides its payload."""
 _LEAST_KEPT = 256
+_QUIET_SHARE = 1 / 8
+"""Of the throttle's delay, for the small writes of a disk that uses no more than others."""
 _READ, _READS, _WRITE, _WRITES = int(Op.READ), int(Op.READS), int(Op.WRITE), int(Op.WRITES)
 _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
-_VDI = Header._fields.index("vdi")
+_VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
 
 
 class Sharing:
@@ -45,10 +48,13 @@ class Sharing:
 
 
 class _Disk:
-    __slots__ = ("changes", "reads")
+    __slots__ = ("changes", "reads", "waiting_objects")
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        party = Party()
+    def __init__(self, scheduler: Scheduler, vdi: int) -> None:
+        # Requests that name no disk are readahead, or come from other nodes.
+        party = Party(is_background=not vdi)
+        self.waiting_objects: Counter[int] = Counter()
+        """The objects that the waiting requests of `changes` are about."""
         self.changes, self.reads = Lane(scheduler, party), Lane(scheduler, party)
 
 
@@ -81,7 +87,7 @@ class DiskQueues:
         if op == _WRITES and len(payload) >= HEADER_SIZE:
             # A batch has the writes of one disk, but names that disk only if it is a flush too.
             vdi = vdi or HEADER.unpack_from(payload)[_VDI]
-            writes = min(header.span, MAX_WRITES)
+            writes = min(header.span, MAX_WRITES, len(payload) // HEADER_SIZE)
             cost = writes * REQUEST_COST + len(payload)
         elif op == _READS:
             # `span` counts the blocks that a mount on this host has read from the drive itself.
@@ -100,7 +106,7 @@ class DiskQueues:
         if lane.admit(cost):
             self._carry_out(lane, cost, writes, header, payload)
         else:
-            self._wait(lane, cost, writes, header, payload)
+            self._wait(disk, lane, cost, writes, header, payload)
 
     def read_turn(self, vdi: int, reads: int, size_bytes: int) -> Turn:
         """Count reads that have to wait for the drive, until the caller ends the turn."""
@@ -110,8 +116,9 @@ class DiskQueues:
     def _keep_order(self, header: Header, payload: memoryview) -> None:
         """A request that costs nothing waits only for the changes that it may depend on."""
         disk = self._disks.get(header.vdi)
-        if disk and disk.changes.waiting and (header.oid or header.op == _FLUSH):
-            self._wait(disk.changes, 0, 0, header, payload)
+        may_wait = disk and disk.changes.waiting and header.op != Op.EXTENTS
+        if disk and may_wait and (header.op == _FLUSH or header.oid in disk.waiting_objects):
+            self._wait(disk, disk.changes, 0, 0, header, payload)
         else:
             dispatch(self._refuse, self._client, header, payload)
 
@@ -123,16 +130,22 @@ class DiskQueues:
             if cost > SMALL_COST:
                 self._sharing.end_when_stored(Turn(lane, cost))
             if delay_s := self._sharing.write_delay_s(writes, len(payload)):
-                lane.rest(delay_s)
+                is_quiet = cost <= SMALL_COST and not lane.party.gives_way
+                lane.rest(delay_s * _QUIET_SHARE if is_quiet else delay_s)
 
     def _wait(
-        self, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview
+        self, disk: _Disk, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview
     ) -> None:
         client = self._client
         kept, received_ns = memoryview(bytes(payload)), client.received_ns
         held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
+        oids = _objects(header, kept, writes) if lane is disk.changes else set()
+        disk.waiting_objects.update(oids)
 
         def start() -> None:
+            for oid in oids:
+                if left := disk.waiting_objects.pop(oid) - 1:
+                    disk.waiting_objects[oid] = left
             client.hold(-held_bytes)
             if client.connection.closed:
                 return
@@ -157,8 +170,14 @@ class DiskQueues:
                 if disk.changes.waiting or disk.changes.party in scheduler.active
             }
             self._prune_at = max(_LEAST_KEPT, 2 * len(self._disks))
-        disk = self._disks[vdi] = _Disk(scheduler)
+        disk = self._disks[vdi] = _Disk(scheduler, vdi)
         return disk
+
+
+def _objects(header: Header, payload: memoryview, writes: int) -> set[int]:
+    if header.op == _WRITES:
+        return {row[_OID] for row in HEADER.iter_unpack(payload[: writes * HEADER_SIZE])}
+    return {header.oid} if header.oid else set()
 
 
 def _reply_bytes(header: Header, payload: memoryview) -> int:

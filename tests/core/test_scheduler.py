@@ -104,6 +104,16 @@ async def test_disks_on_a_slow_drive_leave_the_shared_window_to_others(host, aut
     assert host.served[fast] > 0.9 * 3 * RATE
 
 
+async def test_a_large_piece_of_background_work_leaves_room_for_disks(host, autojump_clock):
+    disk, scrub = host.lane(), Lane(host.scheduler, Party(is_background=True))
+    for lane in (disk, scrub):
+        lane.submit(4 * MIB, Turn.end)
+    await host.quiet(0.1)
+    await scrub.turn(4 * MIB)
+    assert disk.party.gives_way
+    assert disk.admit(MIB)
+
+
 async def test_requests_that_hang_hold_up_their_lane_only_briefly(host, autojump_clock):
     lane = host.lane()
     hung = await lane.turn(WIDE_WINDOW)

@@ -10,7 +10,7 @@ from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import HEADER, Header, Op
 from sheepfs.scheduler import Scheduler
 from storaged.client import Client
-from storaged.disk_queues import DiskQueues, Sharing
+from storaged.disk_queues import _QUIET_SHARE, DiskQueues, Sharing
 
 BUSY, QUIET = 1, 2
 DELAY_S = 0.5
@@ -28,7 +28,7 @@ class Port:
         self.client = Client(Mock(peer="host:1"), Traffic(), lambda: True)
         self.client.handlers = dict.fromkeys(Op, lambda _, h, data: self.handled.append(h.request))
         sharing = Sharing(Scheduler(nursery))
-        sharing.write_delay_s = lambda writes, size_bytes: DELAY_S
+        sharing.write_delay_s = lambda writes, size_bytes: DELAY_S / _QUIET_SHARE
         self.queues = DiskQueues(self.client, sharing, Mock(), self.garbage.append)
         self.send(Op.WRITE, 1, BUSY)
 
@@ -38,7 +38,7 @@ class Port:
         buffer[:] = bytes(len(buffer))  # As the connection reuses it.
 
     def send_batch(self, request, *numbers):
-        rows = [HEADER.pack(*header(Op.WRITE, number, BUSY, span=1)) for number in numbers]
+        rows = [HEADER.pack(*header(Op.WRITE, number, BUSY, oid=9, span=1)) for number in numbers]
         self.send(Op.WRITES, request, 0, b"".join(rows) + bytes(len(rows)), span=len(rows))
 
 
@@ -53,11 +53,13 @@ async def test_only_what_depends_on_a_waiting_write_waits_with_it(nursery, autoj
     port.send(Op.FENCE, 10, BUSY)
     port.send(Op.WRITE, 11, QUIET)
     port.send(Op.FLUSH, 12, QUIET)
-    assert port.handled == [1, 2, 9, 10, 11, 12]
+    port.send(Op.EXTENTS, 13, BUSY, oid=9)
+    port.send(Op.STAT, 14, BUSY, oid=8)
+    assert port.handled == [1, 2, 9, 10, 11, 12, 13, 14]
     await trio.sleep(DELAY_S)
-    assert port.handled[6:] == [4, 5, 6, 7]
+    assert port.handled[8:] == [4, 5, 6, 7]
     await trio.sleep(DELAY_S)
-    assert port.handled[10:] == [8]
+    assert port.handled[12:] == [8]
     with pytest.raises(ProtocolError, match="a replay"):
         port.send(Op.FLUSH, 12, QUIET)
 
@@ -76,6 +78,15 @@ async def test_a_malformed_frame_that_has_waited_closes_its_connection(nursery, 
     port.send_batch(3, 2)
     await trio.sleep(DELAY_S)
     assert (port.handled, len(port.garbage)) == ([1], 1)
+
+
+async def test_a_stream_does_not_give_way_to_its_own_readahead(nursery, autojump_clock):
+    port = Port(nursery)
+    for number in range(2, 20, 2):
+        port.send(Op.READ, number, BUSY, span=4 << 20)
+        port.send(Op.READ, number + 1, 0, span=1)
+        autojump_clock.jump(0.1)
+    assert not port.queues._sharing.scheduler.is_contended
 
 
 async def test_idle_disks_are_forgotten(nursery, autojump_clock):

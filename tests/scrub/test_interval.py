@@ -1,4 +1,4 @@
-"""The scrubber on a modelled drive of 8 TB, beside busy clients."""
+"""The scrubber on a modelled drive of 16 TB, for which the default rate is too low."""
 
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
@@ -14,7 +14,7 @@ from storaged.scrub.schedule import DAY_S, Kind
 from storaged.scrub.scrubber import Scrubber
 
 GROUPS, OBJECTS = 20, 50
-SIZE = 8 * 10**12 // GROUPS // OBJECTS
+SIZE = 16 * 10**12 // GROUPS // OBJECTS
 
 
 class Modelled(Scrubber):
@@ -22,7 +22,6 @@ class Modelled(Scrubber):
         replica = MagicMock(gate=MagicMock(node=1))
         value = ScrubRecord(light_days=999, **setting)
         super().__init__(replica, MagicMock(), SimpleNamespace(value=value))
-        self._activity = SimpleNamespace(observe=lambda *_: None, per_second=5000)
         self._save, self._findings = AsyncMock(), Findings()
 
     def _may_work(self):
@@ -75,7 +74,7 @@ async def test_a_pass_makes_up_for_days_that_its_node_was_off(autojump_clock):
 
 @pytest.mark.parametrize(
     ("setting", "progress", "remedy"),
-    [({"rate": 4 << 20}, 0.65, "--rate auto"), ({"enabled": False}, 0, "scrub resume")],
+    [({"rate": 8 << 20}, 0.65, "--rate auto"), ({"enabled": False}, 0, "scrub resume")],
 )
 async def test_operators_may_make_it_late_and_are_told(setting, progress, remedy, autojump_clock):
     scrubber = started(**setting)
