@@ -12,7 +12,7 @@ from sim.kernel import SimMount
 from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_drives
 from sim.promises import PROMISES, QUIET
 from sim.scenario import Size, run
-from sim.world import down
+from sim.world import RESTART_S, down
 from storaged.segments.journal import Journal
 
 BUSY_BYTES = 64 * MIB
@@ -131,10 +131,15 @@ def test_a_busy_node_restarts_within_seconds(fault):
         began = trio.current_time()
         with down(node):
             await (node.stop() if fault == "stop_node" else node.kill(power=False))
-        stopped = trio.current_time()
+            took.append(trio.current_time() - began)
+            # A simulated start holds up its whole host, also the news that connections broke.
+            await trio.sleep(RESTART_S)
+        while not node.is_up:
+            await trio.sleep(0.01)
+        began = trio.current_time()
         while not node.host.listeners:
             await trio.sleep(0.1)
-        took += stopped - began, trio.current_time() - stopped
+        took.append(trio.current_time() - began)
 
     async def story(pair):
         set_drives(pair.world, SLOW_DRIVE)
