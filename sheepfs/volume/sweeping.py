@@ -32,6 +32,8 @@ from sheepfs.volume.vdimap import VdiMap
 log = logging.getLogger(__name__)
 
 PARALLEL_LISTS = 8
+PARALLEL_OPENS = 32
+"""A detach right after a large trim leaves thousands of orphans."""
 CHECK_S = 10.0
 """Snapshots wait for the sweep, so it rather leaves orphans than waits for etcd or a node."""
 RETRY_S = 0.1
@@ -77,15 +79,18 @@ async def find_orphans(
     if check_map is not None:
         await _check_briefly(check_map)
     orphans: dict[int, int] = {}
-    for oid, version in found.items():
-        if not is_orphan(oid, version):
-            continue
+
+    async def confirm(oid: int) -> None:
+        if not is_orphan(oid, found[oid]):
+            return
         state = replicator.state(oid)
         with suppress(ObjectNotFoundError):
             await replicator.open(state)
             # A client may have made it anew meanwhile.
             if is_orphan(oid, state.version):
                 orphans[oid] = state.version
+
+    await for_each(confirm, [each[0] for each in found.items() if is_orphan(*each)], PARALLEL_OPENS)
     return orphans
 
 
