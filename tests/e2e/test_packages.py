@@ -15,10 +15,12 @@ import pytest
 
 from e2e import debian_hosts, partition
 from e2e.debian_hosts import REPOSITORY, Layer, System, run_in_tree
+from e2e.mounted_cluster import missing_for_mount, run
 from e2e.partition import Hosts
 from e2e.power_cycles import Writer
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak, slow
 from harness.scratch import SCRATCH
+from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
 from sheepctl.setup.enrollment import read_key
 from sheepfs import kernels
@@ -265,6 +267,43 @@ def layer(directory: Path, tree: Path) -> Iterator[Path]:
 
 
 @slow
+def test_the_programs_of_the_packages_run_a_cluster(tmp_path):
+    """The packages are only unpacked here: to bootstrap and boot a Debian costs minutes."""
+    if reason := debian_hosts.missing() or missing_for_mount():
+        pytest.skip(reason)
+    suite = platform.freedesktop_os_release().get("VERSION_CODENAME")
+    if suite not in ("bookworm", "trixie"):
+        pytest.skip("not applicable: the packages run on Debian 12 and 13")
+    root = tmp_path / "root"
+    for deb in debian_hosts.packages(suite, tmp_path / "build").glob("*.deb"):
+        run("dpkg-deb", "-x", deb, root)
+    assert (root / PLUGIN).exists()
+    assert {unit.stem for unit in root.glob("usr/lib/systemd/system/*.service")} == set(JOBS)
+    programs = list(root.glob("usr/bin/*"))
+    (root / "usr/bin/python3").symlink_to("/usr/bin/python3")
+    python = "env", "-u", "PYTHONPATH", "-C", tmp_path, root / "usr/lib/sheepfs/bin/python"
+    for program in programs:
+        assert program.name in run(*python, program, "--version")
+        assert (root / f"usr/share/man/man1/{program.name}.1.gz").exists()
+    try:
+        run(
+            *python,
+            root / "usr/bin/sheepctl",
+            "quickstart",
+            "--detach",
+            "--console",
+            timeout_s=WAIT_S,
+        )
+        disk = tmp_path / "mnt/packaged.raw"
+        run("qemu-img", "create", "-f", "raw", disk, "8M")
+        run("qemu-io", "-f", "raw", "-c", "write -P 120 0 4k", "-c", "read -P 120 0 4k", disk)
+        for name in kernels.names():
+            assert f"{name} compiled" in (tmp_path / ".sheepfs/run/node1.log").read_text()
+    finally:
+        LocalCluster(tmp_path / ".sheepfs").destroy()
+
+
+@in_soak
 def test_packages_are_made_installed_and_removed(suite: str) -> None:
     directory = Path(SCRATCH, f"sheepfs-packages-{os.getpid()}")
     built = debian_hosts.packages(suite, directory / "builds").glob("*.deb")
