@@ -12,7 +12,7 @@ from segments.rig import block, oid
 from store.helpers import DyingDisk, Killed, commit, flush, open_store, put
 
 from conversion.rig import Converting, make, twin
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
@@ -83,6 +83,7 @@ async def use(rig, rng, states):
         states.append(states[-1])
 
 
+@gate_cases("0", "1")
 @pytest.mark.parametrize("seed", range(40 if os.environ.get("SHEEPFS_SOAK") else 3))
 async def test_no_power_cut_loses_revives_or_copies_a_block(seed):
     disk, model, bases = history(random.Random(seed))

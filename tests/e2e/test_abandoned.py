@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepfs.callbacks import completion
 from sheepfs.cluster import abandoned
@@ -21,7 +21,7 @@ from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
 from sheepfs.volume import crash_resync
 from sheepfs.volume.volume import Volume
 
-pytestmark = slow
+pytestmark = in_soak
 
 
 @pytest.fixture(scope="module")

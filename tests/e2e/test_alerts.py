@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from e2e.mounted_cluster import QuickCluster
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.alert_receivers import mail_server, webhook
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 SECRET = "hunter2"
 DEADLINE_S = 120

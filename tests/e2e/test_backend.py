@@ -37,9 +37,9 @@ class TestCluster(BackendConformance):
     """Two clients of one real cluster."""
 
     @pytest.fixture
-    async def mounts(self, mounted: Mounted) -> AsyncIterator[Mounts]:
-        etcd = mounted.cluster.etcd_address
-        name = mounted.cluster.cluster
+    async def mounts(self, shared_cluster: Mounted) -> AsyncIterator[Mounts]:
+        etcd = shared_cluster.cluster.etcd_address
+        name = shared_cluster.cluster.cluster
         async with connect(etcd, name, "here") as here, connect(etcd, name, "there") as there:
             await delete_everything(here)
             yield Mounts(here, there)

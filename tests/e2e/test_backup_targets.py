@@ -12,12 +12,12 @@ import trio
 
 import sheepfs
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.transfer.access import Access
 
-pytestmark = slow
+pytestmark = in_soak
 
 MIB = 1 << 20
 
@@ -117,7 +117,6 @@ def test_another_cluster_restores_every_point_with_its_settings(sites, tmp_path:
     assert "AGE-SECRET" not in listed
 
 
-@in_soak
 def test_changes_go_to_a_standby_and_back_unless_both_sites_have_some(sites) -> None:
     first, second = sites
     path = first.mounted.create("vm", "8M")
@@ -160,7 +159,6 @@ class Died(BaseException):
     """The process is gone, and cleans nothing up."""
 
 
-@in_soak
 def test_an_update_that_dies_leaves_a_whole_disk_and_is_finished(sites) -> None:
     first, second = sites
     source = first.api.create_vdi("dies.raw", 4096)
@@ -199,7 +197,6 @@ def test_an_update_that_dies_leaves_a_whole_disk_and_is_finished(sites) -> None:
         assert not [disk for disk in second.api.vdis() if "incoming" in disk.name]
 
 
-@in_soak
 def test_a_disk_in_use_is_not_updated(sites) -> None:
     first, second = sites
     first.ask("vdi", "create", "used", "1M")
@@ -215,7 +212,6 @@ def test_a_disk_in_use_is_not_updated(sites) -> None:
     assert second.read("used") == bytes(MIB)
 
 
-@in_soak
 def test_an_update_follows_what_happened_to_the_disk_here(sites) -> None:
     first, second = sites
     source, points = first.api.create_vdi("moved.raw", 4096), []

@@ -19,7 +19,7 @@ import trio
 
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
 from fakes.waiting import DEADLINE_S
@@ -28,12 +28,11 @@ from sheepctl.quickstart.processes import wait_for
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import AUTHORITY
 
-pytestmark = slow
+pytestmark = in_soak
 
 LONGEST_WAIT_S = 10.0
 
 
-@in_soak
 def test_a_cluster_goes_over_to_certificates_under_a_writer(
     new_cluster: Callable[[], Mounted],
     record_stall,
@@ -71,7 +70,6 @@ def secure(new_cluster: Callable[[bool], Mounted]) -> Mounted:
     return new_cluster(True)
 
 
-@in_soak
 def test_another_authority_takes_over_under_a_writer(
     secure: Mounted, tmp_path: Path, record_stall
 ) -> None:

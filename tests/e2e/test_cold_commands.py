@@ -14,7 +14,7 @@ import pytest
 import sheepfs
 from e2e.cold_site import MIB, Site, noise, write
 from e2e.mounted_cluster import QuickCluster
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from fakes.waiting import becomes_readable
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -83,6 +83,7 @@ def test_a_disk_is_packed_measured_and_unpacked(site):
     assert read(disk, len(data)) == data
 
 
+@in_soak
 def test_snapshots_are_packed_too_and_a_clone_is_told_what_it_inherits(site):
     data = noise(3, 2 * MIB)
     disk = site.disk("origin", data + bytes(3 * MIB))
@@ -154,6 +155,7 @@ def test_a_pool_is_deleted_once_its_data_has_moved_to_another(site):
     assert read(disk, len(data)) == data
 
 
+@in_soak
 def test_packed_data_is_read_after_an_import_into_a_new_etcd(site, tmp_path):
     data, cluster = noise(8, OBJECT_SIZE), site.cluster
     site.disk("kept", data, cold="archive").set_cold("archive", now=True)

@@ -58,6 +58,7 @@ def test_a_stored_cluster_is_converted(tmp_path):
         assert digests(mounted, SHA256) == SHA256
 
 
+@in_soak
 def test_a_daemon_without_room_to_convert_exits_and_the_release_serves_again(tmp_path):
     if reason := missing("ext4"):
         pytest.skip(reason)

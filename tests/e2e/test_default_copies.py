@@ -6,10 +6,11 @@ import os
 import pytest
 
 import sheepfs
-from e2e.soak import slow
+from e2e.soak import in_soak
+
+pytestmark = in_soak
 
 
-@slow
 def test_new_disks_follow_the_default_unless_they_name_a_number(mounted, tmp_path):
     def run(line):
         return json.loads(mounted.cluster.sheepctl(*line.split(), "--json").stdout)

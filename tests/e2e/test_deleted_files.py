@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 PROGRAM = """
 import os, sys

@@ -85,6 +85,7 @@ def fill(fd: int, first: int, end: int) -> int:
     return end
 
 
+@in_soak
 def test_full_disks_stop_writers_only_and_recovery_stops_short_of_the_reserve(
     small: SmallDisks,
 ) -> None:

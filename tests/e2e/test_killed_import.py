@@ -10,9 +10,9 @@ import sys
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 
-pytestmark = slow
+pytestmark = in_soak
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

@@ -8,13 +8,13 @@ import time
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount.protocol import MAX_BACKGROUND
 
-pytestmark = slow
+pytestmark = in_soak
 
 WRITES = 60
 

@@ -9,11 +9,11 @@ from random import Random
 
 from e2e.mounted_cluster import Mounted
 from e2e.ordered_writer import StampedWriter, assert_is_a_prefix
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = slow
+pytestmark = in_soak
 
 
 def write(path: Path, data: bytes) -> None:

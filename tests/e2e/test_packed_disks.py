@@ -12,11 +12,11 @@ import pytest
 
 from e2e import forked, pack_files
 from e2e.packed_site import MIB, WAIT_S, digest, packed_site
-from e2e.soak import in_soak, only_at_full_length, slow
+from e2e.soak import in_soak, only_at_full_length
 from e2e.test_upgrade import OURS, former, replace_mount  # noqa: F401
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +93,6 @@ def test_a_backup_and_its_increment_are_restored(site, tmp_path):
     expect(site, {"restored": second})
 
 
-@in_soak
 def test_scrubbing_repairs_rotten_and_missing_shards(site):
     data, before = content(6), pack_files.stored_packs(site.directories)
     site.packed_disk("rotten", data)
@@ -133,7 +132,6 @@ def test_the_former_version_s_mount_reads_and_writes(site, former):  # noqa: F81
     assert_clean(site, "older")
 
 
-@in_soak
 def test_ok_to_stop_and_drain(site):
     data = content(9)
     site.packed_disk("moved", data)

@@ -16,7 +16,7 @@ import pytest
 
 import sheepfs
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -58,6 +58,7 @@ def test_the_examples_of_the_manual_run(
     assert cluster.vdi("data-copy.img").size == 64 * MIB
 
 
+@in_soak
 def test_mypy_sees_the_types_of_the_examples(tmp_path: Path) -> None:
     wrong = "import sheepfs\nsheepfs.connect().vdi('a').snapshot().clone('b').size.upper()\n"
     for number, example in enumerate([wrong, *EXAMPLES]):
@@ -152,6 +153,7 @@ file.write(b" after")
     assert disk.open().read(12) == b"before after"
 
 
+@in_soak
 def test_many_snapshots_go_with_their_disk(cluster: sheepfs.Connection) -> None:
     """A real etcd limits the size of a transaction, and refuses one that names a key twice."""
     for now, count in ((True, 2), (False, 52)):

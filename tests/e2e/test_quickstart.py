@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount, run
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from harness.prerequisites import needs
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import StartError, wait_for
@@ -120,7 +120,7 @@ def test_the_etcd_of_another_cluster_is_not_taken_for_its_own(tmp_path):
         second.destroy()
 
 
-@slow
+@in_soak
 def test_ctrl_c_stops_everything(quickstart: Quickstart) -> None:
     script = subprocess.Popen(
         quickstart.argv(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -136,7 +136,7 @@ def test_ctrl_c_stops_everything(quickstart: Quickstart) -> None:
     quickstart.assert_nothing_left()
 
 
-@slow
+@in_soak
 def test_stop_takes_away_a_mount_whose_process_was_killed(quickstart: Quickstart) -> None:
     quickstart.run("--detach")
     cluster = LocalCluster(quickstart.directory)
@@ -166,7 +166,7 @@ def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     quickstart.assert_nothing_left()
 
 
-@slow
+@in_soak
 @needs("etcd")
 def test_without_fuse_all_but_the_mount_runs(tmp_path):
     program = f"""

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stored_copies import Copy, copies_in
 from fakes.waiting import DEADLINE_S
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
-pytestmark = slow
+pytestmark = in_soak
 
 SIZE = 6 * OBJECT_SIZE - 12345
 

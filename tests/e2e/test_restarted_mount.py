@@ -32,6 +32,7 @@ def longest_wait_s(log: Path) -> float:
     return max(after - before for before, after in pairwise(times))
 
 
+@in_soak
 @pytest.mark.parametrize(
     ("restart", "limit_s"),
     [(QuickCluster.replace_mount, ORDERLY_S), (QuickCluster.revive_mount, KILLED_S)],
@@ -95,6 +96,7 @@ def test_sigterm_unmount_from_a_hand_over_on_loses_no_acknowledged_write(
         assert data[place : place + 4096] == number.to_bytes(8) * 512, number
 
 
+@in_soak
 def test_what_was_written_and_not_flushed_is_there_after_a_kill(
     mounted: Mounted, soak: bool
 ) -> None:

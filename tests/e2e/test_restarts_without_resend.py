@@ -11,14 +11,14 @@ import pytest
 from torture import random_file
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stamped_writer import Writer, check
 from e2e.test_upgrade import OURS, former
 from fakes.old_kernel import without_resend
 from sheepctl.quickstart.processes import wait_for
 
 __all__ = ["former"]
-pytestmark = slow
+pytestmark = in_soak
 
 PATIENCE_S = 180.0
 

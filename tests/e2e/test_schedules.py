@@ -13,10 +13,10 @@ import pytest
 
 from e2e.conftest import SECURE
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 WAIT_S = 240.0
 VIRSH = """#!/bin/sh
@@ -150,7 +150,6 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
     ask(mounted, "schedule remove s")
 
 
-@in_soak
 def test_a_host_with_the_role_mount_freezes_its_guests_and_runs_no_schedule(
     mounted: Mounted, libvirt
 ) -> None:
@@ -184,7 +183,6 @@ def has_service(site: Mounted) -> bool:
     return "no host runs" not in site.cluster.sheepctl("schedule", "list").stderr
 
 
-@in_soak
 def test_a_standby_is_promoted_and_fails_back(mounted: Mounted, away: Mounted, tmp_path) -> None:
     home = mounted
     for site in (home, away):

@@ -16,7 +16,7 @@ import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.ordered_writer import BLOCK, STAMP, StampedWriter, assert_is_a_prefix
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
@@ -24,7 +24,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.traffic import KINDS
 from sheepfs.core.wire import Op
 
-pytestmark = slow
+pytestmark = in_soak
 
 STALL_ALLOWED_S = 0.1
 
@@ -74,7 +74,6 @@ def worst_of(process: subprocess.Popen[str]) -> float:
     return max(float(job[side]["clat_ns"]["max"]) for side in ("read", "write")) / 1e9
 
 
-@in_soak
 async def test_snapshots_under_fio_cause_no_error_and_no_long_stall(
     mounted: Mounted, soak: bool, record_stall
 ) -> None:
@@ -119,7 +118,6 @@ def full_disk(mounted: Mounted, soak: bool) -> Iterator[tuple[str, Path]]:
     mounted.cluster.sheepctl("vdi", "delete", "full-clone", "full", "--now", check=False)
 
 
-@in_soak
 def test_cp_and_sheep_cp_of_a_full_disk_share_its_data(
     mounted: Mounted, soak: bool, record_stall
 ) -> None:
@@ -157,7 +155,6 @@ def used(mounted: Mounted) -> int:
     return sum(int(node["used"]) for node in mounted.status()["nodes"])
 
 
-@in_soak
 def test_a_snapshot_and_a_clone_of_a_full_disk_are_instant_and_take_no_space(
     mounted: Mounted, full_disk: tuple[str, Path], record_stall
 ) -> None:
@@ -178,7 +175,6 @@ async def requests_served(cluster: Cluster) -> int:
     return sum(sum(answer[kind]["buckets"]) for answer in answers for kind in KINDS)
 
 
-@in_soak
 async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
     mounted: Mounted, soak: bool, record_stall
 ) -> None:

@@ -5,12 +5,12 @@ import pytest
 import sheepfs
 from e2e.cold_site import MIB, Site, noise, write
 from e2e.mounted_cluster import QuickCluster
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stored_copies import copies_in, object_space
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import pool_of
 
-pytestmark = slow
+pytestmark = in_soak
 
 OVERHEAD = 3 * (128 << 10)
 """Of maps and headers, on all nodes."""

@@ -82,7 +82,7 @@ def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
     assert not list(tmp_path.iterdir())
 
 
-@slow
+@in_soak
 def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
     with torture(tmp_path, "1", "120", "--moves=locks", "--faults=kill_node") as process:
         wait_for_line(process, "kill_node")

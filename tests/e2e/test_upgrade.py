@@ -16,7 +16,7 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import always_or_at_full_length, only_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak, only_at_full_length, slow
 from e2e.stamped_writer import Writer, check, until_fsyncs
 from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
@@ -127,6 +127,7 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted.assert_replicas_agree("vm")
 
 
+@in_soak
 @pytest.mark.parametrize("former", always_or_at_full_length([LATEST], ["b71d4b1"]), indirect=True)
 def test_groups_split_only_after_the_upgrade_and_then_older_programs_are_refused(
     mounted, former, tmp_path

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs import __version__, kernels, version
 
-pytestmark = slow
+pytestmark = in_soak
 
 REPOSITORY = Path(__file__).parents[2]
 PROGRAM = """
@@ -70,7 +70,6 @@ def programs(tmp_path_factory):
     return install(wheel, tmp_path_factory.mktemp("installed"))
 
 
-@in_soak
 def test_without_a_compiler_the_twins_are_installed(tmp_path_factory):
     source, venv = copy_source(tmp_path_factory.mktemp("source")), tmp_path_factory.mktemp("twins")
     programs = install(source, venv, CC="false")

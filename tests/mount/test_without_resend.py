@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.mount_process import TIMEOUT_S, MountProcess
 
 pytestmark = slow
@@ -71,6 +71,7 @@ print(os.pread(fd, 3, 0))
     assert unmounted.journal.count("write a.raw 0 3") == 2
 
 
+@gate_cases("write a.raw 0 4", "rename c.raw")
 @pytest.mark.parametrize(
     "what", ["create a.raw", "write a.raw 0 4", "delete b.raw", "rename c.raw"]
 )

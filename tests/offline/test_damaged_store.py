@@ -16,7 +16,7 @@ from segments.model import Story
 from segments.rig import block, oid, walk
 from store.helpers import Killed, flush, open_store, put
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.faulty_disk import FaultyDisk
 from offline.engines import node_at, spoil
 from offline.rescuing import salvage_of
@@ -194,6 +194,7 @@ def test_records_are_searched_where_the_index_does_not_lead(path, whole, lost):
     assert_whole(path, whole)
 
 
+@gate_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_garbage_in_the_index_is_never_given_as_proven(path, whole, seed):
     rng, store = random.Random(seed), DamagedStore(ReadOnlyDisk(path))

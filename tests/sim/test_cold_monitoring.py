@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish
 from sim.cold_pool import with_cold_pool
@@ -13,6 +13,7 @@ from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
 
 
+@gate_cases("hard_disks0-slow disk-sick0", "hard_disks2-slow link-sick2")
 @slow
 @pytest.mark.parametrize(
     ("hard_disks", "fault", "sick"),

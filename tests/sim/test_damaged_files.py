@@ -205,6 +205,7 @@ def test_an_unflushed_write_after_a_pause_is_no_error():
     told(story, 1)
 
 
+@gate_cases("lazy-discarded")
 @pytest.mark.parametrize("new", [b"b" * 4096, bytes(4096)], ids=["written", "discarded"])
 def test_stale_copies_do_not_overrule_one_that_lost_its_header(new):
     async def story(world, cluster):
@@ -415,6 +416,7 @@ SHARED = [
 ]
 
 
+@gate_cases("lazy-one_good_copy_wins_although_it_retu1", "lazy-after_a_lost_log_a_peer_that_comes_")
 @pytest.mark.parametrize("call", SHARED, ids=lambda call: call[0].__name__[5:40])
 def test_a_story_of_segments_ends_alike(call, monkeypatch):
     monkeypatch.setattr(peering, "spoil", spoil)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, in_soak, slow
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
@@ -108,6 +108,7 @@ def test_a_vm_that_has_no_etcd_goes_on_when_its_disk_is_deleted_and_when_it_is_b
     tell_two(story)
 
 
+@gate_cases("both", "back")
 @slow
 @pytest.mark.parametrize("how", ["both", "there", "back"])
 def test_a_vm_goes_on_after_its_host_was_cut_off_for_a_minute(how: str) -> None:
@@ -177,7 +178,7 @@ def test_a_disk_that_was_let_go_while_etcd_was_away_is_free_when_it_is_back() ->
     tell_two(story)
 
 
-@slow
+@in_soak
 def test_a_disk_is_read_while_it_is_let_go_and_deleted_right_after_that() -> None:
     async def story(two: Two) -> None:
         for turn in range(100):

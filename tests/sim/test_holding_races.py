@@ -106,6 +106,7 @@ def test_a_backing_file_is_not_shrunk():
         assert await base.read(8 * MIB, 1) == b"n"
 
 
+@gate_cases("snapshot", "resize")
 @pytest.mark.parametrize("what", ["snapshot", "resize", "copies"])
 def test_a_request_that_races_the_last_close_leaves_no_lock(what):
     @on_two_hosts
@@ -256,6 +257,7 @@ def slow_down_rewrites(monkeypatch):
     )
 
 
+@gate_cases("written elsewhere", "locked elsewhere")
 @pytest.mark.parametrize("before", ["idle", "written elsewhere", "locked elsewhere"])
 def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypatch):
     slow_down_rewrites(monkeypatch)

@@ -150,6 +150,7 @@ async def snapshot(cold, tag="old"):
     return (await cold.mount.catalog.snapshots.get(DISK, tag)).record.id
 
 
+@gate_cases("missing", "pack")
 @kinds("missing", "pack", "map-rot")
 def test_what_a_read_finds_is_listed_after_a_restart_and_until_it_is_deleted(kind):
     async def story(world, cold):

@@ -143,6 +143,7 @@ def test_a_write_to_a_disk_held_elsewhere_is_refused_whenever_the_mount_is_kille
         assert await file.read(0, 1) == b"c"
 
 
+@gate_cases("lock", "unlock")
 @pytest.mark.parametrize("during", ["lock", "unlock", "close"])
 def test_a_disk_moves_with_locks_whenever_the_mount_is_killed(during) -> None:
     @on_two_hosts

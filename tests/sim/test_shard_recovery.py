@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, gate_cases, slow
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
@@ -28,6 +28,7 @@ def pause(world, cold, is_paused=True):
     cold.set(world.keys.setting("recovery"), setting)
 
 
+@gate_cases("2+1-4", "1+2-5")
 @pytest.mark.parametrize(("code", "nodes"), [("2+1", 4), ("1+2", 5), ("3+2", 7)])
 def test_the_shards_of_m_dead_nodes_are_rebuilt_and_leave_them_when_they_return(code, nodes):
     async def story(world, cold):

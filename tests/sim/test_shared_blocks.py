@@ -187,6 +187,7 @@ async def test_a_recovery_counts_retired_bases_and_leaves_room_beside_them(world
     assert floors == {space.recovery_floor} != {0}
 
 
+@gate_cases("2")
 @pytest.mark.parametrize("hours", [2, 9])
 def test_a_node_that_missed_deletions_multiplies_nothing(hours):
     async def story(world, cold):
@@ -311,6 +312,7 @@ async def test_a_deleted_template_is_packed_once_and_unpacked_once(world, cold):
     await family.until_stored_once()
 
 
+@gate_cases("True")
 @pytest.mark.parametrize("power", [False, True])
 def test_a_node_may_die_at_any_time_of_a_sweep(power):
     async def story(first, world, cold):

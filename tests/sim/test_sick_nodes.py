@@ -155,6 +155,7 @@ async def back_off(world, vm, node):
     assert link.lost
 
 
+@gate_cases("(1,)", "(1, 2, 1)")
 @pytest.mark.parametrize("nodes", [(1,), (1, 1, 1), (1, 2, 1)], ids=str)
 def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out(nodes):
     async def story(world, vm):
@@ -185,6 +186,7 @@ def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever(after
     with_vm(story)
 
 
+@gate_cases("1.0", "2.0")
 @pytest.mark.parametrize("works_s", [1.0, 2.0, 4.0])
 def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
     async def story(world, vm):
@@ -307,6 +309,7 @@ def test_a_sick_node_is_back_when_writes_would_stop_without_it(out_after_s):
     with_vm(story, out_after_s=out_after_s)
 
 
+@gate_cases("copies1")
 @pytest.mark.parametrize("copies", [(3,), (1, 3)])
 def test_the_copies_of_a_node_that_stays_sick_are_rebuilt(copies):
     async def story(world, vm):

@@ -296,6 +296,7 @@ def test_a_repair_ends_the_hold_of_an_overruled_map_whose_copy_is_gone(monkeypat
     tell(story, groups=8, as_it_is=True)
 
 
+@gate_cases("in time", "voted out before")
 @pytest.mark.parametrize("last_node", ["in time", "late", "voted out before"])
 def test_a_power_cut_leaves_no_hold_once_all_nodes_are_back(last_node):
     async def story(world, cluster):

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster import range_copy
@@ -344,6 +344,7 @@ def test_a_pool_that_nobody_uses_any_more_does_not_wait_for_a_dead_node() -> Non
     tell(story, groups=8)
 
 
+@gate_cases("2", "3")
 @slow
 @pytest.mark.parametrize("nodes", [2, 3, 5])
 def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(nodes: int) -> None:

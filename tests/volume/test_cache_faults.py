@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.static_mount import StaticMount
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
@@ -150,6 +150,7 @@ async def test_a_seek_finds_a_write_that_waits_for_room(tmp_path, monkeypatch):
             assert await mount.volume.seek_hole(HOLE) == HOLE + BLOCK
 
 
+@gate_cases("0", "1")
 @slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path, seed):

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import NoSpaceError, Status
@@ -221,6 +221,7 @@ async def test_every_process_reports_its_failure(tmp_path, how):
             mount = await restart(mount)
 
 
+@gate_cases("0", "1")
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_mix_with_discards_snapshots_and_restarts_reads_as_a_model(tmp_path, seed):
     rng = random.Random(seed)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from e2e.csi.host import BLOCK, EXT4, FOLDER, WAIT_S, XFS, start_of, unmount, write
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api import vdis
 from sheepfs_csi import filesystems, loop_devices
@@ -52,6 +52,7 @@ def debugfs(file, *commands, options=()):
     return subprocess.run(line, input=text, text=True, capture_output=True, check=True).stdout
 
 
+@gate_cases("xfs-shut_down", "ext4-meet_an_error")
 @pytest.mark.parametrize(
     ("kind", "fault"),
     [

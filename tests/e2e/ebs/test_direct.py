@@ -18,11 +18,11 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from e2e.ebs.conftest import Ebs
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 BLOCK = 512 << 10
 ZONE = "us-east-1a"
@@ -64,7 +64,6 @@ def content(path: Path, blocks: Mapping[int, bytes]) -> dict[int, bytes]:
         return found
 
 
-@in_soak
 def test_an_image_is_uploaded_while_the_service_is_killed_three_times(ebs: Ebs) -> None:
     client, ec2, cluster = ebs.client("ebs"), ebs.client(), ebs.mounted.cluster
     rng = random.Random(1)
@@ -140,7 +139,6 @@ def test_what_changed_between_two_snapshots_is_listed_page_by_page(ebs: Ebs) -> 
     assert [each["BlockIndex"] for each in by_cli["Blocks"]] == [472, 476]
 
 
-@in_soak
 def test_a_copy_from_another_region_is_completed_by_the_next_service(ebs: Ebs) -> None:
     client, ec2, cluster = ebs.client("ebs"), ebs.client(), ebs.mounted.cluster
     line = ["ebs", "region", "add", "office", ebs.env["AWS_ENDPOINT_URL"], *cluster.options]

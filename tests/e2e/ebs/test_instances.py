@@ -16,7 +16,7 @@ from e2e.ebs.conftest import Ebs
 from e2e.ebs.machines import CONTROLLER, Machine, OtherHost, other_service
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, Hypervisor
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -133,6 +133,7 @@ def test_a_disk_that_its_user_gave_counts_as_attached(ebs: Ebs, vm1: Machine) ->
             ec2.attach_volume(VolumeId=new_volume(ebs), InstanceId=vm2.ident, Device="/dev/sdf")
 
 
+@in_soak
 def test_a_qemu_that_hangs_keeps_nobody_from_the_others(ebs: Ebs, vm1: Machine) -> None:
     ec2, volume = ebs.client(), new_volume(ebs)
 
@@ -154,6 +155,7 @@ def test_a_qemu_that_hangs_keeps_nobody_from_the_others(ebs: Ebs, vm1: Machine) 
     ec2.detach_volume(VolumeId=volume)
 
 
+@in_soak
 def test_a_volume_goes_to_another_host_and_is_taken_back_when_that_dies(
     ebs: Ebs, vm1: Machine
 ) -> None:
@@ -198,6 +200,7 @@ def libvirt(ebs: Ebs) -> Iterator[Hypervisor]:
         host.end()
 
 
+@in_soak
 def test_libvirt_keeps_what_is_attached_to_its_machines(ebs: Ebs, libvirt: Hypervisor) -> None:
     ec2 = ebs.client()
     eventually(lambda: DOMAIN_ID in instances(ebs), "the machine to be found")

@@ -97,6 +97,7 @@ def test_memory_stays_flat_whatever_comes(ebs: Ebs) -> None:
     assert pid == ebs.mounted.cluster.ebs.pid
 
 
+@in_soak
 def test_a_killed_service_makes_each_volume_once(ebs: Ebs) -> None:
     ec2, run = ebs.client(), ebs.mounted.cluster.sheepctl
     before = len(run("vdi", "list", "--names").stdout.splitlines())
