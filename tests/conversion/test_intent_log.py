@@ -21,7 +21,7 @@ from store.helpers import (
 )
 
 from conversion.serving import serving, started
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, gate_cases, in_soak, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
 from sim.directories import copy_of
@@ -231,9 +231,9 @@ async def test_a_crash_at_any_call_loses_nothing_flushed(rng, has_reliable_syncf
     assert calls > 80
 
 
-@slow
+@in_soak
 @pytest.mark.parametrize("has_reliable_syncfs", [True, False])
-@pytest.mark.parametrize("lived", always_or_in_soak([38], [9, 60]))
+@pytest.mark.parametrize("lived", [38, 9, 60])
 async def test_two_crashes_at_any_call_of_a_replay_lose_nothing_flushed(
     lived, has_reliable_syncfs, monkeypatch
 ):
@@ -315,6 +315,7 @@ async def doubted(disk):
     return total
 
 
+@gate_cases("rotten", "unreadable")
 @slow
 @pytest.mark.parametrize("how", ["rotten", "zeros", "unreadable"])
 async def test_one_bad_block_of_the_log_leaves_at_most_one_block_in_doubt(how):
@@ -340,7 +341,7 @@ async def test_a_run_of_unreadable_blocks_leaves_nothing_silently_old():
         assert await doubted(disk)
 
 
-@slow
+@in_soak
 async def test_a_log_that_was_cut_short_or_lost_leaves_all_in_doubt_and_undoes_no_later_flush():
     for size in [None, *range(64)]:
         disk = crashed()

@@ -20,7 +20,7 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from e2e.stored_copies import Copy
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
@@ -104,6 +104,7 @@ def test_daemons_and_mount_tell_prometheus_what_was_done(mounted: Mounted) -> No
     assert mount["sheepfs_mount_nodes_linked"] == 3
 
 
+@in_soak
 def test_top_shows_what_programs_do_through_mounts_and_what_nodes_do(mounted: Mounted) -> None:
     path = mounted.create("busy", "64M")
     with writing(path):
@@ -149,6 +150,7 @@ def test_a_stale_metadata_export_shows_until_it_is_mended(mounted: Mounted, tmp_
     assert len(list(tmp_path.glob("*/*.json"))) == 1
 
 
+@in_soak
 def test_locate_names_the_file_that_has_the_byte(mounted: Mounted) -> None:
     path = mounted.create("found", "64M")
 
@@ -184,6 +186,7 @@ def test_locate_names_the_file_that_has_the_byte(mounted: Mounted) -> None:
     assert locate("found", "9M")["layer"] > place["layer"]
 
 
+@in_soak
 def test_watch_prints_an_object_a_line_until_interrupted(mounted: Mounted) -> None:
     process = subprocess.Popen(
         command(mounted, "cluster", "status", "--watch", "0.5", "--json"),
@@ -204,6 +207,7 @@ def test_watch_prints_an_object_a_line_until_interrupted(mounted: Mounted) -> No
     assert all(json.loads(line) for line in lines)
 
 
+@in_soak
 def test_watch_on_a_terminal_begins_each_time_at_its_top(mounted: Mounted) -> None:
     ours, theirs = pty.openpty()
     process = subprocess.Popen(

@@ -257,7 +257,8 @@ def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-@pytest.mark.parametrize("how", always_or_in_soak(["paused"], ["killed"]))
+@in_soak
+@pytest.mark.parametrize("how", ["paused", "killed"])
 def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
     place: Partitioned, mounted: Mounted, how: str, soak: bool, record_stall
 ) -> None:

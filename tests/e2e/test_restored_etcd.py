@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, serial_of
 
-pytestmark = slow
+pytestmark = in_soak
 
 SIZE = 3 * OBJECT_SIZE
 NOTICED = "it was restored from older data"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.bench_stalls import read_stalls, table
-from e2e.soak import quick_or_slow
+from e2e.soak import gate_cases, quick_or_slow
 from fakes.mount_process import can_mount, mounted
 from sheepctl.quickstart.processes import process_start, wait_for
 
@@ -77,6 +77,7 @@ def supervised(directory, source, *arguments, **environment):
             process.terminate()
 
 
+@gate_cases("SIGTERM-kill", "SIGINT-killpg")
 @pytest.mark.skipif(not can_mount(), reason="needs /dev/fuse, and root or fusermount3")
 @pytest.mark.parametrize("send", quick_or_slow([os.kill], [os.killpg]))
 @pytest.mark.parametrize("name", quick_or_slow(["SIGTERM"], ["SIGINT"]))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.soak import SOAK, always_or_in_soak, in_soak, slow
+from e2e.soak import SOAK, in_soak
 from sim.planted import PLANTED
 from sim.running import simulate
 
@@ -26,8 +26,8 @@ FINDERS = {
 longer, and a run of `python -m sim 0-199 h0-199 --bug NAME --first` gives the new one."""
 
 
-@slow
-@pytest.mark.parametrize("seed", always_or_in_soak(["6"], ["h1", "f1"]))
+@in_soak
+@pytest.mark.parametrize("seed", ["6", "h1", "f1"])
 def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> None:
     histories = []
     for now, speed in (1_800_000_001.0, 1), (1_800_000_059.5, 10_000):
