@@ -3,20 +3,10 @@
 import pytest
 
 from e2e.soak import SOAK
+from harness.costs import Row, read_table
 
-FIRST = (
-    "tests/e2e/test_three_hosts.py",
-    "tests/e2e/test_packages.py",
-    "tests/e2e/test_torture.py",
-    "tests/e2e/test_partition.py",
-    "tests/e2e/proxmox/",
-    "tests/sim/test_seeds.py",
-    "tests/test_source.py",
-    "tests/e2e/guests/",
-    "tests/e2e/",
-    "tests/sim/",
-)
-"""Workers take whole files. The longest come first, so that all workers end together."""
+WAITING_FACTOR = 3
+"""An end-to-end test mostly waits, so it lasts about this much longer than others of its cost."""
 
 
 def pytest_configure(config):
@@ -43,8 +33,18 @@ def pytest_itemcollected(item):
         item.add_marker("planted")
 
 
-def _rank(item):
-    return next((n for n, path in enumerate(FIRST) if item.nodeid.startswith(path)), len(FIRST))
+def _sort_longest_first(items):
+    """Workers take whole files. If the longest come first, all workers end together."""
+    table = read_table()
+    has_slow = any(item.get_closest_marker("slow") for item in items)
+
+    def duration(item):
+        file = item.nodeid.partition("::")[0]
+        row = table.get(file, Row())
+        cost_s = row.quick_s + (row.slow_s if has_slow else 0)
+        return cost_s * (WAITING_FACTOR if file.startswith("tests/e2e/") else 1)
+
+    items.sort(key=duration, reverse=True)
 
 
 @pytest.hookimpl(trylast=True)
@@ -55,4 +55,4 @@ def pytest_collection_modifyitems(config, items):
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]
     if hasattr(config, "workerinput"):
-        items.sort(key=_rank)
+        _sort_longest_first(items)

@@ -1,0 +1,8 @@
+"""The gate stays within its budget; see docs/testing.md."""
+
+from harness import costs
+
+
+def test_all_tests_are_measured_and_fit_the_budgets():
+    problems = costs.problems(costs.read_table(), costs.count_functions())
+    assert not problems, "\n".join(problems)
