@@ -70,6 +70,9 @@ class Cell:
 
 def waits_ms(requests: Sequence[Span], during: Sequence[Span] = ()) -> list[float]:
     """Return how long the requests took that overlap one of the spans; all, if none does."""
+    # A neighbour's start and end are known only roughly. Many fast requests fit in that margin,
+    # and would outnumber the few slow ones.
+    during = [(start + (end - start) / 10, end - (end - start) / 10) for start, end in during]
     overlapping = [
         (began, ended)
         for began, ended in requests
