@@ -5,7 +5,7 @@ network, as if each disk had a connection of its own.
 
 Always holds:
 - A disk's changes and flushes are carried out in the order of arrival, and so are all its requests
-  on one object, except reads. A mount lays its unanswered writes over what it reads.
+  on one object, except reads and EXTENTS. A mount adds its cached writes to those answers.
 - What still waits when its connection closes is never carried out: the client sends it again.
 - A waiting request and its reply count as memory of the connection, which bounds the queues.
 """

@@ -32,7 +32,6 @@ from storaged.store.disk import copies_on_write
 MOST_WAITING = 1 << 14
 KEPT_TICKS = 72_000
 """An object leaves the list after two hours: large families that gain nothing could take days."""
-_RECORDS_PER_TICK = 8
 _LEAST_FREE = 0.1
 """Of the drive. A file system's snapshot may keep the old blocks, so reads could fill it."""
 
@@ -46,7 +45,7 @@ class Defragmenter:
         self._waiting: OrderedDict[int, tuple[int, int]] = OrderedDict()
         """Name -> the next of its `PAGES`, and the tick at which it expires. Oldest first."""
         self._is_running = False
-        self._ticks = self._rest_ticks = self._pauses = 0
+        self._ticks = self._pauses = 0
         self._compaction = Compaction(state, checkpoints, self._vacate)
         self._is_compacting = False
         """The latest step was one of compaction."""
@@ -88,10 +87,9 @@ class Defragmenter:
         if self._is_running:
             return False
         self._ticks += 1
-        self._rest_ticks -= 1
         while self._waiting and next(iter(self._waiting.values()))[1] < self._ticks:
             self._waiting.popitem(last=False)
-        self._is_running = self.has_work and self._rest_ticks < 0
+        self._is_running = self.has_work
         return self._is_running
 
     def step(self) -> Task[None]:
@@ -114,7 +112,6 @@ class Defragmenter:
         for page in range(first, PAGES.stop):
             window = yield from relocation.survey(state, name, page)
             if window.records:
-                self._rest_ticks = len(window.records) // _RECORDS_PER_TICK
                 self._waiting[name] = page + 1, expiry
                 self._waiting.move_to_end(name, last=False)
                 if not window.chosen:

@@ -37,6 +37,8 @@ _SLICES_PER_BACKLOG = 32
 """Short slices grow with the backlog, or a drive with slow syncs would get little else done."""
 _PAGES_SLICE_S = 0.1
 _LEAST_SLICE = 8
+_LEAST_SAMPLE = 64
+"""Fewer requests say little about a drive's steady rate: cloud volumes allow short bursts."""
 _OLDEST_S = 5.0
 """Dirty data is synced before the kernel writes it unasked, which would make a drive look fast."""
 _FIRST_GUESS_S = 0.002
@@ -176,8 +178,16 @@ class WriteBack:
         self.synced()
         began = now()
         yield from state.tasks.write(state.files.sync, files)
+        self._learn(requests, now() - began)
+
+    def _learn(self, requests: float, took_s: float) -> None:
+        """Update `request_s` from the time of one sync."""
+        load = requests + self.backlog
+        if load < _LEAST_SAMPLE and load * self.request_s < _DUE_S:
+            return
         # One hiccup of the drive must not stop all writers, nor one lucky sync let a flood in.
-        sample_s = min(max((now() - began) / requests, self.request_s / 8), self.request_s * 4)
+        most_s = self.request_s * (4 if requests < _LEAST_SAMPLE else 64)
+        sample_s = min(max(took_s / requests, self.request_s / 8), most_s)
         self.request_s = max(sqrt(self.request_s * sample_s), _FASTEST_S)
 
     def synced(self) -> None:
