@@ -60,9 +60,8 @@ def wait_for_line(process, word):
 @pytest.mark.parametrize(
     ("filesystem", "faults"),
     [
-        pytest.param("xfs", QUICK, id="quick", marks=slow),
-        pytest.param("ext4", POWER, id="power", marks=slow),
-        pytest.param("xfs", POWER, id="power-xfs", marks=in_soak),
+        pytest.param("xfs", QUICK + POWER, id="power-xfs", marks=slow),
+        pytest.param("ext4", POWER, id="power", marks=in_soak),
         pytest.param("ext4", OTHERS, id="others", marks=slow),
     ],
 )
