@@ -47,7 +47,7 @@ async def two_disks(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMoun
 async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
-    # Segments give back runs of blocks at a checkpoint.
+    # Segments give back whole pieces of 1 MiB after a checkpoint, but first refill their pool.
     monkeypatch.setattr("storaged.segments.store._CHECKPOINT_TICKS", 3)
     freed_by = []
 
@@ -58,7 +58,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
 
     async with two_disks(tmp_path) as (cluster, here, other):
         for index in range(OBJECTS):
-            await here.write(index * OBJECT_SIZE, b"a" * 4096)
+            await here.write(index * OBJECT_SIZE, b"a" * (128 << 10))
         await here.flush()
         for node in cluster.nodes.values():
             await node.probe.put_in_place()
