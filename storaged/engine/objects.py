@@ -73,6 +73,7 @@ class SegmentObjects:
         self.of_layer = self._catalog.of_layer
         self.activity = directory.disk.activity
         self.segments = directory.segments
+        self._space.gap_bytes = self.segments.gap_bytes
         self.packed = self.segments.packed
         self.mirror = Mirror(directory, pg_count)
         if directory.superblock.lost:

@@ -13,11 +13,13 @@ Always holds:
 - A batch is only a hint in memory. A block that cannot move stays, and a start begins anew.
 - A batch takes at most half of the free room, and ends when clients need the rest (I18).
 - Work that gains too little is not repeated, so an idle store comes to rest (I16).
+- An interrupted batch says nothing about the gain, so it is tried again after a delay.
 """
 
 from __future__ import annotations
 
 import logging
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -26,10 +28,11 @@ from typing import TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.runs import set_bits
 from storaged.segments import relocation
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.keys import FAMILY, KEY, name_in, record_key
-from storaged.segments.masks import mask_of
+from storaged.segments.masks import Runs
 from storaged.segments.record import PAGE_SLOTS, PAGES
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
@@ -39,14 +42,22 @@ from storaged.store.extent_map import Extent
 log = logging.getLogger(__name__)
 _Steps: TypeAlias = Iterator[Task[None]]
 """The caller runs each task to its end before it asks for the next."""
-_MOST_FILES = 1024
-"""In one batch, which keeps a mask of 32 KiB for each."""
+_MOST_RUNS = 1 << 22
+"""Pieces or fragments in one batch. Each takes 8 bytes of memory."""
+_MOST_MERGES = 64
+"""Batches of fragments between two starts, since each costs a walk through the index."""
+_MOST_POOR_BATCHES = 4
+"""After so many batches in a row have gained too little, the remaining gaps are left alone."""
+_LONGEST_DELAY = 512
+"""Calls of `count_interval` before a retry. The delay doubles with each interruption in a row."""
 _ZONES = 1024
 """The drive is divided into so many zones, to sort fragments by their place."""
 _WORTH_A_WALK = 1 / 32
 """Of the data: fewer gaps or fragments are left alone."""
 _SPARSE = 1 / 16
 """A piece with fewer gaps costs too many writes for the room that it gives."""
+_SPARSE_WHEN_FULL = 1 / 64
+"""Replaces `_SPARSE` when the file system has no room for shards."""
 _STEP_BLOCKS = 256
 _STEP_PAGES = 1024
 """A step ends when it has moved so many blocks, or looked at so many pages of slots."""
@@ -65,9 +76,14 @@ class Compaction:
         self._checkpoints = checkpoints
         self._move = move
         self._steps: _Steps | None = None
-        self._futile_gaps = 0
-        """So many gaps were left by a batch that gained too little."""
-        self._zone_blocks = max(1, state.files.disk.space().total // BLOCK_SIZE // _ZONES)
+        self._futile_gaps = {_SPARSE: 0, _SPARSE_WHEN_FULL: 0}
+        """For each threshold, the gaps that were left when compaction last gave up."""
+        self._is_interrupted = False
+        """The latest batch ran out of room before its walk was complete."""
+        self._delay, self._next_delay = 0, 1
+        self._merges_left = _MOST_MERGES
+        blocks = state.files.disk.space().total // BLOCK_SIZE
+        self._zone_blocks = max(1, min(blocks // _ZONES, _MOST_RUNS))
         self._next_key = _END
         self._pages: list[tuple[int, int]] = []
         """The names and pages that the walk has found blocks to vacate in."""
@@ -77,7 +93,13 @@ class Compaction:
 
     @property
     def has_work(self) -> bool:
-        return self._steps is not None or self._can_merge() or self._has_too_many_gaps()
+        if self._steps is not None:
+            return True
+        return not self._delay and (self._can_merge() or self._has_too_many_gaps())
+
+    def count_interval(self) -> None:
+        """Bring the retry of an interrupted batch nearer."""
+        self._delay = max(0, self._delay - 1)
 
     def step(self) -> Task[None]:
         """Do a bounded part of the work."""
@@ -100,55 +122,75 @@ class Compaction:
 
     # -- sparse pieces ----------------------------------------------------------------------
 
+    @property
+    def _is_full(self) -> bool:
+        """Whether shards may be refused. Some must leave a little room above the reserve."""
+        return self._space.last_room <= self._state.sizes.reserve // 4
+
+    @property
+    def _sparse(self) -> float:
+        return _SPARSE_WHEN_FULL if self._is_full else _SPARSE
+
     def _has_too_many_gaps(self) -> bool:
         space, gaps = self._space, self._gaps
-        self._futile_gaps = min(self._futile_gaps, gaps)
+        self._futile_gaps = {key: min(left, gaps) for key, left in self._futile_gaps.items()}
         if space.has_surplus or gaps <= min(space.last_room, self._state.sizes.pool):
             return False
         is_wasteful = gaps > min(space.last_room, space.used // 4)
         least = self._least
-        if space.last_room <= 0:  # Shards are being refused, so less is worth a walk.
+        if self._is_full:
             least = min(least, 4 * space.piece + self._state.sizes.reserve)
-        return is_wasteful and gaps - self._futile_gaps > least
+        return is_wasteful and gaps - self._futile_gaps[self._sparse] > least
 
     def _empty_sparse_pieces(self) -> _Steps:
-        space, gaps_before, used_before = self._space, self._gaps, self._space.used
-        pieces: dict[int, list[int]] = defaultdict(list)
+        """Vacate the sparsest pieces. If their blocks cannot move, try the next sparsest."""
+        space, sparse = self._space, self._sparse
+        pieces: dict[int, array[int]] = defaultdict(lambda: array("Q"))
         """The number of gaps in a piece -> the first addresses of such pieces."""
 
         def survey(index: int) -> None:
-            for start, gaps in space.gaps_by_piece(index):
-                if gaps >= _SPARSE * space.piece:
-                    pieces[gaps].append(start)
+            if sum(map(len, pieces.values())) < _MOST_RUNS:
+                for start, gaps in space.gaps_by_piece(index):
+                    if gaps >= sparse * space.piece:
+                        pieces[gaps].append(start)
 
-        yield from self._for_each(space.files_with_most_gaps(_MOST_FILES // 4), survey)
-        batch: dict[int, int] = {}
-        yield self._beside(self._choose_sparsest, pieces, space.pool + space.spare, batch)
-        yield from self._vacate(batch, are_fragments=False)
-        # What clients have freed meanwhile may have become gaps.
-        gained = gaps_before - self._gaps + max(0, used_before - space.used)
-        if gained < sum(map(int.bit_count, batch.values())) * _SPARSE / 2 or not batch:
-            self._futile_gaps = self._gaps
+        yield from self._for_each(space.files_with_gaps(), survey)
+        for _ in range(_MOST_POOR_BATCHES):
+            gaps_before, used_before = self._gaps, space.used
+            batch: dict[int, Runs] = {}
+            yield self._beside(self._take_sparsest, pieces, space.pool + space.spare, batch)
+            if not batch:
+                break
+            yield from self._vacate(batch, are_fragments=False)
+            # What clients have freed meanwhile may have become gaps.
+            gained = gaps_before - self._gaps + max(0, used_before - space.used)
+            least = sum(map(len, batch.values())) * space.piece * sparse / 2
+            if self._is_interrupted or gained >= least:
+                return
+        self._futile_gaps[sparse] = self._gaps
 
-    def _choose_sparsest(
-        self, pieces: dict[int, list[int]], pooled: list[int], batch: dict[int, int]
+    def _take_sparsest(
+        self, pieces: dict[int, array[int]], pooled: list[int], batch: dict[int, Runs]
     ) -> None:
+        """Move pieces from `pieces` to `batch`, as one run each."""
         space, span = self._space, self._state.files.span
         busy = {at & -space.piece for at in pooled}
         room, wanted = (max(0, space.room()) + space.unused) // 2, self._gaps // 2
-        chosen = defaultdict(list)
+        chosen: dict[int, array[int]] = defaultdict(lambda: array("I"))
         for gaps in sorted(pieces, reverse=True):
-            for start in pieces[gaps]:
-                if start not in busy and room >= space.piece and wanted > 0:
-                    chosen[start // span].append((start, start + space.piece))
+            while pieces[gaps] and room >= space.piece and wanted > 0:
+                if (start := pieces[gaps].pop()) not in busy:
+                    chosen[start // span].append(start % span)
                     room, wanted = room - space.piece, wanted - gaps
-        batch.update({index: mask_of(runs, span) for index, runs in chosen.items()})
+        for index, starts in chosen.items():
+            batch[index] = Runs((start, start + space.piece) for start in starts)
 
     # -- fragments --------------------------------------------------------------------------
 
     def _can_merge(self) -> bool:
         """With less room, batches would be too small to be worth their walks."""
-        return self._may_have_fragments and self._space.last_room > self._least
+        is_wanted = self._may_have_fragments and self._merges_left > 0
+        return is_wanted and self._space.last_room > self._least
 
     def _merge_fragments(self) -> _Steps:
         """Sweep the drive again and again, while each sweep removes a quarter of the fragments."""
@@ -165,9 +207,12 @@ class Compaction:
                 if space.last_room < self._least / 2:
                     return  # It begins anew when there is room.
                 zones, indexes = survey.take_lowest(space.last_room // 2)
-                batch: dict[int, int] = {}
+                batch: dict[int, Runs] = {}
                 yield from self._for_each(sorted(indexes), partial(survey.choose, zones, batch))
                 yield from self._vacate(batch, are_fragments=True)
+                self._merges_left -= 1
+                if self._is_interrupted or not self._merges_left:
+                    return
 
     # -- a batch ----------------------------------------------------------------------------
 
@@ -176,12 +221,13 @@ class Compaction:
             with suppress(OSError):  # It only gathers hints, so its error must not fail the drive.
                 look(*arguments)
 
-        return self._state.tasks.read(attempt)
+        return self._state.tasks.read_unpinned(attempt)
 
     def _for_each(self, indexes: Iterable[int], look: Callable[[int], None]) -> _Steps:
         return (self._beside(look, index) for index in indexes)
 
-    def _vacate(self, batch: dict[int, int], *, are_fragments: bool) -> _Steps:
+    def _vacate(self, batch: dict[int, Runs], *, are_fragments: bool) -> _Steps:
+        self._is_interrupted = False
         if not batch:
             return
         self._space.vacate(batch, are_fragments=are_fragments)
@@ -189,6 +235,9 @@ class Compaction:
         yield self._checkpoints.take()  # Its refill takes the batch out of the pool of gaps.
         while self._is_walking:
             yield self._walk()
+        self._is_interrupted |= not self._space.vacating  # `Space.refill` has ended the batch.
+        self._delay = self._next_delay if self._is_interrupted else 0
+        self._next_delay = min(2 * self._delay, _LONGEST_DELAY) or 1
         yield self._finish()
 
     @property
@@ -208,11 +257,10 @@ class Compaction:
         state = self._state
         items, self._next_key = yield from state.cache.one(state.index.scan, self._next_key, _END)
         for key, _ in reversed(items):
-            name = name_in(key)
-            found = yield from state.cache.each(partial(relocation.to_vacate, state, name), PAGES)
-            hit = [page for page, blocks in zip(PAGES, found, strict=True) if blocks]
-            self._pages += [(name, page) for page in reversed(hit)]
-            yield from state.tasks.pause()
+            with suppress(ObjectNotFoundError):
+                record = yield from state.cache.one(state.record, name_in(key))
+                pages = yield from state.tasks.read(relocation.pages_to_vacate, state, record)
+                self._pages += [(record.name, page) for page in reversed(pages)]
         return 1 + len(items) * len(PAGES)
 
     def _vacate_page(self, name: int, page: int) -> Task[int]:
@@ -228,7 +276,7 @@ class Compaction:
         except ObjectNotFoundError:
             pass
         except NoSpaceError:
-            self._next_key, self._pages = _END, []
+            self._next_key, self._pages, self._is_interrupted = _END, [], True
         return moved
 
     def _finish(self) -> Task[None]:
@@ -247,37 +295,41 @@ class _Survey:
         """In fragments of under half the length of a large write."""
         self.blocks = Counter[int]()
         """By zone."""
-        self._indexes: dict[int, list[int]] = defaultdict(list)
-        """The files with fragments in each zone."""
+        self._runs = Counter[int]()
+        """The number of fragments in each zone."""
+        self._indexes: dict[int, int] = defaultdict(int)
+        """Zone -> a bit for each file with fragments in it."""
 
     def add(self, index: int) -> None:
         """Count the fragments of a file."""
         blocks = Counter[int]()
         for start, end, place in self._fragments(index):
             blocks[place // self._zone_blocks] += end - start
+            self._runs[place // self._zone_blocks] += 1
             self.fragments += 1
             if end - start < self._long // 2:
                 self.costly_blocks += end - start
         self.blocks.update(blocks)
         for zone in blocks:
-            self._indexes[zone].append(index)
+            self._indexes[zone] |= 1 << index
 
     def take_lowest(self, most_blocks: int) -> tuple[set[int], set[int]]:
         """Return the zones of the next batch, at least one, and their files."""
-        zones, indexes = set[int](), set[int]()
+        zones, indexes, runs = set[int](), 0, 0
         for zone in sorted(self.blocks):
             most_blocks -= self.blocks[zone]
-            if zones and (most_blocks < 0 or len(indexes) >= _MOST_FILES):
+            runs += self._runs[zone]
+            if zones and (most_blocks < 0 or runs > _MOST_RUNS):
                 break
             zones.add(zone)
-            indexes.update(self._indexes.pop(zone)[:_MOST_FILES])
+            indexes |= self._indexes.pop(zone)
             del self.blocks[zone]
-        return zones, indexes
+        return zones, set(set_bits(indexes))
 
-    def choose(self, zones: set[int], batch: dict[int, int], index: int) -> None:
+    def choose(self, zones: set[int], batch: dict[int, Runs], index: int) -> None:
         """Add a file's fragments in some zones to a batch."""
         chosen = [each for each in self._fragments(index) if each[2] // self._zone_blocks in zones]
-        batch[index] = mask_of(chosen, self._files.span)
+        batch[index] = Runs(chosen)
 
     def _fragments(self, index: int) -> list[Extent]:
         layout = self._files.layout(index)

@@ -68,7 +68,11 @@ class Defragmenter:
             self._wake()
 
     def check_room(self) -> None:
-        """Start compaction if shards or other programs have taken the room of an idle store."""
+        """Start compaction if shards or other programs have taken the room of an idle store.
+
+        The daemon calls this at intervals, so it also times the retry of an interrupted batch.
+        """
+        self._compaction.count_interval()
         with suppress(OSError):
             self._state.data.room()
         self._wake()
@@ -137,8 +141,9 @@ class Defragmenter:
         state = self._state
         value = yield from state.cache.one(state.index.get, record_key(name))
         table, data, found = yield from reading.contents(state, name, lambda _: blocks)
-        if all(is_intact(table.checksums[n], checksum) for n, checksum in found.items()):
-            row = Relocation(name, page, value, data, vacates)
+        intact = {n: data[n] for n in found if is_intact(table.checksums[n], found[n])}
+        if intact:
+            row = Relocation(name, page, value, intact, vacates)
             (error,) = yield from self._admission.apply([row], {Relocation: self._plan})
             if isinstance(error, NoSpaceError):
                 raise error

@@ -1,11 +1,31 @@
-"""Sets of the blocks of one file, as the bits of a number. Pure."""
+"""Sets of the blocks of one file, as the bits of a number or as runs. Pure."""
 
 from __future__ import annotations
 
 import re
+from array import array
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 
 _SET_BITS = re.compile("1+")
+
+
+class Runs:
+    """Disjoint runs [start, end) of the blocks of one file, in 8 bytes of memory each."""
+
+    def __init__(self, runs: Iterable[Sequence[int]]) -> None:
+        self._edges = array("I", sorted(edge for run in runs for edge in run[:2]))
+
+    def __len__(self) -> int:
+        return len(self._edges) // 2
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return zip(self._edges[::2], self._edges[1::2], strict=True)
+
+    def overlaps(self, start: int, end: int) -> bool:
+        """Return whether any of the blocks [start, end) is in a run."""
+        at = bisect_right(self._edges, start)
+        return at % 2 == 1 or (at < len(self._edges) and self._edges[at] < end)
 
 
 def mask_of(runs: Iterable[Sequence[int]], span: int) -> int:

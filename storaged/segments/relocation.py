@@ -15,14 +15,18 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from xxhash import xxh3_64_intdigest
+
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
 from storaged.segments import lookup
 from storaged.segments.draft import Draft
+from storaged.segments.files import extents
 from storaged.segments.keys import family_range, name_in, record_key
 from storaged.segments.record import (
     FIRST_PAGE,
     LOST_PAGE,
     PAGE_SLOTS,
+    PAGES,
     PLACED_SLOT,
     SLOT,
     Record,
@@ -99,6 +103,39 @@ def to_vacate(state: State, name: int, page: int) -> dict[int, int]:
     return {block: at for block, at in addresses if at and state.data.is_vacating(at)}
 
 
+def pages_to_vacate(state: State, record: Record) -> list[int]:
+    """Return the pages in which a record may own blocks that compaction wants to move. Blocks.
+
+    It reads past the store's cache, so that a walk does not evict the pages that clients use.
+    """
+    owned, found, stored = record.private | record.shared, set(), {}
+    for position, slot in record.slots.items():
+        address, checksum, _ = SLOT.unpack(slot)
+        if position in PAGES:
+            blocks = _blocks(position)
+            if owned >> blocks.start & (1 << len(blocks)) - 1:
+                stored[address] = position, checksum
+        elif owned >> position & 1 and state.data.is_vacating(address):
+            found.add(FIRST_PAGE + position // PAGE_SLOTS)
+    state.files.prefetch(extents(at for at in stored if at not in state.cache.unwritten))
+    for address, (position, checksum) in stored.items():
+        page = state.cache.unwritten.get(address) or state.files.read(address, 1)
+        # The move reads the second copy of a bad page.
+        if xxh3_64_intdigest(page) != checksum or _names_vacating(state, page):
+            found.add(position)
+    return sorted(found)
+
+
+def _names_vacating(state: State, page: bytes) -> bool:
+    addresses = sorted(filter(None, memoryview(page).cast("Q")[: 3 * PAGE_SLOTS : 3].tolist()))
+    if not addresses:
+        return False
+    low, high, span = addresses[0], addresses[-1], state.files.span
+    if low // span == high // span and not state.data.is_vacating(low, high + 1 - low):
+        return False
+    return any(map(state.data.is_vacating, addresses))
+
+
 def _is_candidate(state: State, addresses: list[int], vacates: bool) -> bool:
     if vacates:
         return any(map(state.data.is_vacating, filter(None, addresses)))
@@ -122,6 +159,8 @@ def plan(draft: Draft, row: Relocation) -> None:
     if state.index.get(record_key(row.name)) != row.value:
         return
     window = Window(state, row.name, row.page, row.vacates)
+    if row.vacates:  # The row lacks damaged blocks. The others move without them.
+        window.chosen = {n: at for n, at in window.chosen.items() if n in row.blocks}
     if not window.chosen or not window.chosen.keys() <= row.blocks.keys():
         return
     addresses = draft.take_blocks(len(window.chosen), may_fill_gaps=False)

@@ -60,6 +60,8 @@ class SpaceGuard:
         """Whether mounts may acknowledge a write before this node has it."""
         self.free_spare: Callable[[], bool] = lambda: False
         """Frees some files that are kept only while there is room; returns whether any."""
+        self.gap_bytes: Callable[[], int] = lambda: 0
+        """Returns the free room within the segments, which the file system counts as used."""
         self.look()
 
     def make_room(self) -> bool:
@@ -100,10 +102,20 @@ class SpaceGuard:
                 available = self._disk.space().free - self._reserve - need_bytes
         except OSError as error:
             raise NoSpaceError(f"cannot read the disk's free space: {error}") from error
-        self.has_room = available > self._early_room
+        self.has_room = self._allows_early_writes(available)
         if available < floor:
             raise NoSpaceError("only the reserve is left on the disk")
         return available
+
+    def _allows_early_writes(self, available: int) -> bool:
+        """Return `has_room` for a file system with `available` bytes above the reserve.
+
+        Gaps count, with two exceptions. On a copy-on-write file system, filling a gap may take new
+        room. And pages of the index cannot use gaps, so half of the reserve must be left for them.
+        """
+        if not self.copies_on_write and available >= -self._reserve // 2:
+            available += self.gap_bytes()
+        return available > self._early_room
 
     def check_inode(self) -> None:
         """Check that one more file may be made. Any thread.
@@ -129,7 +141,7 @@ class SpaceGuard:
         """
         total, free = self._disk.space()
         self.rebuild_floor = rebuild_headroom(total)  # The leader goes by the same size.
-        self.has_room = free > self._reserve + self._early_room
+        self.has_room = self._allows_early_writes(free - self._reserve)
         free = max(0, free - self._reserve)
         self._budget = min(self._budget, free)
         inodes = self.inodes()

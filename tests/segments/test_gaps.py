@@ -13,10 +13,13 @@ from segments.model import Story
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments import relocation, space
+from sheepfs.core.runs import set_bits
+from storaged.segments import compaction, relocation, space
 from storaged.segments.files import extents
+from storaged.segments.masks import Runs
 from storaged.segments.rows import NOTHING
 from storaged.store.disk import FileDisk
+from storaged.store.reserve import SpaceGuard
 
 SIZES = MEDIUM._replace(pool=256, segment=1024, large=8)
 PIECE, BLOCKS, OBJECTS = 32, 128, 16
@@ -31,9 +34,9 @@ def filled(objects=OBJECTS, blocks=BLOCKS, sizes=SIZES):
     return rig
 
 
-def thinned(step=8):
-    rig = filled()
-    for n in range(OBJECTS):
+def thinned(step=8, objects=OBJECTS):
+    rig = filled(objects)
+    for n in range(objects):
         for first in range(0, BLOCKS, step):
             rig.write(oid(1, n), first, BLOCK_SIZE)
     rig.used()
@@ -135,13 +138,139 @@ def test_compaction_comes_to_rest_if_nothing_can_move(monkeypatch):
     assert not rig.store.tick()
 
 
+def leave_only_the_reserve(rig):
+    rig.disk.fill(SIZES.reserve * BLOCK_SIZE)
+    rig.store.compact_if_short()
+
+
+def begin_batch(rig):
+    while not rig.state.data.vacating:
+        assert rig.store.tick()
+        rig.rest()
+
+
+def test_a_batch_that_clients_interrupt_is_tried_again_later():
+    rig = thinned(step=2)
+    rig.restart()
+    leave_only_the_reserve(rig)
+    begin_batch(rig)
+    names = []
+    while rig.state.data.vacating:
+        names.append(oid(2, len(names)))
+        rig.write(names[-1], 0, block(1) * 16, NOTHING)
+    for name in names:
+        rig.delete(name)
+    rig.used()
+    idle(rig)
+    before = rig.state.data.room()
+    rig.store.compact_if_short()
+    idle(rig)
+    assert rig.state.data.room() >= before + 4 * PIECE
+
+
+def test_other_pieces_are_tried_after_a_batch_that_could_not_move(monkeypatch):
+    rig = thinned(step=2)
+    leave_only_the_reserve(rig)
+    begin_batch(rig)
+    with monkeypatch.context() as patch:
+        patch.setattr(relocation, "plan", Mock())
+        while rig.state.data.vacating:
+            rig.store.tick()
+            rig.rest()
+    idle(rig)
+    assert rig.state.data.room() >= 4 * PIECE
+
+
+def test_a_full_file_system_gets_the_gaps_of_nearly_full_pieces():
+    rig = thinned(step=32, objects=64)
+    leave_only_the_reserve(rig)
+    idle(rig)
+    assert rig.state.data.room() > 0
+
+
+def test_batches_of_fragments_are_bounded_by_memory_and_reach_all_files(monkeypatch):
+    monkeypatch.setattr(compaction, "_MOST_RUNS", 4000)
+    state = Mock(sizes=SIZES)
+    state.files.layout = lambda _: [(zone, zone + 1, zone) for zone in (1, 2, 3)]
+    survey, files = compaction._Survey(state, 1), set(range(2000))
+    for index in files:
+        survey.add(index)
+    assert [survey.take_lowest(1 << 30) for _ in range(2)] == [({1, 2}, files), ({3}, files)]
+
+
+def test_merging_takes_few_walks_and_its_surveys_hold_up_no_write(monkeypatch):
+    def fragments(_, index):
+        assert not list(rig.state.tasks.after_reads())
+        return [(at, at + 1, 1 + at) for at in range(100, 400)]
+
+    monkeypatch.setattr(compaction, "_MOST_RUNS", 8)
+    monkeypatch.setattr(compaction, "_MOST_MERGES", 2)
+    monkeypatch.setattr(compaction._Survey, "_fragments", fragments)
+    (rig := filled()).restart()
+    rig.state.data.vacate = Mock(wraps=rig.state.data.vacate)
+    idle(rig)
+    assert rig.state.data.vacate.call_count == 2
+
+
+def test_only_the_damaged_block_of_a_page_stays():
+    rig = filled(1)
+    before = addresses(rig, oid(1))
+    rig.state.files.write({before[5]: block(666)})
+    mover = rig.store._defragmenter._compaction
+    mover._steps = mover._vacate({0: Runs(extents(before))}, are_fragments=False)
+    idle(rig)
+    assert set(before) & set(addresses(rig, oid(1))) == {before[5]}
+    assert rig.call("verify", oid(1)) == [5]
+
+
+def test_files_with_many_extents_are_counted_one_at_a_time():
+    rig = thinned()
+    data, files = rig.state.data, rig.state.files
+    files.layout = Mock(side_effect=lambda index, real=files.layout: real(index) * 10_000)
+    data.find_leftovers()
+    assert files.layout.call_count == 1
+    assert rig.store.gap_bytes() == 0, "an estimate promises no room"
+    rig.used()
+    assert rig.store.gap_bytes() > 0
+
+
+def test_a_stop_leaves_the_punches_to_the_next_start(monkeypatch):
+    monkeypatch.setattr(space, "_MOST_CALLS", 2)
+    rig = filled(64, 2 * PIECE, SIZES._replace(pool=2048))
+    for n in range(0, 64, 2):
+        rig.delete(oid(1, n))
+    rig.rest()
+    rig.store.stop()
+    assert rig.disk.punch.call_count <= 2
+    left = rig.state.data.gaps
+    rig.restart()
+    rig.used()
+    assert rig.state.data.gaps < left / 2
+
+
+@pytest.mark.parametrize(
+    ("free_blocks", "copies_on_write", "has_room"),
+    [(64, False, True), (64, True, False), (16, False, False)],
+)
+def test_gaps_allow_early_acknowledgements_where_safe(free_blocks, copies_on_write, has_room):
+    (disk := Rig().disk).fill(free_blocks * BLOCK_SIZE)
+    guard = SpaceGuard(disk, 64 * BLOCK_SIZE)
+    guard.gap_bytes, guard.copies_on_write = lambda: 1 << 30, copies_on_write
+    guard.look()
+    assert guard.has_room == has_room
+    with pytest.raises(NoSpaceError):
+        guard.check(BLOCK_SIZE)  # As for a shard.
+    assert guard.has_room == has_room
+
+
 def test_vacating_any_blocks_survives_crashes(monkeypatch):
     class Vacating(Story):
         def act(self):
             compaction, state = self.rig.store._defragmenter._compaction, self.rig.state
             if not compaction._steps:
                 files = range(len(state.data.bitmaps))
-                batch = {index: self.rng.getrandbits(state.files.span) for index in files}
+                masks = {index: self.rng.getrandbits(state.files.span) for index in files}
+                batch = {index: Runs(extents(set_bits(mask))) for index, mask in masks.items()}
                 compaction._steps = compaction._vacate(batch, are_fragments=True)
             self.rig.store.tick()
             super().act()
