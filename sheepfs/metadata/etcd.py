@@ -450,6 +450,8 @@ class Etcd:
             if self._is_closed:
                 raise trio.ClosedResourceError("this Etcd was closed")
             connected = self._connect(member, call.left_s)
+            if call.send_once:
+                member.check_last_write(connected, time.monotonic() + call.left_s)
             if call.may_send():
                 client = connected
                 answer = _despite_new_users(lambda: send(member, client, call.left_s))

@@ -40,6 +40,8 @@ __all__ = ["Member", "etcdrpc", "grpc"]
 
 MAX_REPLY = 64 << 20
 """Bytes; etcd's values are at most 1.5 MiB, and a page of records is about 1 MiB."""
+_PROOF_LASTS_S = 0.2
+"""No etcd is stopped, restored and started again within this time."""
 _GRPC_OPTIONS = [
     ("grpc.enable_http_proxy", 0),  # http_proxy of the environment is not meant for etcd
     ("grpc.max_receive_message_length", MAX_REPLY),
@@ -75,7 +77,7 @@ class Member:
         self._client: Any = None
         self._connected: Any = None
         """The client, once it has reached etcd."""
-        self._doubted = 0.0
+        self._doubted = self._proven = 0.0
         self._lock = threading.Lock()
 
     def client(self) -> Any:
@@ -122,23 +124,37 @@ class Member:
         until = time.monotonic() + timeout_s
         self.look(client, timeout_s)
         if client is not self._connected and self.guard.known.last_write.number:
-            try:
-                self._find_last_write(client, until)
-            except grpc.RpcError:
-                self.forget(client)
-                raise
+            self._find_or_forget(client, until)
         self._connected = client
         return client
 
+    def _find_or_forget(self, client: Any, until: float) -> None:
+        try:
+            self._find_last_write(client, until)
+        except grpc.RpcError:
+            self.forget(client)
+            raise
+
     def _find_last_write(self, client: Any, until: float) -> None:
         """Check that the last write seen still exists. Raises grpc.RpcError, WentBackError."""
-        known = self.guard.known
+        known, began = self.guard.known, time.monotonic()
         # The write's own revision is proof even if others have written much since a restore. If it
         # was compacted, the latest state has to do.
         for revision in (known.last_write.revision, 0):
             if found := self.last_write(client, until - time.monotonic(), revision):
                 self.guard.note_write(found, found.revision, known)
+                self._proven = began
                 return
+
+    def check_last_write(self, client: Any, until: float) -> None:
+        """Find the last write seen again, before a newer write takes its place.
+
+        gRPC reconnects an idle channel without a word, so any request may be a connection's first.
+
+        Raises grpc.RpcError, WentBackError.
+        """
+        if self.guard.known.last_write.number and time.monotonic() > self._proven + _PROOF_LASTS_S:
+            self._find_or_forget(client, until)
 
     def last_write(self, client: Any, timeout_s: float, revision: int = 0) -> LastWrite | None:
         """See `Store.last_write`. Raises grpc.RpcError."""
@@ -159,10 +175,12 @@ class Member:
 
         Raises WentBackError. If the member does not answer, the next reply leads to another try.
         """
-        known = self.guard.known
+        known, until = self.guard.known, time.monotonic() + timeout_s
         if revision > known.checked and self._may_read_writes:
             with suppress(grpc.RpcError):
                 if found := self.last_write(self._connected, timeout_s):
+                    if found != known.last_write:
+                        self.check_last_write(self._connected, until)
                     self.guard.note_write(found, revision, known)
 
     def read(self, client: Any, request: Any, timeout_s: float) -> Any:

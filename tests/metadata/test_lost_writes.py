@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from contextlib import suppress
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.etcd_member import grpc
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.restored import refuse_lost_write
 
@@ -85,16 +87,27 @@ async def test_writers_readers_and_watchers_refuse_a_bumped_etcd_until_it_is_acc
                     await trio.lowlevel.checkpoint()
 
 
-async def test_later_writes_do_not_hide_the_loss_from_a_new_connection(process):
+def answers(member):
+    with suppress(grpc.RpcError):
+        return member.last_write(member.client(), 1) is not None
+    return False
+
+
+@pytest.mark.parametrize("first", ["broken watch", "read", "write"])
+async def test_later_writes_do_not_hide_the_loss_from_a_new_connection(process, monkeypatch, first):
+    monkeypatch.setattr("sheepfs.metadata.etcd_member._PROOF_LASTS_S", 0)
     process.save()
     async with client(process) as store, client(process) as later:
         await put(store)
         process.restore()
         await put(later, KEYS.curves + "uncounted", times=3)
         await put(later, times=3)
-        store._members[0].forget()  # As when its watch breaks.
+        if first == "broken watch":
+            store._members[0].forget()
+        else:  # gRPC reconnects by itself.
+            await wait_until(lambda: answers(store._members[0]))
         with pytest.raises(WentBackError, match="has lost the write"):
-            await put(store, KEYS.vdi("b"))
+            await (store.get(KEY) if first == "read" else put(store, KEYS.vdi("b")))
         assert await later.get(KEYS.vdi("b")) is None
 
 
