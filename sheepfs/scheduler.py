@@ -21,23 +21,30 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
+from typing import TypeVar
 
 import trio
 
 from sheepfs import poller
 
-REQUEST_COST = 16 << 10
+REQUEST_COST = 8 << 10
 """Costs are in bytes. A request costs its data and this much more, for the work of handling it."""
-SMALL_COST = 128 << 10
+SMALL_COST = 96 << 10
 """A lane with no more than this in flight disturbs nobody, and waits for no other lane."""
 WIDE_WINDOW = 8 << 20
 """The cost that a lane may have in flight."""
-NARROW_WINDOW = 1 << 20
+NARROW_WINDOW = 512 << 10
 """The same, while its party gives way."""
-SHARED_WINDOW = 2 << 20
+BACKGROUND_WINDOW = 2 * NARROW_WINDOW
+"""The same for background work, whose pieces spend much of their time on another node."""
+SHARED_WINDOW = 3 * NARROW_WINDOW
 """The cost that all parties that give way may have in flight together."""
 FRESH_S = 0.03
 """An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
+LONGEST_PAUSE_S = 0.012
+"""Busy disks start nothing while a quiet one flushes, for at most this long."""
+RUN_AFTER_PAUSE = 0.5
+"""Of a pause's length: how long they then run, however many flushes come."""
 STUCK_S = 1.0
 """A lane that makes no progress for this long forgets its turns: they may wait for a dead node."""
 ACTIVE_S = 1.0
@@ -49,6 +56,8 @@ _FEW_PARTIES = 16
 """Up to so many are ranked anew at once when another becomes active. More would take too long."""
 REST_CREDIT_S = 0.02
 """A lane that was idle skips this much rest, so that the few writes of a commit never wait."""
+
+_T = TypeVar("_T")
 
 
 class Party:
@@ -123,7 +132,7 @@ class Lane:
         if self.waiting or self.in_flight >= party.window or now < self.rests_until:
             return False
         needs_shared = party.gives_way and self.in_flight + cost > SMALL_COST
-        if needs_shared and (scheduler.is_full or scheduler.shared_room_at(now) > now):
+        if needs_shared and (scheduler.is_full or scheduler.shared_room_at(party, now) > now):
             return False
         party.used += cost * party.price
         return True
@@ -194,6 +203,8 @@ class Scheduler:
         """A lane waits for the shared window, so new requests may not take what becomes free."""
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
+        self._paused_at = self._may_pause_at = -inf
+        self._quiet_use = 0.0
         self._alarms: set[float] = set()
         self._nursery = nursery
         self._poller = poller.current()
@@ -216,15 +227,17 @@ class Scheduler:
         for party in self.active:
             party.gives_way = party.used > fair_use
             if party.gives_way:
-                party.window = NARROW_WINDOW
+                party.window = BACKGROUND_WINDOW if party.is_background else NARROW_WINDOW
             else:
                 party.window = WIDE_WINDOW if disks else inf
-        self.disks = len(disks)
+        self.disks, self._quiet_use = len(disks), max(disks, default=0) / 2
         self.is_contended = any(party.gives_way for party in self.active)
         self._on_contention(self.is_contended)
 
-    def shared_room_at(self, now: float) -> float:
-        """Return `now` if the shared window has room, or else when its oldest turn will leave."""
+    def shared_room_at(self, party: Party, now: float) -> float:
+        """Return `now` if the shared window has room, or else when to ask again."""
+        if now < self._paused_at + LONGEST_PAUSE_S and not party.is_background:
+            return self._paused_at + LONGEST_PAUSE_S
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
         }
@@ -234,6 +247,24 @@ class Scheduler:
         if disks + min(background, SHARED_WINDOW // 2) < SHARED_WINDOW:
             return now
         return next(iter(self.fresh.values())) + FRESH_S
+
+    def pause_for_flush(self, party: Party, done: Callable[[_T], None]) -> Callable[[_T], None]:
+        """Close the shared window to busy disks while a quieter one flushes.
+
+        Returns the function to call in place of `done` when the flush has ended.
+        """
+        if party.used >= self._quiet_use or (began := self.now()) < self._may_pause_at:
+            return done
+        self._paused_at, self._may_pause_at = began, began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
+
+        def ended(result: _T) -> None:
+            if self._paused_at == began:
+                now, self._paused_at = self.now(), -inf
+                self._may_pause_at = min(self._may_pause_at, now + (now - began) * RUN_AFTER_PAUSE)
+                self._wake_at(-inf)
+            done(result)
+
+        return ended
 
     def add_backlogged(self, lane: Lane) -> None:
         """Look after a lane in which a request has begun to wait."""
@@ -278,7 +309,7 @@ class Scheduler:
             if cost and lane.in_flight >= party.window:
                 return lane.moved_at + STUCK_S
             needs_shared = cost and party.gives_way and lane.in_flight + cost > SMALL_COST
-            if needs_shared and (room_at := self.shared_room_at(now)) > now:
+            if needs_shared and (room_at := self.shared_room_at(party, now)) > now:
                 self.is_full = True
                 return room_at
             party.used += cost * party.price

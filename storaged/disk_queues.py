@@ -16,14 +16,16 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from sheepfs.core.errors import ProtocolError
+from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
 from storaged.client import Client, check_number, dispatch
 
-REMOVAL_COST = 256 << 10
+REMOVAL_COST = 128 << 10
 """Of a PUNCH or a DELETE: it carries no data, but may free a thousand blocks."""
+_LARGE_BYTES = 256 << 10
+"""Such a write takes a quarter of its cost of the window: it goes to the drive once, in one run."""
 _WAITING_BYTES = 1024
 """Approximate memory of a waiting request, besides its payload."""
 _LEAST_KEPT = 256
@@ -32,6 +34,7 @@ _QUIET_SHARE = 1 / 8
 _READ, _READS, _WRITE, _WRITES = int(Op.READ), int(Op.READS), int(Op.WRITE), int(Op.WRITES)
 _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
 _VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
+_Answer = Callable[[SheepError | None], None]
 
 
 class Sharing:
@@ -113,6 +116,13 @@ class DiskQueues:
         disk = self._disks.get(vdi) or self._add_disk(vdi)
         return Turn(disk.reads, reads * REQUEST_COST + size_bytes)
 
+    def pause_for_flush(self, vdi: int, answer: _Answer) -> _Answer:
+        """See `Scheduler.pause_for_flush`."""
+        scheduler = self._sharing.scheduler
+        if scheduler.is_contended and (disk := self._disks.get(vdi)):
+            return scheduler.pause_for_flush(disk.changes.party, answer)
+        return answer
+
     def _keep_order(self, header: Header, payload: memoryview) -> None:
         """A request that costs nothing waits only for the changes that it may depend on."""
         disk = self._disks.get(header.vdi)
@@ -128,7 +138,8 @@ class DiskQueues:
         dispatch(self._refuse, self._client, header, payload)
         if writes:
             if cost > SMALL_COST:
-                self._sharing.end_when_stored(Turn(lane, cost))
+                is_large = header.op == _WRITE and len(payload) >= _LARGE_BYTES
+                self._sharing.end_when_stored(Turn(lane, cost // 4 if is_large else cost))
             if delay_s := self._sharing.write_delay_s(writes, len(payload)):
                 is_quiet = cost <= SMALL_COST and not lane.party.gives_way
                 lane.rest(delay_s * _QUIET_SHARE if is_quiet else delay_s)

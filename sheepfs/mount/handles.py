@@ -161,7 +161,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
-        self._scheduler = Scheduler(nursery, partial(setattr, journal.writes, "is_contended"))
+        self.scheduler = Scheduler(nursery, partial(setattr, journal.writes, "is_contended"))
         self.holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
@@ -217,7 +217,7 @@ class Handles:
     def _add(self, fh: int, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
         node = self._alive.get(vdi)
         if node is None or node.volume is not volume:
-            lanes = Lanes(self._scheduler)
+            lanes = Lanes(self.scheduler)
             node = self._alive[vdi] = Node(vdi, volume, lanes, partial(self._locked, vdi))
             node.holder = Holder(
                 vdi, volume, self.holds, self.sharing, node.is_locked_by_writer,

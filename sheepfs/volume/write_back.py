@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 MOST_AHEAD = 192
 MOST_AHEAD_BYTES = 4 << 20
 """Up to so many incomplete writes of a VDI are acknowledged. A flush waits for them."""
-CONTENDED_AHEAD_COST = NARROW_WINDOW // 2
+CONTENDED_AHEAD_COST = NARROW_WINDOW * 3 // 4
 """The same while disks compete. The scheduler counts a write only until it is acknowledged."""
 _WRITE = int(Op.WRITE)
 _Row = tuple[int, ObjectState, int, Buffer]

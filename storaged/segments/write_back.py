@@ -76,13 +76,17 @@ def slices(
 class WriteBack:
     """The data of sealed appends, until it is on the drive.
 
+    Args:
+        after_flushes: waits for the flushes that are pending, which then find the drive idle.
+
     Attributes:
         request_s: how long the drive takes for one request, as measured.
         backlog: the requests that wait in memory.
         written: the requests that went in place since the start.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, after_flushes: Callable[[], Task[None]]) -> None:
+        self._after_flushes = after_flushes
         self._state = state
         self.request_s = _FIRST_GUESS_S
         self.backlog = self.written = 0.0
@@ -173,6 +177,9 @@ class WriteBack:
         self._dirty_requests += requests
         if self._room() > 0 and now() < self._dirty_since + _OLDEST_S:
             return
+        yield from self._after_flushes()
+        if not self._dirty:
+            return  # A checkpoint has taken the slice over.
         # Counted anew, since a block may have been written several times.
         requests, files = requests_for(self._dirty), self._dirty_files
         self.synced()

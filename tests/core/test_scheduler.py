@@ -12,8 +12,8 @@ from sheepfs import poller
 from sheepfs.scheduler import (
     ACTIVE_S,
     FRESH_S,
+    LONGEST_PAUSE_S,
     NARROW_WINDOW,
-    SHARED_WINDOW,
     STUCK_S,
     WIDE_WINDOW,
     Lane,
@@ -69,7 +69,7 @@ async def host(nursery):
     return Host(nursery)
 
 
-@pytest.mark.parametrize(("neighbours", "ahead"), [(1, NARROW_WINDOW), (6, SHARED_WINDOW)])
+@pytest.mark.parametrize(("neighbours", "ahead"), [(1, MIB), (6, 2 * MIB)])
 async def test_a_quiet_disk_waits_for_one_window_and_the_resource_stays_busy(
     host, autojump_clock, neighbours, ahead
 ):
@@ -91,7 +91,7 @@ async def test_busy_disks_get_the_same_cost_whatever_the_size_of_their_requests(
 async def test_a_disk_gets_its_wide_window_back_when_it_is_alone(host, autojump_clock):
     lane = host.busy(MIB)
     await host.quiet(0.5)
-    assert lane.in_flight == NARROW_WINDOW
+    assert lane.in_flight == MIB
     await trio.sleep(ACTIVE_S + 0.1)
     assert lane.in_flight == WIDE_WINDOW
 
@@ -102,6 +102,25 @@ async def test_disks_on_a_slow_drive_leave_the_shared_window_to_others(host, aut
     fast = host.busy(MIB)
     await host.quiet(3)
     assert host.served[fast] > 0.9 * 3 * RATE
+
+
+@pytest.mark.parametrize(("flush_s", "pause_s"), [(0.002, 0.002), (5, LONGEST_PAUSE_S)])
+async def test_a_busy_disk_pauses_briefly_for_a_flush(host, autojump_clock, flush_s, pause_s):
+    busy, quiet, flushed = host.lane(), host.lane(), []
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
+
+    async def flush(done):
+        await trio.sleep(flush_s)
+        done(0)
+
+    host.nursery.start_soon(flush, host.scheduler.pause_for_flush(quiet.party, flushed.append))
+    await busy.turn(NARROW_WINDOW // 2)
+    assert trio.current_time() == pytest.approx(pause_s)
+    host.scheduler.pause_for_flush(quiet.party, flushed.append)
+    assert busy.admit(NARROW_WINDOW // 2), "flushes that follow each other must not starve it"
+    await trio.sleep(flush_s)
+    assert flushed == [0]
 
 
 async def test_a_large_piece_of_background_work_leaves_room_for_disks(host, autojump_clock):
