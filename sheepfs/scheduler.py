@@ -41,7 +41,7 @@ SHARED_WINDOW = 3 * NARROW_WINDOW
 """The cost that all parties that give way may have in flight together."""
 FRESH_S = 0.03
 """An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
-LONGEST_PAUSE_S = 0.012
+LONGEST_PAUSE_S = 0.007
 """Busy disks start nothing while a quiet one flushes, for at most this long."""
 RUN_AFTER_PAUSE = 0.5
 """Of a pause's length: how long they then run, however many flushes come."""
