@@ -10,17 +10,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.scheduler import Lane, Party, Scheduler, Turn
+from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler, Turn
 from storaged.disk_queues import Sharing
 from storaged.replica.pace import Bandwidth
 from storaged.segments.store import SegmentStore
-from storaged.segments.tasks import Chore
+from storaged.segments.tasks import LONE_SLICE_S, Chore
 
 PIECE = 512 << 10
 """How much data is moved at once by work that gives way."""
@@ -30,6 +31,10 @@ LONGEST_PIECE_S = 1.0
 """A piece that took longer has waited rather than worked, and earns no longer a rest."""
 LOOK_EVERY_S = 0.02
 """While it waits for bandwidth: others may give some back, or the limit may change."""
+SHARED_SLICE_S = 0.1
+"""For write-back while several disks are active."""
+CONTENDED_SLICE_S = 0.004
+"""The same beside a busy writer. Slices then follow each other, and every request waits for one."""
 _WRITES_PER_PIECE = 8
 """What a piece counts as for the write throttle. Only its scattered blocks go through the log."""
 
@@ -79,6 +84,8 @@ class Pacer(Sharing):
         self.now = scheduler.now
         self.write_delay_s = store.write_delay_s
         self._store = store
+        self._gave_way_at = -inf
+        """When a disk that gives way last wrote much at once."""
         self._setting: Callable[[], RecoveryRecord] = RecoveryRecord
         self._bandwidth = Bandwidth()
         self._lanes = {
@@ -95,11 +102,15 @@ class Pacer(Sharing):
         """Use what `setting` returns instead of the defaults."""
         self._setting = setting
 
-    def is_shared(self) -> bool:
-        """Return whether a disk may have to wait for the work of another party."""
-        return self.scheduler.disks > 1 or self.scheduler.is_contended
+    def slice_s(self) -> float:
+        """Return how long write-back may keep the drive busy at a time."""
+        if self.now() < self._gave_way_at + ACTIVE_S:
+            return CONTENDED_SLICE_S
+        return SHARED_SLICE_S if self.scheduler.disks > 1 else LONE_SLICE_S
 
     def end_when_stored(self, turn: Turn) -> None:
+        if turn.lane.party.gives_way and not turn.lane.party.is_background:
+            self._gave_way_at = self.now()
         # A narrow window holds less than what starts an append by its size alone.
         self._store.when_stored(lambda _: turn.end(), hurries=turn.lane.party.gives_way)
 

@@ -29,10 +29,6 @@ THROTTLE_FROM_S = 0.25
 LONGEST_DELAY_S = 4.0
 _DUE_S = 0.1
 """Data is put in place once the drive needs this long for it, however few bytes that are."""
-_LONE_SLICE_S = 0.25
-"""The drive's time for one slice. Long ones let the kernel merge and sort more writes."""
-_SHARED_SLICE_S = 0.004
-"""The same while several parties use the node, since each request waits behind a slice."""
 _SLICES_PER_BACKLOG = 32
 """Short slices grow with the backlog, or a drive with slow syncs would get little else done."""
 _PAGES_SLICE_S = 0.1
@@ -162,10 +158,8 @@ class WriteBack:
 
     def _room(self) -> float:
         """Return how many more requests fit in the current slice."""
-        most = _LONE_SLICE_S / self.request_s
-        if self._state.tasks.pacing.is_shared():
-            most = max(_SHARED_SLICE_S / self.request_s, self.backlog / _SLICES_PER_BACKLOG)
-        return max(most, _LEAST_SLICE) - self._dirty_requests
+        most = self._state.tasks.pacing.slice_s() / self.request_s
+        return max(most, self.backlog / _SLICES_PER_BACKLOG, _LEAST_SLICE) - self._dirty_requests
 
     def _note_dirty(self, blocks: Collection[int], files: set[int], requests: float) -> Task[None]:
         """Add blocks to the current slice. If that is complete, sync it and measure the drive."""

@@ -16,15 +16,15 @@ REQUEST_S = 0.01
 class HardDisk(FaultyDisk, Unpaced):
     """A sync takes `REQUEST_S` for each dirty extent. The drive is also the store's clock."""
 
-    def __init__(self, shared=False):
+    def __init__(self, slice_s=0.25):
         super().__init__()
-        self.shared, self.time_s, self.syncs_s, self.touched = shared, 0.0, [], {}
+        self._slice_s, self.time_s, self.syncs_s, self.touched = slice_s, 0.0, [], {}
 
     def now(self):
         return self.time_s
 
-    def is_shared(self):
-        return self.shared
+    def slice_s(self):
+        return self._slice_s
 
     def pwrite(self, fd, data, offset, /):
         first = offset // BLOCK_SIZE
@@ -67,9 +67,9 @@ def test_slices_have_every_block_once_and_count_extents():
     assert all(10 < requests < 11.1 for _, requests in parts[:-1])
 
 
-@pytest.mark.parametrize(("shared", "longest_s"), [(False, 0.3), (True, 0.11)])
-def test_no_sync_takes_longer_than_a_slice(shared, longest_s):
-    rig = filled(disk := HardDisk(shared))
+@pytest.mark.parametrize(("slice_s", "longest_s"), [(0.25, 0.3), (0.004, 0.11)])
+def test_no_sync_takes_longer_than_a_slice(slice_s, longest_s):
+    rig = filled(disk := HardDisk(slice_s))
     scatter(rig, 200)
     rig.call("settle")
     assert longest_s / 2 < max(disk.syncs_s) <= longest_s
