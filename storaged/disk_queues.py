@@ -137,7 +137,7 @@ class DiskQueues:
     ) -> None:
         dispatch(self._refuse, self._client, header, payload)
         if writes:
-            if cost > SMALL_COST:
+            if cost > SMALL_COST and lane.party.gives_way:
                 is_large = header.op == _WRITE and len(payload) >= _LARGE_BYTES
                 self._sharing.end_when_stored(Turn(lane, cost // 4 if is_large else cost))
             if delay_s := self._sharing.write_delay_s(writes, len(payload)):

@@ -109,7 +109,7 @@ class Pacer(Sharing):
         return SHARED_SLICE_S if self.scheduler.disks > 1 else LONE_SLICE_S
 
     def end_when_stored(self, turn: Turn) -> None:
-        if turn.lane.party.gives_way and not turn.lane.party.is_background:
+        if not turn.lane.party.is_background:
             self._gave_way_at = self.now()
         # A narrow window holds less than what starts an append by its size alone.
         self._store.when_stored(lambda _: turn.end(), hurries=turn.lane.party.gives_way)

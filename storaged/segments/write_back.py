@@ -137,7 +137,9 @@ class WriteBack:
         forget({}, count - len(blocks))  # Later appends have replaced so many.
         if blocks:
             yield from state.tasks.after_reads()
-        for part, requests in slices(blocks, self._room):
+        # Counting costs time. If little was replaced, the appends' own counts are close enough.
+        fits = count - len(blocks) <= count // 16 and queued <= self._room()
+        for part, requests in [(blocks, queued)] if fits else slices(blocks, self._room):
             changed = yield from state.tasks.write(write, part)
             state.unsynced |= changed
             forget(part, len(part))
