@@ -164,24 +164,31 @@ class WriteBack:
         return max(most, self.backlog / _SLICES_PER_BACKLOG, _LEAST_SLICE) - self._dirty_requests
 
     def _note_dirty(self, blocks: Collection[int], files: set[int], requests: float) -> Task[None]:
-        """Add blocks to the current slice. If that is complete, sync it and measure the drive."""
-        state, now = self._state, self._state.tasks.pacing.now
+        """Add blocks to the current slice, and sync it if it is complete."""
+        now = self._state.tasks.pacing.now()
         if not self._dirty:
-            self._dirty_since = now()
+            self._dirty_since = now
         self._dirty.update(blocks)
         self._dirty_files |= files
         self._dirty_requests += requests
-        if self._room() > 0 and now() < self._dirty_since + _OLDEST_S:
-            return
-        yield from self._after_flushes()
-        if not self._dirty:
-            return  # A checkpoint has taken the slice over.
-        # Counted anew, since a block may have been written several times.
+        is_complete = now >= self._dirty_since + _OLDEST_S
+        if self._room() <= 0:
+            # Count anew: blocks may have been written twice, or next to earlier ones.
+            self._dirty_requests = requests_for(self._dirty)
+            is_complete |= self._room() < self._dirty_requests / 4
+        if is_complete:
+            yield from self._after_flushes()
+            yield from self.sync()
+
+    def sync(self) -> Task[None]:
+        """Sync the current slice, and measure the drive by that."""
+        state, pacing = self._state, self._state.tasks.pacing
         requests, files = requests_for(self._dirty), self._dirty_files
-        self.synced()
-        began = now()
-        yield from state.tasks.write(state.files.sync, files)
-        self._learn(requests, now() - began)
+        self._dirty, self._dirty_files, self._dirty_requests = set(), set(), 0
+        if files:
+            began = pacing.now()
+            yield from state.tasks.write(state.files.sync, files)
+            self._learn(requests, pacing.now() - began)
 
     def _learn(self, requests: float, took_s: float) -> None:
         """Update `request_s` from the time of one sync."""
@@ -192,7 +199,3 @@ class WriteBack:
         most_s = self.request_s * (4 if requests < _LEAST_SAMPLE else 64)
         sample_s = min(max(took_s / requests, self.request_s / 8), most_s)
         self.request_s = max(sqrt(self.request_s * sample_s), _FASTEST_S)
-
-    def synced(self) -> None:
-        """Begin a new slice, because a sync of the current one is starting."""
-        self._dirty, self._dirty_files, self._dirty_requests = set(), set(), 0
