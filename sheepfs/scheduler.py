@@ -34,9 +34,9 @@ SMALL_COST = 96 << 10
 WIDE_WINDOW = 8 << 20
 """The cost that a lane may have in flight."""
 NARROW_WINDOW = 512 << 10
-"""The same, while its party gives way."""
-BACKGROUND_WINDOW = 2 * NARROW_WINDOW
-"""The same for background work, whose pieces spend much of their time on another node."""
+"""The same for the busiest disks, while they give way."""
+MEDIUM_WINDOW = 2 * NARROW_WINDOW
+"""For others that give way. It lets small requests catch up with ones that exceed their window."""
 SHARED_WINDOW = 3 * NARROW_WINDOW
 """The cost that all parties that give way may have in flight together."""
 FRESH_S = 0.03
@@ -224,13 +224,15 @@ class Scheduler:
                 party.used, party.gives_way, party.window = 0, False, WIDE_WINDOW
         disks = [party.used for party in self.active if not party.is_background]
         fair_use = 2 * min(disks, default=inf) + SMALL_COST
+        most_used = max(disks, default=0)
         for party in self.active:
             party.gives_way = party.used > fair_use
             if party.gives_way:
-                party.window = BACKGROUND_WINDOW if party.is_background else NARROW_WINDOW
+                is_busiest = party.used > 0.9 * most_used and not party.is_background
+                party.window = NARROW_WINDOW if is_busiest else MEDIUM_WINDOW
             else:
                 party.window = WIDE_WINDOW if disks else inf
-        self.disks, self._quiet_use = len(disks), max(disks, default=0) / 2
+        self.disks, self._quiet_use = len(disks), most_used / 2
         self.is_contended = any(party.gives_way for party in self.active)
         self._on_contention(self.is_contended)
 
