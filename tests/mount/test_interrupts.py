@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -21,6 +22,7 @@ from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
 from sheepfs.scheduler import WIDE_WINDOW
+from sheepfs.volume.throttle import Throttle
 
 
 @asynccontextmanager
@@ -78,6 +80,35 @@ async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
         started[1](0)
         await trio.testing.wait_all_tasks_blocked()
         assert list(started) == [1, 3]
+
+
+async def test_a_batch_that_has_waited_starts_without_its_interrupted_writes(
+    nursery, autojump_clock
+):
+    async with tap_with_a_disk(nursery) as (tap, handles, vdi):
+        handle, started = await handles.open(vdi, os.O_RDWR), []
+        async with handles.changing(handle) as volume:
+            volume.write_many = lambda offsets, data, done: started.extend(offsets)
+            volume.write = lambda offset, data, done: started.append(offset)
+        handle.node.lanes.writes.rest(INTERRUPT_GRACE_S + 1)
+        for numbers in ((1, 2, 3), (4, 5)):
+            tap._requests.gathered[handle.fh] = [(n, n, 1, b"x") for n in numbers]
+            tap._requests.write_gathered()
+        tap._interrupt(2)
+        await trio.sleep(INTERRUPT_GRACE_S + 2)
+        assert started == [1, 3, 4, 5]
+
+
+async def test_discards_wait_for_the_limits_and_can_be_interrupted_there(nursery, autojump_clock):
+    async with tap_with_a_disk(nursery) as (tap, handles, vdi):
+        handle = await handles.open(vdi, os.O_RDWR)
+        volume = handle.node.volume
+        volume.throttle, volume.punch = Throttle(nursery, 10, 0), AsyncMock()
+        with trio.move_on_after(0.925):
+            for _ in range(100):
+                await tap._requests._discard(handle, 0, 1 << 30)
+        await trio.sleep(1)
+        assert volume.punch.await_count == 10
 
 
 async def test_a_write_that_was_interrupted_while_its_disk_was_resumed_never_starts(
