@@ -17,6 +17,7 @@ from sheepfs.api.analysis.classes import class_without, leaving_problem
 from sheepfs.api.analysis.health import held_until, sickness
 from sheepfs.api.analysis.node_groups import (
     Holding,
+    RefusedStopping,
     Stopping,
     holding,
     nowhere_to_go,
@@ -280,7 +281,9 @@ def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> S
     """Like `look_without`, from statuses that were already fetched."""
     after = without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
     if nodes and (refusals := etcd_refusals(statuses)):
-        return after._replace(may_change=False, obstacles=tuple(refusals))
+        refused = RefusedStopping(after.stopped, after.single, may_change=False)
+        refused.obstacles = tuple(refusals)
+        return refused
     return after
 
 

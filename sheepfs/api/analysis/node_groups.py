@@ -75,12 +75,21 @@ class Stopping(NamedTuple):
             how many.
         single: replicated groups that would be left with one good copy.
         may_change: waiting may help: other nodes resync, or will, a group that would stop.
-        obstacles: why no node may stop now, whatever its groups.
     """
 
     stopped: dict[int, int]
     single: int
     may_change: bool
+
+    @property
+    def obstacles(self) -> tuple[str, ...]:
+        """Why no node may stop now, whatever its groups. No field: programs unpack the three."""
+        return ()
+
+
+class RefusedStopping(Stopping):
+    """A `Stopping` that has obstacles."""
+
     obstacles: tuple[str, ...] = ()
 
 
