@@ -12,7 +12,7 @@ import dataclasses
 
 from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.keys import Keys
-from sheepfs.core.records import FencingRecord, HolderRecord, VdiRecord
+from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
 from sheepfs.metadata.attach import Fence
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
@@ -58,6 +58,11 @@ async def force_unlock(
         if now is None and record.clean and not await catalog.claims.holder(record):
             return owner  # It detached by itself.
         if now is not None and (lock is None or now.mod_revision != lock.mod_revision):
+            successor = LockRecord.decode(now.value)
+            if successor.owner != owner and successor.purpose == Purpose.RESYNC:
+                # The fenced holder has let go, and a mount that only resyncs yields to any writer.
+                draft.delete(keys.opener(vdi, owner))
+                return owner
             holder = await catalog.claims.holder(record)
             raise HeldElsewhereError(
                 f"VDI {name!r} is held by {holder} since a moment ago: unlock it again to take it"
