@@ -21,7 +21,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -451,7 +451,9 @@ class Etcd:
                 raise trio.ClosedResourceError("this Etcd was closed")
             connected = self._connect(member, call.left_s)
             if call.send_once:
-                member.check_last_write(connected, time.monotonic() + call.left_s)
+                # An etcd that hangs still gets the transaction, which then waits for its outcome.
+                with suppress(grpc.RpcError):
+                    member.check_last_write(connected, time.monotonic() + call.left_s / 4)
             if call.may_send():
                 client = connected
                 answer = _despite_new_users(lambda: send(member, client, call.left_s))

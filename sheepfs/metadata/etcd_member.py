@@ -124,16 +124,13 @@ class Member:
         until = time.monotonic() + timeout_s
         self.look(client, timeout_s)
         if client is not self._connected and self.guard.known.last_write.number:
-            self._find_or_forget(client, until)
+            try:
+                self._find_last_write(client, until)
+            except grpc.RpcError:
+                self.forget(client)
+                raise
         self._connected = client
         return client
-
-    def _find_or_forget(self, client: Any, until: float) -> None:
-        try:
-            self._find_last_write(client, until)
-        except grpc.RpcError:
-            self.forget(client)
-            raise
 
     def _find_last_write(self, client: Any, until: float) -> None:
         """Check that the last write seen still exists. Raises grpc.RpcError, WentBackError."""
@@ -154,7 +151,7 @@ class Member:
         Raises grpc.RpcError, WentBackError.
         """
         if self.guard.known.last_write.number and time.monotonic() > self._proven + _PROOF_LASTS_S:
-            self._find_or_forget(client, until)
+            self._find_last_write(client, until)
 
     def last_write(self, client: Any, timeout_s: float, revision: int = 0) -> LastWrite | None:
         """See `Store.last_write`. Raises grpc.RpcError."""

@@ -73,8 +73,8 @@ async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemo
     if not is_there:
         fencing = await Records(store, keys).get(keys.fencing, FencingRecord) or FencingRecord()
         if fencing.base == memory.base:
-            verb = "has lost" if then or not latest.may_follow(seen) else "cannot show"
-            raise _refusal(who, f"it {verb} the write of revision {seen.revision}")
+            doubt = "" if then or not latest.may_follow(seen) else ", or has compacted the proof"
+            raise _refusal(who, f"it has lost the write of revision {seen.revision}{doubt}")
 
 
 def _refusal(who: str, finding: str) -> UsageError:
