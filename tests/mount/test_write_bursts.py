@@ -71,10 +71,11 @@ async def test_each_write_of_a_batch_gets_its_own_reply(nursery, monkeypatch):
 
 async def test_no_other_change_overtakes_gathered_writes(nursery, monkeypatch):
     async with writing(nursery, monkeypatch) as (tap, handle, _):
-        started, fh = [], handle.fh
+        started, fh = {}, handle.fh
         with monkeypatch.context() as patch:
-            patch.setattr(handle.node.volume, "write", lambda at, _, done: started.append(done))
-            patch.setattr(handle.node.volume, "flush", started.append)
+            volume = handle.node.volume
+            patch.setattr(volume, "write", lambda at, data, done: started.update({data: done}))
+            patch.setattr(volume, "flush", lambda done: started.update(flush=done))
             burst(
                 tap,
                 request(Op.WRITE, 2, fh, 0, b"b"),
@@ -82,6 +83,6 @@ async def test_no_other_change_overtakes_gathered_writes(nursery, monkeypatch):
                 request(Op.WRITE, 4, fh, 0, b"d"),
                 request(Op.FSYNC, 5, fh),
             )
-        assert [done.args[0] for done in started[:3]] == [2, 3, 4]
-        for done in started:
+        assert list(started) == [b"b", b"c", b"d", "flush"]
+        for done in started.values():
             done(0)

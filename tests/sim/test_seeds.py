@@ -15,8 +15,8 @@ SEEDS = {
     # Each fault comes once before any comes again.
     "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
     "harsh": ("h0", "h0-499"),
-    "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
-    "packing": ("0-1 --packing", "0-499 h0-99 --packing"),
+    "writethrough": ("100 --faults 1 --writethrough", "0-1999 --writethrough"),
+    "packing": ("0 --packing", "0-499 h0-99 --packing"),
     "large": (f"0 {LARGE}", f"0-299 h0-49 {LARGE}"),
     "drives": (f"h7 h9 {SHORT}", f"h0-499 {SHORT}"),
 }

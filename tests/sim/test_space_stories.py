@@ -195,7 +195,7 @@ def test_nobody_waits_for_the_space_of_a_large_discard() -> None:
             assert isinstance(volume, Volume)
             await volume.attach()
             for index in range(OBJECTS):
-                await write(volume, index * 4 * MIB, b"a" * 4096)
+                await write(volume, index * 4 * MIB, b"a" * MIB)  # Less would not be punched.
             await completion(volume.flush)
             for node in world.nodes:
                 node.process.has_slow_punches = True
