@@ -24,6 +24,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, ObjectNotFoundError
@@ -54,6 +55,8 @@ _ZONES = 1024
 """The drive is divided into so many zones, to sort fragments by their place."""
 _WORTH_A_WALK = 1 / 32
 """Of the data: fewer gaps or fragments are left alone."""
+LEAST_FREE = 0.1
+"""Of the drive. A file system's snapshot may keep the old blocks, so moves could fill it."""
 _SPARSE = 1 / 16
 """A piece with fewer gaps costs too many writes for the room that it gives."""
 _SPARSE_WHEN_FULL = 1 / 64
@@ -89,6 +92,8 @@ class Compaction:
         """The names and pages that the walk has found blocks to vacate in."""
         # A file system that copies on write decides anew where blocks lie at each overwrite.
         is_in_place = not copies_on_write(state.files.disk)
+        self._least_room = -inf if is_in_place else LEAST_FREE * blocks - state.sizes.reserve
+        """With less room the defragmenter refuses every move, so no batch may begin."""
         self._may_have_fragments = is_in_place and self._space.used > self._least
 
     @property
@@ -135,6 +140,8 @@ class Compaction:
         space, gaps = self._space, self._gaps
         self._futile_gaps = {key: min(left, gaps) for key, left in self._futile_gaps.items()}
         if space.has_surplus or gaps <= min(space.last_room, self._state.sizes.pool):
+            return False
+        if space.last_room < self._least_room:
             return False
         is_wasteful = gaps > min(space.last_room, space.used // 4)
         least = self._least

@@ -20,7 +20,7 @@ from sheepfs.core.withheld import is_intact
 from storaged.segments import reading, relocation
 from storaged.segments.admission import Admission
 from storaged.segments.checkpoints import Checkpoints
-from storaged.segments.compaction import Compaction
+from storaged.segments.compaction import LEAST_FREE, Compaction
 from storaged.segments.draft import Draft
 from storaged.segments.keys import record_key
 from storaged.segments.record import PAGES
@@ -32,8 +32,6 @@ from storaged.store.disk import copies_on_write
 MOST_WAITING = 1 << 14
 KEPT_TICKS = 72_000
 """An object leaves the list after two hours: large families that gain nothing could take days."""
-_LEAST_FREE = 0.1
-"""Of the drive. A file system's snapshot may keep the old blocks, so reads could fill it."""
 
 
 class Defragmenter:
@@ -153,7 +151,7 @@ class Defragmenter:
         gaps = 0 if copies_on_write(disk) else space.gaps + len(space.gap_pool)
         with suppress(OSError):
             total, free = disk.space()
-            return free + gaps * BLOCK_SIZE >= _LEAST_FREE * total
+            return free + gaps * BLOCK_SIZE >= LEAST_FREE * total
         return False
 
     def _plan(self, draft: Draft, row: Relocation) -> None:
