@@ -204,7 +204,9 @@ class Scheduler:
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
         self._paused_at = self._may_pause_at = -inf
+        self._last_pause_at, self._served_at = -inf, self.now()
         self._quiet_use = 0.0
+        """A disk that has used less is quiet, and one that has used more pauses for its flushes."""
         self._alarms: set[float] = set()
         self._nursery = nursery
         self._poller = poller.current()
@@ -238,7 +240,8 @@ class Scheduler:
 
     def shared_room_at(self, party: Party, now: float) -> float:
         """Return `now` if the shared window has room, or else when to ask again."""
-        if now < self._paused_at + LONGEST_PAUSE_S and not party.is_background:
+        is_busy_disk = party.used >= self._quiet_use and not party.is_background
+        if is_busy_disk and now < self._paused_at + LONGEST_PAUSE_S:
             return self._paused_at + LONGEST_PAUSE_S
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
@@ -257,6 +260,9 @@ class Scheduler:
         """
         if party.used >= self._quiet_use or (began := self.now()) < self._may_pause_at:
             return done
+        if self._backlogged and self._served_at <= self._last_pause_at:
+            return done  # The event loop is late, and has started nothing since the last pause.
+        self._last_pause_at = began
         self._paused_at, self._may_pause_at = began, began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
 
         def ended(result: _T) -> None:
@@ -285,6 +291,8 @@ class Scheduler:
     def _start_waiting(self, alarm: float) -> None:
         self._alarms.discard(alarm)
         now, next_at = self.now(), inf
+        if now >= self._paused_at + LONGEST_PAUSE_S:
+            self._served_at = now
         released, self._released = self._released, []
         for lane, cost in released:
             lane.in_flight -= cost

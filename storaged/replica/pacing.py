@@ -32,7 +32,7 @@ LONGEST_PIECE_S = 1.0
 LOOK_EVERY_S = 0.02
 """While it waits for bandwidth: others may give some back, or the limit may change."""
 SHARED_SLICE_S = 0.1
-"""For write-back while several disks are active."""
+"""For write-back while several parties are active."""
 CONTENDED_SLICE_S = 0.004
 """The same beside a busy writer. Slices then follow each other, and every request waits for one."""
 _WRITES_PER_PIECE = 8
@@ -106,7 +106,8 @@ class Pacer(Sharing):
         """Return how long write-back may keep the drive busy at a time."""
         if self.now() < self._gave_way_at + ACTIVE_S:
             return CONTENDED_SLICE_S
-        return SHARED_SLICE_S if self.scheduler.disks > 1 else LONE_SLICE_S
+        is_shared = self.scheduler.disks > 1 or self.scheduler.is_contended
+        return SHARED_SLICE_S if is_shared else LONE_SLICE_S
 
     def end_when_stored(self, turn: Turn) -> None:
         if not turn.lane.party.is_background:

@@ -196,6 +196,6 @@ class WriteBack:
         if load < _LEAST_SAMPLE and load * self.request_s < _DUE_S:
             return
         # One hiccup of the drive must not stop all writers, nor one lucky sync let a flood in.
-        most_s = self.request_s * (4 if requests < _LEAST_SAMPLE else 64)
+        most_s = self.request_s * (4 if requests < _LEAST_SAMPLE else 16)
         sample_s = min(max(took_s / requests, self.request_s / 8), most_s)
         self.request_s = max(sqrt(self.request_s * sample_s), _FASTEST_S)
