@@ -20,7 +20,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import ClusterConfig, LockRecord, VdiRecord
+from sheepfs.core.records import ClusterConfig, LockRecord, Purpose, VdiRecord
 from sheepfs.metadata.attach import Attachment, attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd, LeaseGoneError, LeaseKeeper
@@ -540,6 +540,20 @@ async def test_force_unlock_leaves_the_lock_of_who_came_meanwhile(world: World) 
     lock = await world.lock()
     assert lock is not None
     assert lock.owner == "other:1:/mnt"
+
+
+async def test_force_unlock_succeeds_if_only_a_resync_came_meanwhile(world):
+    held, other = await world.one.attach(), world.other
+
+    async def fence(vdi, token):
+        await world.nodes.fence(vdi, token)
+        await held.detach(keep)
+        await attach(
+            other.catalog, vdi, other.owner, other.lease, world.nodes.fence, purpose=Purpose.RESYNC
+        )
+
+    assert await force_unlock(other.catalog, world.vdi, fence) == world.one.owner
+    assert (await world.lock()).owner == other.owner
 
 
 async def test_force_unlock_takes_only_the_lock_that_it_was_decided_by(world: World) -> None:

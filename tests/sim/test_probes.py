@@ -62,9 +62,10 @@ def test_a_node_has_many_mounts_probe_it_in_turn(monkeypatch, probes):
                 observer = Observer(cluster.router, f"mount {number}", lambda: True)
                 observer.suspect(1)
                 nursery.start_soon(observer.run)
-            await trio.sleep(11)  # The last turn is at 9.5 s, plus the time between two looks.
+            await trio.sleep(10)
             nursery.cancel_scope.cancel()
-        assert 20 * 2 <= probes["n1", FLAG_PACED] <= 20 * 2 + 10 * 2
+        host = world.map().nodes[1].address.partition(":")[0]
+        assert 20 * 2 <= probes[host, FLAG_PACED] <= 20 * 2 + 10 * 2
 
     tell(story, as_it_is=True)
 
