@@ -219,6 +219,7 @@ class Scheduler:
             return
         fade = 0.5 ** ((now - self._ranked_at) / HALF_LIFE_S)
         self._ranked_at, self.rank_at = now, now + RANK_EVERY_S
+        self.fresh = {turn: began for turn, began in self.fresh.items() if turn.cost}
         for party in list(self.active):
             party.used *= fade
             if now > party.active_at + ACTIVE_S:

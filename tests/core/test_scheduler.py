@@ -94,6 +94,7 @@ async def test_a_disk_gets_its_wide_window_back_when_it_is_alone(host, autojump_
     assert lane.in_flight == MIB
     await trio.sleep(ACTIVE_S + 0.1)
     assert lane.in_flight == WIDE_WINDOW
+    assert not host.scheduler.fresh
 
 
 async def test_disks_on_a_slow_drive_leave_the_shared_window_to_others(host, autojump_clock):
