@@ -10,13 +10,13 @@ import trio
 from backend_conformance import BackendConformance, Mounts
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_soak, slow
+from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import HeldElsewhereError
 
-pytestmark = slow
+pytestmark = in_soak
 
 
 async def delete_everything(namespace: Namespace, folder: str = "") -> None:
@@ -33,7 +33,6 @@ async def delete_everything(namespace: Namespace, folder: str = "") -> None:
                     await trio.sleep(0.1)
 
 
-@in_soak
 class TestCluster(BackendConformance):
     """Two clients of one real cluster."""
 

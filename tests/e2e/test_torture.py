@@ -62,7 +62,7 @@ def wait_for_line(process, word):
     [
         pytest.param("xfs", QUICK + POWER, id="power-xfs", marks=slow),
         pytest.param("ext4", POWER, id="power", marks=in_soak),
-        pytest.param("ext4", OTHERS, id="others", marks=slow),
+        pytest.param("ext4", OTHERS, id="others", marks=in_soak),
     ],
 )
 def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):

@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepfs import kernels
 
-pytestmark = slow
+pytestmark = in_soak
 
 FOLDER = Path(__file__).parent
 CFLAGS = "-g -Werror -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer"

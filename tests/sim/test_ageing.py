@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from e2e.soak import always_or_at_full_length, in_soak, slow
+from e2e.soak import always_or_at_full_length, in_soak
 from sim.running import simulate
 
 
-@slow
+@in_soak
 @pytest.mark.parametrize("runs", always_or_at_full_length(["100"], ["2000"]))
 def test_nothing_grows_while_the_live_data_does_not(runs):
     done = simulate("a0", "--runs", runs)
