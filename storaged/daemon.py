@@ -26,6 +26,7 @@ from sheepfs.core.room import FULL, NEARLY_FULL
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.node_racks import change_racks
+from sheepfs.metadata.older_programs import refuse_older_daemons
 from sheepfs.metadata.restore_hold import check_in
 from sheepfs.metadata.restored import refuse_lost_write
 from sheepfs.metadata.store import NO_ANSWER, Store
@@ -41,6 +42,7 @@ from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored, seen_by
 from storaged.membership.etcd_witness import saved_memory
 from storaged.membership.membership import (
+    ALIVE_TTL_S,
     REMOVED,
     Announcer,
     ensure_config,
@@ -179,6 +181,8 @@ class Daemon:
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
                 await refuse_unmounted(store, keys, options.data_dir)
+            # Before the directory is opened, because older versions cannot use a converted one.
+            await refuse_older_daemons(store, keys, patience_s=4 * ALIVE_TTL_S)
             objects = self._objects = await self._open(config, is_new=not known)
             if objects is None:
                 return

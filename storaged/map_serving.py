@@ -1,4 +1,4 @@
-"""A daemon's side of `sheepfs.net.map_feed`: deltas for who can apply them, else whole maps."""
+"""A daemon's side of `sheepfs.net.map_feed`: it pushes new maps, and answers requests for them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
-from sheepfs.core.features import SCALE
 from sheepfs.core.map_delta import deltas_since, digest_of, snapshot
 from sheepfs.core.wire import MAX_PAYLOAD, REPLY, Header, MapRequest, Op
 from storaged.client import Client
@@ -46,11 +45,6 @@ def answer_map_request(client: Client, header: Header, current: ClusterMap) -> N
         client.reply(header, whole)
     else:
         raise UsageError("the cluster map does not fit into a frame: ask for its changes")
-
-
-def stale_epoch_payload(client: Client, current: ClusterMap) -> bytes:
-    """Return the map for an older client. Others fetch it once, not with each refused request."""
-    return b"" if SCALE in client.features else _whole(current)
 
 
 def _send_page(client: Client, header: Header, current: ClusterMap) -> None:

@@ -10,13 +10,12 @@ from dataclasses import dataclass, replace
 
 from sheepfs.api.analysis.classes import changed, cold_problem, hot_problem
 from sheepfs.api.client import with_session
-from sheepfs.api.features import require_feature
+from sheepfs.api.features import require_level
 from sheepfs.api.nodes import all_wishes, known_nodes, wish
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import DEVICE_CLASSES, HOT, SSD, ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall
 from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.core.features import CLASSES
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import AliveRecord, ClassesRecord
@@ -114,7 +113,7 @@ async def set_hot_class(session: Session, device_class: str) -> HotClass:
     is_new_rule = hot not in ("", found.hot_class)
     if is_new_rule:
         # First, as the classes of older daemons are not known.
-        await require_feature(session, CLASSES)
+        await require_level(session)
         problems = _shortfalls(found, hot, await _pools_in_use(session))
         if problem := "; ".join(problems) or await _lack_of_room(session, found, hot):
             raise TerminalError(
@@ -125,8 +124,6 @@ async def set_hot_class(session: Session, device_class: str) -> HotClass:
     async def decide(draft: Draft) -> None:
         old = await draft.get(key, ClassesRecord) or ClassesRecord()
         if old.hot != hot:
-            if hot:
-                await require_feature(session, CLASSES, draft)
             draft.put(key, replace(old, hot=hot))
 
     await session.catalog.records.commit(decide)

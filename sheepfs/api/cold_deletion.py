@@ -19,12 +19,11 @@ from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.api.client import with_session
 from sheepfs.api.cold_pools import MAP_PATIENCE_S, POLL_S, get_status, pool_named, pool_records
 from sheepfs.api.cold_survey import ask_running
-from sheepfs.api.features import require_feature
+from sheepfs.api.features import require_level
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import SheepError, TerminalError, UnreachableError
-from sheepfs.core.features import COLD_DELETE
 from sheepfs.core.names import DELETED
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.pack_usage import remains_of
@@ -46,7 +45,7 @@ async def delete_pool(session: Session, name: str) -> ColdPoolRecord:
     """
     pool = pool_named(await pool_records(session), name)
     try:
-        await require_feature(session, COLD_DELETE)
+        await require_level(session)
         await _check_unused(session, pool)
         pool = await _close(session, pool)
         await _check_unused(session, pool)
@@ -83,7 +82,6 @@ async def _reopen(session: Session, pool: ColdPoolRecord) -> None:
 async def _remove(session: Session, pool: ColdPoolRecord) -> None:
     async def decide(draft: Draft) -> None:
         await _check_unchanged(session, pool, draft)
-        await require_feature(session, COLD_DELETE, draft)
         draft.delete(session.keys.cold_pool(pool.id))
 
     await session.catalog.records.commit(decide)

@@ -18,7 +18,7 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.classes import ANY, parse_class, wished_map
 from sheepfs.api.client import with_session
 from sheepfs.api.cold_survey import ask_running
-from sheepfs.api.features import require_feature
+from sheepfs.api.features import require_level
 from sheepfs.api.records import Protection
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
@@ -31,7 +31,6 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.core.features import PACKS
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.stripe_layouts import default_code, shortfall
@@ -168,7 +167,7 @@ async def plan_pool(
     if any(pool.name == name for pool in pools.values()):
         raise VdiExistsError(f"a cold pool {name!r} exists: sheepctl cold list shows it")
     # First, as the classes of older daemons are not known.
-    await require_feature(session, PACKS)
+    await require_level(session)
     found = await wished_map(session)
     nodes = candidates(found, of_class)
     chosen = wanted or default_code(nodes)
@@ -233,7 +232,6 @@ async def create_pool(
                 raise TerminalError(f"etcd key {key} cannot be read: is it of a newer version?")
         if plan.warnings and not yes:
             raise UsageError(f"{'; '.join(plan.warnings)}. Pass yes=True to accept that")
-        await require_feature(session, PACKS, draft)
         draft.put(key, plan.record)
         if default:
             await _draft_default(session, draft, plan.record.id, after_s)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -19,7 +18,7 @@ from sheepfs.api.analysis.damage_search import (
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.client import with_cluster
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
@@ -108,8 +107,7 @@ async def accept_outdated(cluster: Cluster) -> None:
 
     async def tell(node: int) -> None:
         if (link := cluster.router.link(node)) is not None:
-            with suppress(UsageError):  # An older version reports none.
-                await forget_outdated(link)
+            await forget_outdated(link)
 
     await cluster.router.wait_links(damage_search.LINKS_S)
     await for_each(tell, list(cluster.router.map.nodes), damage_search.AT_ONCE)

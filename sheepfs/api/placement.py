@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from sheepfs.api.client import with_session
-from sheepfs.api.features import require_feature
+from sheepfs.api.features import require_level
 from sheepfs.api.nodes import known_nodes
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
-from sheepfs.core.features import SCALE
 from sheepfs.core.group_counts import SETTING, GroupsRecord, advised, doubled, wanted, weights_of
 from sheepfs.core.racks import AUTO, check_rack
 from sheepfs.core.splitting import MAX_GROUPS
@@ -58,7 +57,7 @@ async def set_rack(session: Session, nodes: Iterable[int], rack: str) -> dict[in
     name = "" if rack == AUTO else check_rack(rack)
     ids, found = await known_nodes(session, nodes)
     if name:
-        await require_feature(session, SCALE)
+        await require_level(session)
     # A trial on one machine has racks within its only zone.
     if len({node.zone for node in found.nodes.values()}) > 1:
         zones = {found.nodes[n].zone for n in ids}
@@ -100,7 +99,7 @@ async def set_groups(
         raise UsageError("auto is True or False")
     if count is not None:
         asked = _counts((await session.known_map())[0], count, copies)
-        await require_feature(session, SCALE)
+        await require_level(session)
     elif copies is not None:
         raise UsageError(f"say how many groups the pool of {copies} copies is to have")
     key = session.keys.setting(SETTING)

@@ -20,6 +20,7 @@ from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
+from sheepfs.metadata.older_programs import refuse_older_daemons
 from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
@@ -66,7 +67,7 @@ async def join(
     with plain_errors():
         async with trio.open_nursery() as nursery:
             await nursery.start(router.run)
-            await _wait_for_a_node(router)
+            await _wait_for_a_node(router, store, keys)
             witnesses = [(f"node {link.node}", link.seen) for link in router.links.values()]
             memory, node = max((link.etcd_memory, link.node) for link in router.links.values())
             await refuse_restored(store, keys, witnesses)
@@ -126,7 +127,7 @@ async def probe_etcd(etcd: str) -> None:
         await store.revoke(await store.grant(LEASE_TTL_S))
 
 
-async def _wait_for_a_node(router: Router) -> None:
+async def _wait_for_a_node(router: Router, store: Store, keys: Keys) -> None:
     with trio.move_on_after(START_TIMEOUT_S):
         while not router.links:
             with trio.move_on_after(DIAL_ALL_AFTER_S):
@@ -134,6 +135,7 @@ async def _wait_for_a_node(router: Router) -> None:
             if not router.links:
                 router.all_links()
         return
+    await refuse_older_daemons(store, keys)
     known = ", ".join(f"{n.id} at {n.address}" for n in router.map.nodes.values())
     raise UnreachableError(
         "no storage daemon can be reached; "

@@ -19,7 +19,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
-from sheepfs.core.features import FEATURES, UPGRADE
+from sheepfs.core.features import FEATURES, UPGRADE, level_of
 from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.map_memo import GroupIndex, MapMemo, build_index
 from sheepfs.core.restore import Restore
@@ -159,7 +159,7 @@ class ClusterMap:
         deleted_cold: the numbers of cold pools that were deleted.
         restore: set while collection is held after a restore of metadata.
         unwritten: the groups that have taken no write since they lost members.
-        requires: features without which a program is refused; none is ever dropped.
+        requires: the words that spell `level`; none is ever dropped.
         has_grown: a node has joined since pools can split, and the cluster was not small then.
         splits: the replicated pools that were split.
     """
@@ -308,6 +308,11 @@ class ClusterMap:
             **({"grown": True} if self.has_grown else {}),
             **({"splits": self.splits} if self.splits else {}),
         }
+
+    @property
+    def level(self) -> int:
+        """The protocol level that every program in the cluster has (sheepfs.core.features)."""
+        return level_of(self.requires)
 
     @classmethod
     def decode(cls, data: bytes | bytearray | memoryview) -> ClusterMap:

@@ -9,13 +9,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import MAX_SERIAL, MAX_WIDE_SERIAL, SEQUENCE_BITS
+from sheepfs.core.geometry import MAX_WIDE_SERIAL, SEQUENCE_BITS
 from sheepfs.core.stripes import COLD_POOLS
 
 WARN_AT = 0.9
 """Of a counter that lasts 50 years, five are left then."""
-WIDEN_AT = MAX_SERIAL // 2
-"""From this serial on the cluster asks for wide ids, which leaves months for an upgrade."""
 _MOVE = "copy the disks to a new cluster (sheepctl backup)"
 
 

@@ -1,20 +1,37 @@
-"""Features: what a daemon announces that it can do, for changes that need it of all daemons."""
+"""The protocol level: one number that says which releases of sheepfs can run together.
+
+Level 0 is every release before 64228979, and level 1 begins with that release. Greetings and etcd
+records spell a level as words, in a field named `features`, because 64228979 looks for these words.
+
+Always holds: programs below `OLDEST_LEVEL` take no part in a running cluster, but all data that
+they stored still opens (I17).
+"""
 
 from __future__ import annotations
 
-CLASSES = "classes"
-"""As the leader, it places data by device class."""
-PACKS = "packs"
-"""It stores cold data."""
-COLD_DELETE = "cold-delete"
-"""It respects that a cold pool is closed, and lets it leave the map."""
-STANDBY = "standby"
-"""It takes no write for a group that the map marks as unwritten, and peers if it takes one over."""
-SCALE = "scale"
-"""It follows split groups, wide layer ids and maps that etcd holds in parts. Clients need it too,
-once the map requires it."""
+from collections.abc import Collection
 
-FEATURES = f"{CLASSES} {PACKS} {COLD_DELETE} {STANDBY} {SCALE}"
-"""Those of this version, as they are announced."""
+CLASSES, PACKS, COLD_DELETE, STANDBY, SCALE = "classes", "packs", "cold-delete", "standby", "scale"
+"""The words that programs of 64228979 expect of a daemon."""
+
+_LEVEL_WORDS = (SCALE,)
+"""The word that each level from 1 on adds. To begin a new level, append a word."""
+OLDEST_LEVEL = 1
+"""The lowest level that this version works with."""
+FEATURES = " ".join((CLASSES, PACKS, COLD_DELETE, STANDBY, *_LEVEL_WORDS))
+"""The level of this version, as it is announced."""
+REQUIRED = frozenset(_LEVEL_WORDS[:OLDEST_LEVEL])
+"""`OLDEST_LEVEL`, as a cluster map requires it. Older programs refuse to read such a map."""
+
 UPGRADE = "this cluster needs a newer version of sheepfs: upgrade this host"
-"""Why a program that lacks a required feature is refused."""
+"""What a program is told if its level is too low."""
+
+
+def level_of(words: Collection[str]) -> int:
+    """Return the protocol level that these words spell, up to the level of this version."""
+    return sum(word in words for word in _LEVEL_WORDS)
+
+
+def is_too_old(features: str) -> bool:
+    """Return whether a program that announces these words is below `OLDEST_LEVEL`."""
+    return level_of(features.split()) < OLDEST_LEVEL

@@ -19,19 +19,17 @@ from itertools import islice
 from zlib import crc32
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.features import SCALE
 
 PEERS = 8
-MOST_FOR_OLDER = 32
-"""Above so many nodes, it costs too much that clients ping all for the sake of older programs."""
 
 
 def is_full_mesh(cluster_map: ClusterMap, node: int = 0) -> bool:
     """Return whether a node, or a client (0), watches all nodes, even those that are down.
 
-    Older programs ask any node whether a holder is alive, and take its disk if it is unknown (I6).
+    While the map has level 0, other clients ask any node whether a holder is alive, and take its
+    disk if that node does not know it (I6).
     """
-    if not node and SCALE not in cluster_map.requires:
+    if not node and cluster_map.level == 0:
         return True
     return len(cluster_map.nodes) <= PEERS + 1
 

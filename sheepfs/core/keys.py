@@ -95,7 +95,7 @@ class Keys:
         return f"{self.places}{node}"
 
     def alive_plain(self, node: int) -> str:
-        """Leased key of a running node, with only the fields that 0.1.0 accepts.
+        """Leased key under which a daemon of 64228979 may repeat its record, without its level.
 
         It sorts before `alive_node`: every version takes a node's last record that it can read.
         """

@@ -17,15 +17,14 @@ from dataclasses import asdict, dataclass, field, fields, replace
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, ProtocolError
-from sheepfs.core.features import SCALE
 from sheepfs.core.map_delta import advance, digest_of, record_delta, snapshot
 
 HEAD = "map"
 LOG = "epochs/"
 """Keys are relative to the cluster's. This one lies outside a watch on the prefix `map`."""
 FORMAT = "3 (this cluster needs a newer version of sheepfs: upgrade this host)"
-MAX_WHOLE_ROWS = 2048
-"""About 40 KB. Not bytes, which a mere outage doubles: that must not shut older programs out."""
+MAX_WHOLE_ROWS = 512
+"""About 10 KB. A larger map is not written whole in each epoch."""
 NODE_ROWS = 8
 """A node takes the room of so many groups."""
 PART_BYTES = 384 << 10
@@ -133,14 +132,9 @@ def row_count(cluster_map: ClusterMap) -> int:
     return sum(map(len, cluster_map.pools.values())) + stripes + NODE_ROWS * len(cluster_map.nodes)
 
 
-def is_large(cluster_map: ClusterMap) -> bool:
-    """Return whether a map is too large to be written whole in each epoch."""
-    return row_count(cluster_map) > MAX_WHOLE_ROWS
-
-
 def is_logged(cluster_map: ClusterMap) -> bool:
-    """Return whether a map is stored as checkpoint and deltas: sooner, if that is allowed."""
-    return SCALE in cluster_map.requires and row_count(cluster_map) > MAX_WHOLE_ROWS // 4
+    """Return whether a map is stored as checkpoint and deltas."""
+    return cluster_map.level > 0 and row_count(cluster_map) > MAX_WHOLE_ROWS
 
 
 def plan_write(new: ClusterMap, value: bytes = b"", old: ClusterMap | None = None) -> MapWrite:

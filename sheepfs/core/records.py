@@ -57,7 +57,7 @@ class AliveRecord(Record):
     device_class: str = field(default="", metadata=LATER)
     """Empty, from an older version, counts as `ssd`."""
     features: str = field(default="", metadata=LATER)
-    """Names from sheepfs.core.features, separated by spaces."""
+    """The daemon's protocol level, as sheepfs.core.features spells it."""
 
 
 MAX_WEIGHT = 1e9
@@ -299,7 +299,7 @@ class HolderRecord(Record):
     resumes: bool = field(default=False, metadata=LATER)
     """Programs write to the VDI, and outlive the mount's process: its next one goes on."""
     features: str = field(default="", metadata=LATER)
-    """Those of the mount that a cluster may come to require."""
+    """The mount's protocol level, as sheepfs.core.features spells it."""
     shared: int = field(default=0, metadata=LATER)
     """The revision in which its last finished sharing began. Losing it only costs reclaim reads."""
     since: int = field(default=0, metadata=LATER)

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping, Sized
 from dataclasses import replace
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Split
-from sheepfs.core.features import SCALE
 from sheepfs.core.stripes import ColdPool, Stripe, copies_of_pack, doublings_of_pack
 
 MAX_GROUPS = 1 << 16
@@ -29,7 +28,7 @@ def can_split(cluster_map: ClusterMap, pool: int) -> bool:
     up = {n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN}
     groups = cluster_map.pools.get(pool, ())
     return (
-        SCALE in cluster_map.requires
+        cluster_map.level > 0
         and cluster_map.restore is None
         and 0 < 2 * len(groups) <= MAX_GROUPS
         and all(marked != pool for marked, _ in cluster_map.unwritten)

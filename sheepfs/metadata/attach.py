@@ -33,7 +33,7 @@ from sheepfs.core.errors import (
     UnreachableError,
     VdiNotFoundError,
 )
-from sheepfs.core.features import SCALE
+from sheepfs.core.features import FEATURES
 from sheepfs.core.geometry import copies_of, serial_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.metadata_export import least_layer_gap
@@ -310,7 +310,7 @@ class Attachment:
     def put_holder(self, client: str, draft: Draft) -> None:
         """Add the holder record, which outlives the lock, to a transaction."""
         resumes = bool(client) and self.purpose is Purpose.USE and self.journal.file >= 0
-        holder = HolderRecord(self.generation, self.owner, client, resumes, SCALE)
+        holder = HolderRecord(self.generation, self.owner, client, resumes, FEATURES)
         draft.put(self.catalog.keys.holder(self.vdi), holder)
 
 

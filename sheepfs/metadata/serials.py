@@ -9,14 +9,13 @@ import trio
 
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import UsageError
-from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import MAX_SERIAL, next_serial
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft, Records
 
 SWITCH_PATIENCE_S = 15.0
-"""A leader that has just started first waits for older mounts to connect."""
+"""A leader of 64228979 raises the map's level only on demand, and waits for mounts to connect."""
 SWITCH_POLL_S = 0.1
 
 
@@ -43,7 +42,7 @@ class Serials:
 
     async def _is_switched(self) -> bool:
         if not self._may_be_wide and (stored := await read_map(self._store, self._keys)):
-            self._may_be_wide = SCALE in stored.map.requires
+            self._may_be_wide = stored.map.level > 0
         return self._may_be_wide
 
     async def _ask_leader(self, copies: int) -> None:

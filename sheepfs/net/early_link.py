@@ -40,7 +40,7 @@ class _Backlog:
 
 
 class EarlyLink(Link):
-    """Until `establish`, it claims no feature of the node."""
+    """A link that queues its frames until `establish`."""
 
     def __init__(self, node: Node) -> None:
         self._backlog = _Backlog()

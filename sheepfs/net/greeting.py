@@ -30,6 +30,9 @@ from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Buffer, Header, Op
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, Network
 
+DAEMON_LEVEL = {"batches": True, "commits": True, "reads": True}
+"""How a daemon's greeting spells protocol level 1. Clients of 64228979 look for each key."""
+
 
 class Greeting(dict[str, Any]):
     """The JSON object of a HELLO frame."""
@@ -44,6 +47,11 @@ class Greeting(dict[str, Any]):
         if not isinstance(content, dict):
             raise ProtocolError("HELLO is not a JSON object")
         return cls(content)
+
+    @property
+    def is_of_older_daemon(self) -> bool:
+        """Whether the daemon's protocol level is too low to ask it for more than its status."""
+        return not all(map(self.get, DAEMON_LEVEL))
 
 
 async def connect(

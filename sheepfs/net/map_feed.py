@@ -15,11 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from sheepfs.core.clustermap import Node, NodeState
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import SheepError
-from sheepfs.core.features import SCALE
 from sheepfs.core.map_delta import digest_of, last_epoch
-from sheepfs.core.wire import FROM_LEADER, Buffer, Header, MapRequest, Op
+from sheepfs.core.wire import Buffer, Header, MapRequest, Op
 from sheepfs.net.link import Link, ignore_answer, next_request
 
 if TYPE_CHECKING:
@@ -51,10 +50,6 @@ class MapFeed:
             router.on_lost.append(lambda link: self._choose_sources())
             router.on_map.append(lambda old, new: self._choose_sources())
 
-    def greeting_for(self, node: Node) -> bool | str:
-        """Return `maps` of the greeting. An older daemon sends whole maps, or none."""
-        return not node.supports(SCALE) or (self._is_daemon and FROM_LEADER)
-
     def take(self, link: Link, payload: Buffer, epoch: int = 0) -> None:
         """Take a push, or the payload and epoch of STALE_EPOCH. An empty one only tells of news."""
         lines = bytes(payload)
@@ -73,14 +68,8 @@ class MapFeed:
 
     def hint(self, link: Link) -> None:
         """Tell a node that it lacks this router's map."""
-        current = self._router.map
-        node = current.nodes.get(link.node)
-        if node is None:
-            return
-        # The oldest daemons take the payload for the map, so it must be the real one.
-        payload = b"" if node.supports(SCALE) else current.encoded
-        fields = {"flags": MapRequest.HINT, "epoch": current.epoch}
-        link.request(Op.MAP, next_request(), ignore_answer, payload, **fields)
+        epoch = self._router.map.epoch
+        link.request(Op.MAP, next_request(), ignore_answer, flags=MapRequest.HINT, epoch=epoch)
 
     async def catch_up(self, link: Link) -> None:
         """Take a node's map if it is newer. Raises SheepError."""
@@ -143,7 +132,7 @@ class MapFeed:
         if node is None or link.lost or node.id not in router.watched:
             return False
         is_out = node.state is NodeState.DOWN or router.map.sickness(node.id)
-        return node.supports(SCALE) and not is_out
+        return not is_out
 
     def _subscribed(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         if header is not None:

@@ -68,7 +68,6 @@ async def list_piece(
         ]
     except MALFORMED as error:
         raise ProtocolError(f"node {link.node} sent a bad list: {error}") from error
-    # Older versions send everything each time, in any order.
     rows = sorted(row for row in rows if row.oid >= least)
     end = rows[-1].oid + 1 if len(rows) == PIECE else None
     return [row for row in rows if layer in (0, layer_of(row.oid))], end
@@ -116,7 +115,6 @@ async def learn_fences(
                 raise ProtocolError(
                     f"node {link.node} sent a bad list of fences: {error}"
                 ) from error
-            # Older versions send everything each time, in any order.
             piece = {vdi: token for vdi, token in told.items() if vdi >= least}
             learn(piece)
         least = max(piece) + 1 if len(piece) == FENCES_PIECE else None

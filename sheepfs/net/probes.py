@@ -10,7 +10,7 @@ from math import inf
 import trio
 
 from sheepfs.core import outliers
-from sheepfs.core.errors import SheepError, UnreachableError, UsageError
+from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import FLAG_DISK, FLAG_PACED, Op
 from sheepfs.net.link import Link, connect_node
@@ -45,9 +45,7 @@ async def probe_entry(address: str, cluster: str, network: Network = TCP) -> Non
     async with connect_node(address, cluster, timeout_s=ENTRY_TIMEOUT_S, network=network) as link:
         for size, flags, timeout_s, problem in steps:
             try:
-                # An older version refuses it, but only once all of it has arrived.
-                with suppress(UsageError):
-                    await link.call(Op.PROBE, bytes(size), flags=flags, timeout_s=timeout_s)
+                await link.call(Op.PROBE, bytes(size), flags=flags, timeout_s=timeout_s)
             except UnreachableError as error:
                 raise UnreachableError(str(error) if link.lost else problem) from error
 
@@ -111,7 +109,6 @@ class Probes:
     async def _exchange(self, link: Link, size: int, flags: int, notes_work: bool = False) -> float:
         self._pay()
         began = trio.current_time()
-        # An older version refuses it, but only once all of it has arrived.
         with suppress(SheepError):
             header, _ = await link.call(
                 Op.PROBE, bytes(size), flags=flags, timeout_s=PROBE_TIMEOUT_S

@@ -25,9 +25,9 @@ import trio
 
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
-from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
+from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.map_delta import advance
-from sheepfs.core.wire import Buffer, Op
+from sheepfs.core.wire import FROM_LEADER, Buffer, Op
 from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
 from sheepfs.net.epoch_checks import EpochChecks, take_mark
@@ -361,13 +361,14 @@ class Router:
                 self.map.cluster,
                 self.client,
                 timeout_s=CONNECT_TIMEOUT_S,
-                maps=self.feed.greeting_for(node),
+                maps=FROM_LEADER if self._skip_node else False,
                 network=self.network,
             )
         except SheepError as error:
             log.debug("node %d: %s", node.id, error)
             return False
-        if link.lost or (greeting["node"], greeting["incarnation"]) != (node.id, link.incarnation):
+        is_expected = (greeting["node"], greeting["incarnation"]) == (node.id, link.incarnation)
+        if link.lost or not is_expected or greeting.is_of_older_daemon:
             Link(connection, greeting).give_up()
             return False
         connection.on_resize = self._buffers.resized
@@ -441,9 +442,7 @@ class Router:
         answered_bytes = link.answered_bytes
         try:
             async with connect_node(node.address, self.map.cluster, network=self.network) as new:
-                # An older version refuses it, but only once all of it has arrived.
-                with suppress(UsageError):
-                    await new.call(Op.PROBE, bytes(probe_bytes))
+                await new.call(Op.PROBE, bytes(probe_bytes))
         except SheepError:
             return False
         is_same_run = (new.node, new.incarnation) == (link.node, link.incarnation)

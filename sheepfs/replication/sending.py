@@ -60,7 +60,6 @@ class Sender:
 
     Attributes:
         under_way: the writes in flight, in the order of the versions.
-        takes_batches: whether all linked nodes know WRITES; older versions do not.
         is_paused: writes are parked, from the next `forget_routes` on.
         makers: the nodes that have made an object, and refused nothing for lack of room since.
             Their word that they have room says nothing of inodes and descriptors.
@@ -87,8 +86,6 @@ class Sender:
         """What is gathered will be sent within `GATHER_S`."""
         self._timer_wanted = trio.Event()
         self._poller = poller.current()
-        self._takes_commits = False
-        self.forget_routes()
 
     def send(self, *writes: ObjectWrite) -> None:
         """Send writes to all members of their groups, or park them.
@@ -114,7 +111,7 @@ class Sender:
     @contextmanager
     def gathering(self) -> Iterator[None]:
         """Let the small uncached writes of the block share frames too. It must not await."""
-        self._gathers_all = self._takes_commits
+        self._gathers_all = True
         try:
             yield
         finally:
@@ -137,11 +134,8 @@ class Sender:
         """Send the gathered writes now, in one frame for each node."""
         gathered, self._gathered = self._gathered, {}
         self._gathered_bytes, self._is_awaited = 0, False
-        if gathered and self.takes_batches:
+        if gathered:
             self._send_batch(gathered)
-        else:
-            for write in gathered:
-                self._send_one(write)
 
     def send_flush(self, links: list[Link], layer: int, is_behind: bool) -> int:
         """Send a flush of a layer, and return its number.
@@ -149,7 +143,7 @@ class Sender:
         Args:
             is_behind: it covers unanswered writes too, and goes with those that are gathered.
         """
-        if is_behind and self._gathered and self._takes_commits:
+        if is_behind and self._gathered:
             gathered, self._gathered = self._gathered, {}
             self._gathered_bytes, self._is_awaited = 0, False
             links = links.copy()
@@ -288,15 +282,10 @@ class Sender:
                 checked = routes[state.group]
         return len(states)
 
-    def forget_routes(self, new: Link | None = None) -> None:
-        """Invalidate the cached links of all groups. `new`: only this link was added."""
+    def forget_routes(self) -> None:
+        """Invalidate the cached links of all groups."""
         self._routes.clear()
         self._shared_routes.clear()
-        if new and new.takes_batches and new.takes_commits and self._takes_commits:
-            return
-        links = self._router.links.values()
-        self.takes_batches = all(link.takes_batches for link in links)
-        self._takes_commits = all(link.takes_commits for link in links)
 
     def take_back(self, write: ObjectWrite) -> None:
         """Withdraw a write; replies to it are ignored from now on."""
@@ -314,9 +303,9 @@ class Sender:
             self._parked[write] = None
             self._retry.set()
 
-    def send_parked(self, new: Link | None = None) -> None:
-        """Resend the parked writes. `new`: see `forget_routes`."""
-        self.forget_routes(new)
+    def send_parked(self) -> None:
+        """Resend the parked writes."""
+        self.forget_routes()
         self._send_again(list(self._parked))
 
     def send_stale(self, new: ClusterMap) -> None:

@@ -319,7 +319,7 @@ class Unflushed:
         taken, layers = self.groups, self.layers
         groups, began_with = taken.copy(), router.map
         for write in behind:
-            if not (sender.takes_batches and write in sender.under_way):
+            if write not in sender.under_way:
                 return False
             state = write.state
             groups.add(state.group)

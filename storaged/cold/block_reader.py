@@ -10,12 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import starmap
-from weakref import WeakSet
 
 import trio
 from xxhash import xxh3_64_intdigest
 
-from sheepfs.core.errors import Status, UnreachableError
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
@@ -35,8 +34,6 @@ class BlockReader:
     def __init__(self, replica: Replica, own: ShardBlocks, reader: PackReader) -> None:
         self.waiting: dict[_Frame, float] = {}
         """Frames with unanswered rows, and when they are late; the oldest first."""
-        self.older: WeakSet[Link] = WeakSet()
-        """Links to daemons that do not know SHARD_BLOCKS."""
         self._gate = replica.gate
         self._peers = replica.local.peers
         self._requests = replica.requests
@@ -77,7 +74,7 @@ class BlockReader:
             link = None if node is None else self._peers.link(node)
         except UnreachableError:
             link = None
-        if link is None or link in self.older:
+        if link is None:
             frame.give_up()
         else:
             frame.link, frame.request = link, next_request()
@@ -109,8 +106,6 @@ class _Frame:
     def hear(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         """Take a peer's reply."""
         if header is None or header.status:
-            if header and header.status == Status.BAD_REQUEST:
-                self._reader.older.add(link)
             self.give_up()
             return
         self.take(header.version, header.prev, payload or b"")

@@ -24,12 +24,12 @@ from typing import NamedTuple
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
 from sheepfs.core.geometry import pg_of, pool_of
+from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.restore import HELD
 from sheepfs.core.splitting import ancestors, children, count_of_pack, stripe_of
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
 from sheepfs.turns import Turn
-from storaged.cold.census_scope import lists_all
 from storaged.cold.pack_format import copies_of_pack, pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_count import ShardCount, Shards
@@ -79,7 +79,7 @@ class Census:
         """
         cluster_map = self._gate.map
         before = set(self._catalog.packs_of_group(*group))
-        everywhere = lists_all(cluster_map, self._gate.node)
+        everywhere = is_full_mesh(cluster_map, self._gate.node)
         shards, silent = await self._list(cluster_map, group, before, everywhere)
         named = set(self._catalog.packs_of_group(*group))
         if not everywhere and _candidates(cluster_map, group, shards, named):

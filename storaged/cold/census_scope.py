@@ -3,15 +3,7 @@
 from __future__ import annotations
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.features import SCALE
-from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.splitting import Group, ancestors
-
-
-def lists_all(cluster_map: ClusterMap, me: int) -> bool:
-    """Return whether the cluster is small, or has older daemons, which report no strays."""
-    up = (node for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN)
-    return is_full_mesh(cluster_map, me) or not all(node.supports(SCALE) for node in up)
 
 
 def runs_of(cluster_map: ClusterMap, group: Group) -> frozenset[int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from sheepfs.core.errors import MALFORMED, NoSpaceError, ProtocolError, RetryableError, UsageError
+from sheepfs.core.errors import MALFORMED, NoSpaceError, ProtocolError, RetryableError
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, Stripe
 from sheepfs.core.wire import (
@@ -80,7 +80,7 @@ class ShardClient:
             )
 
     async def salvage(self, node: int, name: ShardName) -> bytes:
-        """Return a shard's unchecked file. CorruptError: an older version finds it damaged."""
+        """Return a shard's unchecked file."""
         if node == self._gate.node:
             return await self._own.salvage(name)
         return await self._read(node, name, FLAG_UNCHECKED)
@@ -114,12 +114,11 @@ class ShardClient:
 
     async def hint(self, node: int, pool: int, pg: int, **hint: object) -> None:
         """Have a node look at a stripe again; see `ShardServer.take_hint`."""
-        with suppress(UsageError):  # An older version looks at its next scrub.
-            if node == self._gate.node:
-                self._own.take_hint(pool, pg, hint)
-            else:
-                link = self._peers.link(node)
-                await link.call_json(Op.SHARD_HINT, hint, timeout_s=TIMEOUT_S, pool=pool, pg=pg)
+        if node == self._gate.node:
+            self._own.take_hint(pool, pg, hint)
+        else:
+            link = self._peers.link(node)
+            await link.call_json(Op.SHARD_HINT, hint, timeout_s=TIMEOUT_S, pool=pool, pg=pg)
 
     async def names(
         self, node: int, pool: int, pg: int, epoch: int, *, with_quarantine: bool = False
@@ -145,7 +144,6 @@ class ShardClient:
         if node == self._gate.node:
             names = await self._own.of_pack(pg, pack, epoch)
         else:
-            # An older version ignores the flag, and sends a page that begins with them.
             before = ShardName(pg, pack - 1, _LAST_SLOT)
             names = await self._page(node, pool_of_pack(pack), before, epoch, FLAG_ONE_PACK)
         return [name.slot for name in names if name.pack == pack]

@@ -33,14 +33,14 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.map_delta import changed_rows
 from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.stripes import ColdPool, Stripe
 from sheepfs.turns import Turn
-from storaged.cold.census_scope import lists_all
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
-from storaged.cold.shard_repair import ShardRepair, WithheldError
+from storaged.cold.shard_repair import ShardRepair
 from storaged.cold.shard_search import Place, up_nodes
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shard_watch import ShardWatch
@@ -89,8 +89,6 @@ class _State:
     verified: set[ShardName] = field(default_factory=set)
     """What the next attempt need not read again."""
     waits: str = ""
-    is_withheld: bool = False
-    """What it waits for is another node's upgrade."""
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def unsettle(self) -> None:
@@ -204,7 +202,7 @@ class ShardRecovery:
             "missing_shards": sum(count or 0 for *_, count in gaps),
             "gaps": gaps,
             "strays": strays,
-            "withheld": [g for g, each in self._states.items() if each.waits and each.is_withheld],
+            "withheld": [],  # A released key. No supported version withholds a shard.
             "recovery": self._progress.status(trio.current_time()),
         }
 
@@ -383,7 +381,7 @@ class ShardRecovery:
             except SheepError as error:
                 self._failed(f"stripe {group}", error)
                 if state.missing or (self._is_filling(stripe) and state.filled != stripe):
-                    state.waits, state.is_withheld = str(error), isinstance(error, WithheldError)
+                    state.waits = str(error)
                 return False
             state.verified.clear()
             if state.events == events:
@@ -440,7 +438,7 @@ class ShardRecovery:
     async def _report_strays(self, found: StripeListing, state: _State) -> None:
         """Tell the groups that may drop them; repeatedly, since their first members change."""
         cluster_map, me, pg = self._gate.map, self._gate.node, found.group[1]
-        if trio.current_time() < state.reported + OFFER_AFTER_S or lists_all(cluster_map, me):
+        if trio.current_time() < state.reported + OFFER_AFTER_S or is_full_mesh(cluster_map, me):
             return
         state.reported = trio.current_time()
         firsts = {n for of in cluster_map.pools.values() if pg < len(of) for n in of[pg].sync[:1]}

@@ -31,10 +31,6 @@ from storaged.replica.replica import Replica
 log = logging.getLogger(__name__)
 
 
-class WithheldError(RetryableError):
-    """A repair needs the good pages of a damaged shard, which an older version does not give."""
-
-
 class ShardRepair:
     """Of one node. All async methods raise SheepError if they cannot be done now.
 
@@ -136,8 +132,6 @@ class ShardRepair:
     ) -> None:
         if found.silent:
             raise RetryableError(f"node {min(found.silent)} does not answer")
-        if found.withheld:
-            raise WithheldError(f"node {min(found.withheld)} has a damaged shard: upgrade it")
         here = Place(name.slot, self._gate.node)
         if decoder:
             data = await trio.to_thread.run_sync(decoder.file, name.slot)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
+from sheepfs.core.errors import DiskError, ObjectNotFoundError, SheepError
 from sheepfs.core.stripes import Stripe
 from sheepfs.tasks import for_each
 from storaged.cold.isal import fastest_coder
@@ -44,7 +44,6 @@ class Salvage:
     Attributes:
         files: unchecked.
         silent: nodes that may have more.
-        withheld: nodes of an older version, which give nothing of a damaged shard.
     """
 
     pg: int
@@ -52,7 +51,6 @@ class Salvage:
     places: set[Place] = field(default_factory=set)
     files: dict[Place, bytes] = field(default_factory=dict)
     silent: set[int] = field(default_factory=set)
-    withheld: set[int] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -116,8 +114,6 @@ class ShardSearch:
             found.files[place] = await self._client.salvage(place.node, name)
         except ObjectNotFoundError:
             found.places.discard(place)
-        except CorruptError:
-            found.withheld.add(place.node)
         except SheepError as error:
             self._no_answer(found, place.node, error)
 

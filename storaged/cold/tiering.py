@@ -23,6 +23,7 @@ import trio
 
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import DiskError, SheepError, ShortageError
+from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
@@ -30,7 +31,7 @@ from sheepfs.tasks import sleep_about
 from storaged.cold.adoption import Adoption
 from storaged.cold.block_reader import BlockReader
 from storaged.cold.census import Census, Group
-from storaged.cold.census_scope import lists_all, runs_of
+from storaged.cold.census_scope import runs_of
 from storaged.cold.group_pass import PRESSED_AFTER_S, GroupPass
 from storaged.cold.pack_reader import PackReader
 from storaged.cold.packer import Packer
@@ -251,7 +252,7 @@ class Tiering:
         nodes = cluster_map.nodes.values()
         runs = frozenset(node.incarnation for node in nodes if node.state is not NodeState.DOWN)
         former, self._groups = self._groups, {}
-        count, everywhere = self.census.count, lists_all(cluster_map, gate.node)
+        count, everywhere = self.census.count, is_full_mesh(cluster_map, gate.node)
         count.counted.intersection_update(former)
         has_changed = (runs, len(nodes)) != (self._runs, self._size)
         started, self._runs, self._size = runs - self._runs, runs, len(nodes)

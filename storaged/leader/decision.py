@@ -38,7 +38,6 @@ from typing import Any
 
 from sheepfs.core import group_counts
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness, endpoint
-from sheepfs.core.features import SCALE
 from sheepfs.core.placement import candidate, plan_now
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
@@ -120,7 +119,7 @@ def _new_pools(ruled: ClusterMap, view: View, inputs: Inputs, plans: Plans) -> d
     pools = {}
     for copies in {*inputs.pools_wanted} - ruled.pools.keys() if view.live else ():
         count = inputs.pg_count
-        if SCALE in ruled.requires:
+        if ruled.level > 0:
             count = group_counts.wanted(ruled, inputs.groups, copies, count)
         if groups := new_groups(copies, count, view, plans):
             pools[copies] = groups

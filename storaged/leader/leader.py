@@ -18,12 +18,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
+from sheepfs.core.features import OLDEST_LEVEL, REQUIRED, is_too_old
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
@@ -48,7 +50,6 @@ from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
 from storaged.leader.readmission import Probe, Readmission
 from storaged.leader.relief import Relief
-from storaged.leader.requirements import Requirements, able
 from storaged.leader.view import Inputs
 from storaged.membership.membership import ALIVE_TTL_S, Announcer, refuse_older_map
 from storaged.replica.joining import JoinedGroup
@@ -87,7 +88,6 @@ class Leader:
         served: the map that this daemon uses; an etcd with an older one was rolled back.
         wall: seconds since 1970, read once; stamps `down_since`.
         rooms: how full nodes are, as far as known.
-        older_hosts: as `Server.older_hosts`.
         sample: as `Deputy.sample`.
         probe: what a run must pass to enter the map.
     """
@@ -108,7 +108,6 @@ class Leader:
         served: Callable[[], ClusterMap] = lambda: ClusterMap(0, ""),
         wall: Callable[[], float] = wall_clock,
         rooms: Callable[[], Mapping[int, Room]] = dict,
-        older_hosts: Callable[[], list[str] | None] = list,
         sample: Callable[[], Collection[int] | None] = lambda: None,
         probe: Probe | None = None,
     ) -> None:
@@ -123,7 +122,6 @@ class Leader:
         self._leads_since = 0.0
         self._served, self._wall, self._rooms = served, wall, rooms
         self._readmission = Readmission(announcer.node, probe, self._decide_soon)
-        self._requirements = Requirements(store, keys, older_hosts)
         self._counters = CounterWatch(store, keys)
         self._relief = Relief()
         self._complaints = Complaints()
@@ -175,7 +173,7 @@ class Leader:
             return []
         lasting = self._complaints.lasting(self._seen.map, self._seen.patience.slow_s)
         lasting += self._counters.warnings(self._seen)
-        return lasting + self._readmission.complaints + self._requirements.complaints
+        return lasting + self._readmission.complaints
 
     def counters_used(self) -> dict[str, float]:
         """Return the used share of each counter; only the leader knows."""
@@ -280,7 +278,7 @@ class Leader:
         is_late = trio.current_time() >= self._leads_since + self._peer_wait_s()
         if awaited(seen.map, seen.alive, is_late=is_late):
             return None
-        alive = able(seen.map, seen.alive)
+        alive = {n: record for n, record in seen.alive.items() if not is_too_old(record.features)}
         if trio.current_time() < self._grace_until:
             alive = {**as_in_map(seen.map), **alive}
         me = self._announcer.record
@@ -300,7 +298,7 @@ class Leader:
     async def _decide(self, seen: EtcdState) -> None:
         self._publish(seen.map)
         alive = await self._nodes_to_judge(seen)
-        if alive is None or await self._require(seen):
+        if alive is None or await self._raise_level(seen):
             return
         empty, self._empty = self._empty, None
         inputs = await self._inputs(seen, alive, empty)
@@ -350,12 +348,13 @@ class Leader:
             groups=seen.groups,
         )
 
-    async def _require(self, seen: EtcdState) -> bool:
-        """Shut older programs out if that is due, in an epoch of its own; return whether it was."""
+    async def _raise_level(self, seen: EtcdState) -> bool:
+        """Make an earlier release's map refuse older programs; return whether that was due."""
         # An accepted loss is used up by the next map, so a decision must come first.
-        following = None if seen.accepted_revision else await self._requirements.next_map(seen)
-        if following is None:
+        if seen.map.level >= OLDEST_LEVEL or seen.accepted_revision:
             return False
+        log.info("versions of sheepfs before 64228979 are refused from now on")
+        following = replace(seen.map, requires=seen.map.requires | REQUIRED).with_changes()
         if await self._commit(seen, following, None):
             self._publish(following)
         self._wake.set()

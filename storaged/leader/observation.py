@@ -15,6 +15,7 @@ from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
+from sheepfs.core.features import REQUIRED
 from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
@@ -115,7 +116,7 @@ async def look(
         complain("cannot read operator settings: %s", error)
     stored = await _map(store, keys, there)
     return EtcdState(
-        map=stored.map if stored else ClusterMap(0, known.map.cluster),
+        map=stored.map if stored else ClusterMap(0, known.map.cluster, requires=REQUIRED),
         stored=stored,
         mirror=known.mirror,
         alive=alive,

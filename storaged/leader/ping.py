@@ -11,7 +11,6 @@ from sheepfs.core.errors import (
     ProtocolError,
     SheepError,
     UnreachableError,
-    UsageError,
     WrongClusterError,
 )
 from sheepfs.core.wire import Op
@@ -84,9 +83,7 @@ async def ping_by_link(
 
 
 async def _echo(link: Link) -> None:
-    # An older version refuses it, but only once all of it has arrived.
-    with suppress(UsageError):
-        await link.call(Op.PROBE, bytes(ECHO_BYTES), timeout_s=_GIVE_UP_S)
+    await link.call(Op.PROBE, bytes(ECHO_BYTES), timeout_s=_GIVE_UP_S)
 
 
 async def _echo_once(link: Link) -> None:

@@ -4,8 +4,6 @@ Always holds:
 - A group has a mark (sheepfs.core.unwritten) only if no write was acknowledged since it got it.
 - A group that has enough members for writes gets one only when all of them have restarted. It ends
   when a member asks for that, before the first write. So a single failure costs no extra epoch.
-- There are no standbys while a daemon runs that would ignore marks. A mark then stays only to tell
-  a successor that it is one, until such a daemon is a `sync` member.
 """
 
 from __future__ import annotations
@@ -14,8 +12,7 @@ from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from sheepfs.core.clustermap import ClusterMap, Node, PlacementGroup
-from sheepfs.core.features import STANDBY
+from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.unwritten import Marks, Unwritten
 
 Group = tuple[int, int]
@@ -30,10 +27,6 @@ class Runs(NamedTuple):
     aside: AbstractSet[int]
     """Sick ones, which are up only for single copies."""
 
-    def respect_marks(self, nodes: Mapping[int, Node]) -> bool:
-        """Return whether all know of marks."""
-        return all(nodes[n].supports(STANDBY) for n in self.live if n in nodes)
-
 
 def successors(
     current: ClusterMap, runs: Runs, late: Collection[int], given_up: Collection[Group]
@@ -44,8 +37,6 @@ def successors(
         late: nodes that have been down for the whole peer wait.
         given_up: groups for whose members an operator does not want to wait.
     """
-    if not runs.respect_marks(current.nodes):
-        return {}
     found, gone, usable = {}, set(late) - runs.live, runs.live - runs.aside
     for (pool, pg), mark in current.unwritten.items():
         if (pool, pg) in given_up or gone.issuperset(current.pools[pool][pg].sync):
@@ -91,17 +82,7 @@ def next_marks(
                 is_needed = bool(mark.nodes) and not following.writable(pool, pg)
             if is_needed:
                 marks[pool, pg] = mark
-    return marks if runs.respect_marks(following.nodes) else _takeovers(marks, following)
-
-
-def _takeovers(marks: Marks, following: ClusterMap) -> Marks:
-    """Keep what a successor needs in order to peer and to learn the fences that it missed (I6)."""
-    return {
-        (pool, pg): mark._replace(standby=(), unflushed=())
-        for (pool, pg), mark in marks.items()
-        if mark.taken_over
-        and all(following.nodes[n].supports(STANDBY) for n in following.pools[pool][pg].sync)
-    }
+    return marks
 
 
 def _after_restarts(mark: Unwritten, runs: Runs) -> Unwritten:

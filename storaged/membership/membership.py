@@ -19,16 +19,15 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError, WrongClusterError
-from sheepfs.core.features import CLASSES, FEATURES
+from sheepfs.core.features import FEATURES
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
+from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.core.map_delta import record_delta
 from sheepfs.core.records import AliveRecord, ClusterConfig, NodeRecord, NodeWish
 from sheepfs.metadata.history import WentBackError
@@ -185,8 +184,6 @@ class Announcer:
         self._cluster = cluster
         self._config = keys.config
         self._key = keys.alive_node(node)
-        self._plain_key = keys.alive_plain(node)
-        self._is_among_older = False
         self._ended = [keys.ended_run(node, run) for run in ended]
         self._zone = zone
         self._device_class = device_class
@@ -207,22 +204,11 @@ class Announcer:
     @property
     def record(self) -> AliveRecord:
         """What is announced."""
-        return replace(self._plain_record, device_class=self._device_class, features=FEATURES)
-
-    @property
-    def _plain_record(self) -> AliveRecord:
-        return AliveRecord(self.node, self.incarnation, self.address, self._zone, self._weight)
-
-    def follow(self, cluster_map: ClusterMap) -> None:
-        """Announce a plain record too while a node may run 0.1.0, which refuses later fields.
-
-        Such a node has no features in the map, and as the leader it drops those of all others.
-        """
-        nodes = () if cluster_map.requires else cluster_map.nodes.values()
-        is_among_older = not all(node.supports(CLASSES) for node in nodes)
-        if is_among_older != self._is_among_older:
-            self._is_among_older = is_among_older
-            self._again.set()
+        return AliveRecord(
+            *(self.node, self.incarnation, self.address, self._zone, self._weight),
+            device_class=self._device_class,
+            features=FEATURES,
+        )
 
     def change_weight(self, weight: float) -> None:
         """Announce another weight."""
@@ -284,11 +270,8 @@ class Announcer:
                 puts = [Put(self._key, self.record.encode(), lease)]
                 # In the same transaction: without these keys, this would look like a crash.
                 puts += [Put(key, b"", lease) for key in self._ended]
-                plain: Put | Delete = Delete(self._plain_key)
-                if self._is_among_older:
-                    plain = Put(self._plain_key, self._plain_record.encode(), lease)
                 conditions = [Unchanged(self._key, await self.claim())] if self.claim else []
-                if await self._store.commit(Transaction(conditions, [*puts, plain])) is None:
+                if await self._store.commit(Transaction(conditions, puts)) is None:
                     continue
             except LeaseGoneError:
                 # The keeper finds out by itself within a third of the lease.

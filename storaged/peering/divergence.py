@@ -29,7 +29,6 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
-from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
 from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.wire import Header, Op
@@ -371,7 +370,7 @@ class Divergence:
     async def _nodes_to_ask(self, leader: int) -> list[int]:
         """Let the leader, which polls all nodes, narrow them down: or each would dial all."""
         known, me = self._gate.map, self._gate.node
-        can_tell = leader != me and leader in known.nodes and known.nodes[leader].supports(SCALE)
+        can_tell = leader != me and leader in known.nodes
         if is_full_mesh(known, me) or not can_tell:
             return list(known.nodes)
         link = self._replica.peers.link(leader)

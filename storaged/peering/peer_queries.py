@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
 
-from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, Status, UsageError
+from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, Status
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
@@ -49,12 +49,12 @@ class PeerQueries:
         replica.resyncer.last_copy.before_pull = LateWitnesses(replica, notes).before_pull
 
     async def holdings(self, node: int, group: Group) -> Holdings:
-        """Return what a node has of a group; nothing if its version cannot tell."""
+        """Return what a node has of a group."""
         link = self._replica.peers.link(node)
         offers: dict[int, Offer] = {}
         packs: set[int] = set()
         least = 0
-        with _parsing(link), suppress(UsageError):
+        with _parsing(link):
             while True:
                 served, serves, rows = await self._ask(link, group, prev=least, flags=FLAG_PACKS)
                 for oid, version, suspect, *named in rows:
@@ -63,17 +63,15 @@ class PeerQueries:
                 if len(rows) < PIECE:
                     return Holdings(Served.parse(served), bool(serves), offers, frozenset(packs))
                 least = int(rows[-1][0]) + 1
-        return Holdings(Served(), node in self._gate.map.pools[group[0]][group[1]].sync, {})
 
     async def overview(self, link: Link) -> Overview:
-        """Return a node's overview; an empty one if its version does not peer."""
-        with _parsing(link), suppress(UsageError):
+        """Return a node's overview."""
+        with _parsing(link):
             peering, baselines = await self._ask(link, (0, 0))
             return Overview(
                 {(pool, pg) for pool, pg in peering},
                 {(pool, pg): [int(n) for n in nodes] for pool, pg, nodes in baselines},
             )
-        return Overview(set(), {})
 
     async def baseline(self, link: Link, group: Group, node: int) -> Baseline:
         """Return the baseline that a peer keeps for a node."""

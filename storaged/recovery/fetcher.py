@@ -72,7 +72,7 @@ class Fetcher:
             size = self._replica.pacer.piece_bytes(self._replica.priority.work)
             header = await self._ask_in_turn(transfer, offset, size)
             versions.add((header.version, header.span))
-            # An older version sends all the rest, and names no end.
+            # A reply that names no later offset has all the rest.
             offset = header.offset if header.offset > offset else OBJECT_SIZE
         return header, len(versions) == 1
 

@@ -33,7 +33,6 @@ from sheepfs.core.errors import (
     SheepError,
     ShortageError,
     UnreachableError,
-    UsageError,
 )
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
 from sheepfs.monitoring.logs import fields
@@ -253,12 +252,11 @@ class Recovery:
         pool, pg, _ = join.group
         if all(gate.map.nodes[n].state != NodeState.DRAINING for n in gate.sync_members(pool, pg)):
             return
-        with suppress(UsageError):  # An older version reports none.
-            for entry in await entries_of(self._replica.peers.source(pool, pg)):
-                if entry == (OUTDATED, WHOLE_GROUP, pool, pg):
-                    record.overflowed(OUTDATED, (pool, pg))
-                elif (entry.what, entry.pool, entry.pg) == (OUTDATED, pool, pg):
-                    record.outdated(entry.id)
+        for entry in await entries_of(self._replica.peers.source(pool, pg)):
+            if entry == (OUTDATED, WHOLE_GROUP, pool, pg):
+                record.overflowed(OUTDATED, (pool, pg))
+            elif (entry.what, entry.pool, entry.pg) == (OUTDATED, pool, pg):
+                record.outdated(entry.id)
 
     def _stays_out(self, join: Join) -> bool:
         """Return whether the map calls this node full, and a group takes writes without it."""

@@ -100,7 +100,7 @@ class SegmentSharing:
     async def share(self, oid: int, patch: Patch, layout: AskLayout) -> None:
         """Let a held object that a patch made whole share the blocks that its original does.
 
-        If that fails, as with a peer of an earlier release, it only takes more space.
+        If that fails, it only takes more space.
         """
         try:
             if (theirs := await _if_any(oid, layout)) is None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import inf
 
@@ -326,8 +325,7 @@ class DamageKeeper:
             if node == self._gate.node:
                 self._hear(entry)
             else:
-                with suppress(UsageError):  # An older version finds it by scrubbing.
-                    await tell(self._replica.peers.link(node), [entry])
+                await tell(self._replica.peers.link(node), [entry])
 
     def _hear(self, entry: Entry) -> None:
         what, oid, pool, pg = entry

@@ -17,7 +17,6 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UnreachableError
-from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import copies_of, pool_of
 from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
 from sheepfs.net.link import Link
@@ -90,9 +89,8 @@ class Delivery:
 
         async def serve(node: int) -> None:
             own = [each for each in encoded if node in holders[each[0].layer]]
-            most = ORDERS_AT_ONCE if before.nodes[node].supports(SCALE) else 1
             try:
-                for batch in _batches(own, most):
+                for batch in _batches(own):
                     answers = await self._tell(node, batch)
                     for (order, _), counts in zip(batch, answers, strict=True):
                         outcome.removed += counts.removed
@@ -114,8 +112,8 @@ class Delivery:
         link = self._router.link(node)
         if link is None:
             raise UnreachableError("it cannot be reached")
-        if len(batch) == 1:
-            return [await tell(link, batch[0][0])]
+        if batch[0][0].below:
+            return [await _sweep(link, batch[0][0])]
         body = b"".join(encoded for _, encoded in batch)
         _, answer = await link.call(Op.RECLAIM_MANY, body, timeout_s=CALL_TIMEOUT_S)
         try:
@@ -137,13 +135,13 @@ def _holders(cluster_map: ClusterMap, objects: bytes | None, everybody: set[int]
     return nodes
 
 
-def _batches(orders: list[_Encoded], most: int) -> Iterator[list[_Encoded]]:
+def _batches(orders: list[_Encoded]) -> Iterator[list[_Encoded]]:
     batch: list[_Encoded] = []
     size_bytes = 0
     for order, encoded in orders:
         # A batch cannot express a sweep.
         cost_bytes = BATCH_BYTES if order.below else len(encoded)
-        if batch and (len(batch) == most or size_bytes + cost_bytes > BATCH_BYTES):
+        if batch and (len(batch) == ORDERS_AT_ONCE or size_bytes + cost_bytes > BATCH_BYTES):
             yield batch
             batch, size_bytes = [], 0
         batch.append((order, encoded))
@@ -158,23 +156,16 @@ def _was_copied(pool: int, before: ClusterMap, after: ClusterMap) -> bool:
     return any(group.joining for group in groups) or groups != after.pools.get(pool, ())
 
 
-async def tell(link: Link, order: Order) -> RemovalCounts:
-    """Have a node carry out an order. Raises SheepError: perhaps it has not."""
+async def _sweep(link: Link, order: Order) -> RemovalCounts:
+    """Have a node carry out an order with `below`. Raises SheepError: perhaps it has not."""
     body = b"".join(RANGE.pack(*live) for live in order.live)
     flags = FLAG_KEEP_MAPS if order.keep_maps else 0
-    part = {"offset": order.start, "span": order.end - order.start}
-    if order.below:
-        op, part["prev"] = Op.SWEEP, order.below
-    elif order.is_whole:
-        op, part = Op.RECLAIM, {}
-    else:
-        # A separate operation: an older version would ignore the range and reclaim the whole layer.
-        op = Op.RECLAIM_PART
+    part = {"offset": order.start, "span": order.end - order.start, "prev": order.below}
     _, answer = await link.call(
-        op, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
+        Op.SWEEP, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
     )
     try:
         told = json.loads(answer)
         return RemovalCounts(int(told["removed"]), int(told["left"]))
     except MALFORMED as error:
-        raise ProtocolError(f"node {link.node} sent a bad RECLAIM reply: {answer!r}") from error
+        raise ProtocolError(f"node {link.node} sent a bad SWEEP reply: {answer!r}") from error

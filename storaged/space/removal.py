@@ -59,6 +59,7 @@ class Removal:
         RECLAIM_PART: only those with the `span` indexes from `offset` on.
         SWEEP: only those of them below the version `prev`, which go to quarantine.
         RECLAIM_MANY: like RECLAIM_PART, for several layers.
+        Only a leader of 64228979 still sends RECLAIM and RECLAIM_PART.
         """
         if header.op == Op.RECLAIM_MANY:
             self._replica.requests.answer(client, header, self._handle_all, decode_orders(payload))
@@ -89,7 +90,7 @@ class Removal:
     async def remove_all(self, orders: Sequence[Order]) -> list[RemovalCounts]:
         """Carry out several orders with one flush."""
         if self._replica.gate.map.restore:
-            raise RetryableError(HELD)  # An older leader does not know of it.
+            raise RetryableError(HELD)
         async with self._one_at_a_time:
             turn = Turn()
             removed = [await self._remove_dead(order, turn) for order in orders]

@@ -14,7 +14,6 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
-from sheepfs.core.features import SCALE
 from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
 from sheepfs.core.map_log import is_logged
 from storaged.store.base_directory import Directory
@@ -40,7 +39,7 @@ class MapSaver:
 
         Raises ShortageError, DiskError.
         """
-        if SCALE in cluster_map.requires:
+        if cluster_map.level > 0:
             self._directory.allow_wide_ids()
         deltas = deltas_since(cluster_map, self._base)
         with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.

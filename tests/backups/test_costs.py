@@ -120,7 +120,7 @@ async def test_scattered_blocks_are_read_together(tmp_path, monkeypatch) -> None
         await site.write(VM, 100 * BLOCK, b"".join(blocks))
         node = site.node
         reads = BatchedReads(node.replica, lambda: node.server.traffic.read, node.cluster.nursery)
-        node.server.handlers[Op.READS], site.mount.router.link(1).takes_reads = reads.handle, True
+        node.server.handlers[Op.READS] = reads.handle
         lengths, fetch = [], ObjectReader.fetch
         monkeypatch.setattr(ObjectReader, "fetch", counted)
         assert (await sending.run(site.client, repository, VM)).data == 101 * BLOCK

@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fakes.waiting import DEADLINE_S, wait_until
+from sheepfs.core.features import FEATURES
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Header, Op, encode
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
@@ -106,7 +107,7 @@ class Stranger:
     async def greet(self) -> int:
         """Connect and greet; gives the session."""
         stream = await self.connect()
-        hello = json.dumps({"protocol": VERSION, "cluster": CLUSTER}).encode()
+        hello = json.dumps({"protocol": VERSION, "features": FEATURES, "cluster": CLUSTER}).encode()
         await stream.send_all(encode(0, Op.HELLO, 1, hello) + hello)
         answer = await stream.receive_some()
         assert answer[4] == Op.HELLO | REPLY

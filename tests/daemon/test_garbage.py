@@ -23,6 +23,7 @@ from fakes.garbage import Garbage
 from sheepctl.setup.token import Token
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import ProtocolError, UsageError
+from sheepfs.core.features import FEATURES
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.wire import VERSION, Buffer, Header, Op, encode
 from sheepfs.identity.authority import Authority, new_id
@@ -40,7 +41,7 @@ COUNT_TLS = COUNT // 10
 """Each takes up to 20 ms of a processor."""
 CLUSTER = "c" * 32
 HELLO = {
-    **{"protocol": VERSION, "cluster": CLUSTER, "client": "me", "maps": True},
+    **{"protocol": VERSION, "features": FEATURES, "cluster": CLUSTER, "client": "me", "maps": True},
     "keys": {"payloads": "00" * 16},
 }
 ALLOWED_GROWTH_BYTES = 8 << 20

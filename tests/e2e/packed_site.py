@@ -18,11 +18,11 @@ from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.stored_copies import object_space
 from fakes.drive import Drive
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.keys import Keys
 from sheepfs.core.stripes import Code
 from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.stored_map import read_map
 
 MIB = 1 << 20
 WAIT_S = 180.0
@@ -81,7 +81,7 @@ class PackedSite(Mounted):
         async def read():
             identity = self.cluster.identity if self.cluster.secure else None
             async with Etcd(self.cluster.etcd_address, identity=identity) as store:
-                return ClusterMap.decode((await store.get(Keys("default").map)).value)
+                return (await read_map(store, Keys("default"))).map
 
         return [stripe for pool in trio.run(read).cold.values() for stripe in pool.stripes]
 

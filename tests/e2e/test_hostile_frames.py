@@ -11,6 +11,7 @@ from random import Random
 
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import in_soak
+from sheepfs.core.features import FEATURES
 from sheepfs.core.wire import HEADER_SIZE, MAX_FRAME, VERSION, Op, encode
 
 pytestmark = in_soak
@@ -25,7 +26,9 @@ def resident_kib(pid: int) -> int:
 
 
 def greeting(cluster: str, client: str = "stranger") -> bytes:
-    body = json.dumps({"cluster": cluster, "protocol": VERSION, "client": client}).encode()
+    body = json.dumps(
+        {"cluster": cluster, "protocol": VERSION, "features": FEATURES, "client": client}
+    ).encode()
     return encode(0, Op.HELLO, 1, body) + body
 
 

@@ -18,6 +18,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.wire import Op
 from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.net.link import connect_node
 from storaged.cold.pack_format import encode_shard, pool_of_pack
 from storaged.cold.shards import ShardName
@@ -36,8 +37,8 @@ class Zoned(QuickCluster):
     def map(self):
         async def read():
             async with Etcd(self.etcd_address) as store:
-                found = await store.get(KEYS.map)
-            return ClusterMap.decode(found.value) if found else ClusterMap(0, "")
+                found = await read_map(store, KEYS)
+            return found.map if found else ClusterMap(0, "")
 
         return trio.run(read)
 

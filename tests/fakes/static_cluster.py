@@ -20,11 +20,13 @@ from fakes.store_probe import Probe
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAX_SERIAL
-from sheepfs.core.wire import Op
+from sheepfs.core.map_delta import record_delta
+from sheepfs.core.wire import MapRequest, Op
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store
+from storaged.map_serving import answer_map_request
 from storaged.membership.hearsay import Hearsay
 from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import JoinedGroup
@@ -113,6 +115,7 @@ class StaticNode:
                 self.replica = Replica(local, nursery, Credulous())
                 self.recovery = Recovery(self.replica, self._tell_joined)
                 handlers = {op: self.replica.handle for op in self.replica.handlers}
+                handlers[Op.MAP] = self._answer_map
                 self.server = Server(
                     self.cluster.uuid,
                     {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},
@@ -130,6 +133,12 @@ class StaticNode:
                 nursery.start_soon(self.recovery.run)
                 nursery.start_soon(self.server.serve, listener)
                 task_status.started()
+
+    def _answer_map(self, client, header, payload) -> None:
+        if header.flags == MapRequest.HINT:
+            client.reply(header)
+        else:
+            answer_map_request(client, header, self.replica.gate.map)
 
     def take(self, cluster_map: ClusterMap) -> None:
         """See a new map."""
@@ -230,7 +239,9 @@ class StaticCluster:
             )
             for n in self.nodes.values()
         }
-        self.map = ClusterMap(epoch, self.uuid, nodes, pools)
+        former, self.map = self.map, ClusterMap(epoch, self.uuid, nodes, pools)
+        if former.epoch:
+            record_delta(former, self.map)
         for node in self.nodes.values():
             if node.scope is not None:
                 node.take(self.map)

@@ -55,21 +55,11 @@ def test_an_accepted_loss_prefers_a_standby_and_otherwise_ends_their_claim():
     assert not step(resumed(), running(4, run=2), accepted=accepted).unwritten
 
 
-def test_an_older_daemon_or_leader_ends_all_marks():
+def test_marks_that_an_older_leader_copied_do_not_count():
     current = resumed()
     assert current.unwritten
-    after = step(current, alive(2, run=2), late={1})
-    assert (after.pools[3][0].sync, after.unwritten) == ((1,), {})
     copied = current.encoded.replace(b'"epoch":%d' % current.epoch, b'"epoch":99')
     assert not ClusterMap.decode(copied).unwritten
-
-
-def test_an_older_daemon_does_not_hide_a_takeover_from_the_successor():
-    taken = step(resumed(), running(2, run=2), late={1})
-    records = running(2, run=2) | alive(3, run=2)
-    after = step(taken, records)
-    assert (after.mark(3, 0).taken_over, after.mark(3, 0).nodes) == (taken.epoch, ())
-    assert not step(after, records, joined=reports(after, records)).unwritten
 
 
 @pytest.mark.parametrize("weight", [1.0, 0.0])

@@ -125,20 +125,6 @@ async def test_a_daemon_tells_which_runs_of_its_node_lost_nothing_for_as_long_as
         assert await fake_etcd.list(KEYS.ended) == ([], ANY)
 
 
-async def test_a_plain_record_is_announced_only_among_older_daemons(fake_etcd, autojump_clock):
-    me = announcer(fake_etcd)
-    async with trio.open_nursery() as nursery:
-        await nursery.start(me.run)
-        for features in ("", me.record.features, ""):
-            other = Node(2, NodeState.ACTIVE, "a:1", 7, "z", 1.0, features=features, features_of=7)
-            me.follow(ClusterMap(1, CLUSTER, {2: other}))
-            await trio.sleep(1)
-            assert bool(await fake_etcd.get(KEYS.alive_plain(1))) == (not features)
-            assert await alive_record(fake_etcd, 1) == me.record
-        await me.withdraw()
-        assert await fake_etcd.list(KEYS.alive) == ([], ANY)
-
-
 async def test_each_run_is_another_incarnation(
     fake_etcd: FakeEtcd, autojump_clock: trio.testing.MockClock
 ) -> None:

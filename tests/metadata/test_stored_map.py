@@ -44,7 +44,7 @@ class Metered(FakeEtcd):
 
 @pytest.fixture
 def tiny(monkeypatch):
-    limits = {"MAX_WHOLE_ROWS": 80, "PART_BYTES": 150, "MAX_DELTA_BYTES": 950}
+    limits = {"MAX_WHOLE_ROWS": 20, "PART_BYTES": 150, "MAX_DELTA_BYTES": 950}
     for name, value in limits.items():
         monkeypatch.setattr(map_log, name, value)
 

@@ -7,9 +7,11 @@ After a release, add it to `RELEASES`, and:
 import subprocess
 from pathlib import Path
 
-RELEASES = {"65b9b00": "0.1.0", "b71d4b1": "0.2.0", "31ff734b": "0.2.0"}
-"""Commit -> the version that it reports; oldest first."""
+RELEASES = {"65b9b00": "0.1.0", "b71d4b1": "0.2.0", "31ff734b": "0.2.0", "64228979": "0.3"}
+"""Commit -> how the version that it reports begins; oldest first."""
 FIRST, *_, LATEST = RELEASES
+STOP_ALL = ["31ff734b", "b71d4b1", FIRST]
+"""The releases from which all daemons must stop for an upgrade."""
 
 
 def unpack(release, directory):

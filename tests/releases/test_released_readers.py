@@ -1,4 +1,4 @@
-"""The real decoders of every release accept what this version writes to etcd (I17)."""
+"""Each release that may run beside this version decodes what it writes to etcd (I17)."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ import trio
 
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS
-from releases import FIRST, RELEASES, unpack
+from releases import RELEASES, STOP_ALL, unpack
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.record_format import Record
 from storaged.leader.decision import decide
@@ -23,25 +23,10 @@ pytestmark = slow
 
 
 ROOT = Path(__file__).parents[2]
-REFUSED_BY_FIRST = {
-    # Only an operator's use of a later feature sets these; docs/upgrade.md names them.
-    *("NodeWish.maintenance_s", "NodeWish.maintenance_of", "NodeWish.device_class"),
-    *("Patience.slow_s", "RecoveryRecord.peer_wait_s", "VdiRecord.iops", "VdiRecord.bandwidth"),
-    *("SnapshotRecord.locked_since", "SnapshotRecord.locked_until"),
-    *("SnapshotRecord.lock_final_from", "NameRecord.former"),
-    # It takes a lock that it cannot read for that of another mount, which is right.
-    "LockRecord.purpose",
-    # After 2^39 writes of one attach. It would reuse their versions, so it must not take the disk.
-    "VdiRecord.reserved_generation",
-    # It gets these records without them: see the test of a starting daemon.
-    *("NodeRecord.host", "NodeRecord.directory", "NodeRecord.mount_point"),
-    *("AliveRecord.device_class", "AliveRecord.features"),
-}
-"""0.1.0 refuses unknown fields. Put a new fact under a new key instead of adding to this."""
 SAMPLES = {"int": 1 << 20, "float": 7.5, "str": "x", "bool": True, "dict[str, str]": {"a": "1"}}
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=[each for each in RELEASES if each not in STOP_ALL])
 def release(request):
     return request.param
 
@@ -81,15 +66,15 @@ def samples():
                 yield f"{name}.{each.name}", name, more.encode()
 
 
-def test_no_field_is_refused(release, decode):
+def test_no_field_is_refused(decode):
     errors = decode(samples())
     assert len(errors) > 30
     refused = {label: error for label, error in errors.items() if error}
-    assert refused.keys() == (REFUSED_BY_FIRST if release == FIRST else set()), refused
+    assert not refused
 
 
 async def test_a_daemon_that_starts_among_older_ones_is_understood(
-    release, decode, fake_etcd, tmp_path, autojump_clock
+    decode, fake_etcd, tmp_path, autojump_clock
 ):
     cluster = (await ensure_config(fake_etcd, KEYS)).cluster
     node = await register(fake_etcd, KEYS, "uuid", None)
@@ -97,7 +82,6 @@ async def test_a_daemon_that_starts_among_older_ones_is_understood(
     nodes = {n: Node(n, state, "old:7000", 1, "z", 1.0) for n, state in enumerate(NodeState, 2)}
     older = ClusterMap(1, cluster, nodes, {3: (PlacementGroup(1, (2,), (3,), (4,), 1),)})
     me = Announcer(fake_etcd, KEYS, cluster, node, "new:7000", "z", 1.0, device_class="hdd")
-    me.follow(older)
     with trio.move_on_after(1):
         await me.run()
     led = decide(older, {node: me.record}, set(), [3], 1, [], 0.0, classes={"hot": "hdd"})
@@ -107,8 +91,4 @@ async def test_a_daemon_that_starts_among_older_ones_is_understood(
     for prefix, name in kinds.items():
         rows += [(kv.key, name, kv.value) for kv in (await fake_etcd.list(prefix))[0]]
     errors = decode(rows)
-    # A leader takes the last announcement of a node that it can read.
-    read = [key for key, error in errors.items() if key.startswith(KEYS.alive) and not error]
-    assert read[-1] == (KEYS.alive_plain(node) if release == FIRST else KEYS.alive_node(node))
-    del errors[KEYS.alive_node(node)]
     assert set(errors.values()) == {""}, errors

@@ -39,6 +39,11 @@ def polled(test):
     return run
 
 
+def serve_batches(node):
+    reads = BatchedReads(node.replica, lambda: node.server.traffic.read, node.cluster.nursery)
+    node.server.handlers[Op.READS] = reads.handle
+
+
 class Host:
     """A holder of eight blocks of `A`, with holes behind them."""
 
@@ -84,10 +89,7 @@ class Host:
 async def holding(path, **view):
     async with static_cluster(path) as (cluster, _):
         for node in cluster.nodes.values():
-            meter = partial(getattr, node.server.traffic, "read")
-            node.server.handlers[Op.READS] = BatchedReads(
-                node.replica, meter, cluster.nursery
-            ).handle
+            serve_batches(node)
             node.server.offer["view"].update(view)
         mount = StaticMount(cluster, StaticRecord(4 * OBJECT_SIZE))
         await mount.start()
@@ -227,6 +229,7 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
         cluster.publish(others)
         await host.mount.write(0, B)
         await host.node.start()
+        serve_batches(host.node)
         cluster.publish(others, [host.link.node])
         router, number = host.mount.router, host.link.node
         await wait_until(lambda: number in router.links and number in router.map.group(OID).sync)

@@ -128,7 +128,7 @@ def _world_of(seed: int, size: Size) -> World:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
     if size.peers:
-        world.knobs[heartbeat, "PEERS"] = world.knobs[heartbeat, "MOST_FOR_OLDER"] = size.peers
+        world.knobs[heartbeat, "PEERS"] = size.peers
         world.knobs[router, "IDLE_S"] = 2.0
         world.knobs |= {(map_log, "MAX_WHOLE_ROWS"): 8, (map_log, "PART_BYTES"): 250}
     if seed % 3 == 2 and not size.converts:
@@ -221,8 +221,6 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
     """Have a cluster with so many volumes; after the block all that was written is there."""
     async with world.running():
         await world.wait_nodes()
-        while len(world.nodes) > heartbeat.MOST_FOR_OLDER and not world.map().requires:
-            await trio.sleep(0.1)
         await world.age()
         shelf = Shelf(await _make_volumes(world, count), weights)
         yield shelf

@@ -9,9 +9,8 @@ import trio
 from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.birth import Birth
-from sheepfs.core.counters import COUNTERS, WIDEN_AT
+from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import UnreachableError, UsageError
-from sheepfs.core.features import SCALE
 from sheepfs.core.geometry import BLOCK_SIZE, MAX_LAYER, MAX_SERIAL, OBJECT_SIZE, capacity_of
 from sheepfs.metadata.attach import Attachment
 from sheepfs.volume import generations
@@ -99,22 +98,6 @@ async def test_growth_replaces_the_small_layer_of_a_failed_snapshot_and_waits_fo
             patch.setattr(Attachment, "add_next", fail_once)
             await put(volume, 20 * TIB)
         assert (capacity_of(volume.record.layer), volume.record.next) == (128 * TIB, 0)
-
-
-@told()
-async def test_wide_ids_wait_for_older_mounts_and_health_says_so_early(world, cold):
-    complaints = cold.at(world.leader()).leader.lasting_complaints
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cold.at(world.leader()).leader._requirements, "_older_hosts", lambda: ["h9"])
-        world.set_counter("layer", WIDEN_AT)
-        await cold.until("it warns", lambda: "layer ids" in "".join(complaints()))
-        assert "h9" in complaints()[0]
-        world.set_counter("layer", MAX_SERIAL)
-        with pytest.raises(UsageError, match="older versions"):
-            await cold.create("new.raw")
-        assert SCALE not in world.map().requires
-    await cold.create("new.raw")
-    assert not complaints()
 
 
 def test_counters_warn_and_then_refuse(monkeypatch):

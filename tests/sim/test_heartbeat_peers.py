@@ -69,7 +69,6 @@ def tell(story, size, zones=3):
     async def main(world, *_):
         async with world.running():
             await world.wait_nodes()
-            await until(lambda: world.map().requires)
             async with mounted(world, "mount") as cluster:
                 await cluster.catalog.vdis.create("v.raw", OBJECTS * 4 * MIB, 3)
                 volume = await cluster.open((await cluster.lookup("v.raw")).id)

@@ -80,16 +80,6 @@ async def test_a_batch_takes_a_frame_and_a_thread_for_each_node_and_no_task(worl
 
 
 @told()
-async def test_an_older_daemon_is_asked_for_a_batch_only_once(world, cold):
-    await cold.pack()
-    del handlers(cold, 0)[Op.SHARD_BLOCKS]
-    for frames in 2, 1:
-        counts, served = await read_all(cold)
-        assert (served, counts[Op.SHARD_BLOCKS], counts["tasks"]) == (BLOCKS, frames, BLOCKS // 2)
-    assert not cold.at(cold.in_slot(2)).tiering.reader.degraded
-
-
-@told()
 async def test_a_silent_node_costs_one_wait_and_two_lose_nothing(world, cold):
     await cold.pack()
     with pytest.MonkeyPatch.context() as patch:

@@ -292,21 +292,6 @@ async def test_a_dead_node_is_needed_if_another_lacks_shards(world, cold):
         await until_health(cold, lambda said: "1 packs of cold data are lost" in said)
 
 
-@told(nodes=4)
-async def test_a_move_waits_for_an_older_daemon_that_withholds_good_pages(world, cold):
-    shards = await packed_and_paused(cold)
-    shards.rot(0, 1)
-    shards.rot(1, 2)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ShardServer, "salvage", ShardServer.read)
-        cold.set_recovery()
-        await nodes.drain(await session_of(cold), [cold.slots[0].node])
-        await until_health(cold, lambda said: "upgrade it" in said)
-        await trio.sleep(5)
-        assert not cold.slots[0].is_filled
-    await shards.until_whole()
-
-
 @pytest.mark.parametrize("is_moving", [False, True])
 def test_an_upgrade_does_not_wait_for_a_repair_that_waits_for_it(is_moving):
     async def story(world, cold):

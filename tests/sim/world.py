@@ -475,9 +475,6 @@ class World:
         if self.narrow_serials is not None:
             self.set_counter("layer", MAX_SERIAL - self.narrow_serials)
             self.set_counter("vdi", (1 << 31) - 3)
-            with trio.fail_after(DEADLINE_S):
-                while not self.map().requires:
-                    await trio.sleep(POLL_S)
 
     async def check_replicas(self, named: Collection[int]) -> None:
         """End all nodes; all members have the same of what maps name. Raises AssertionError.

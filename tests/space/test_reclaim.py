@@ -11,7 +11,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import data_object, index_of, make_layer, map_object
 from sheepfs.core.wire import Op
 from storaged.space import live
-from storaged.space.delivery import tell
+from storaged.space.delivery import Delivery
 from storaged.space.live import Family, Indexes, orders
 from storaged.space.removal import Removal, RemovalCounts, decode_orders, encode_order
 
@@ -33,14 +33,12 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
         assert link is not None
         for oid in (map_object(LAYER, 0), *(data_object(LAYER, index) for index in range(COUNT))):
             node.probe.write(oid, 0, b"x", 1, create=True)
-        node.server.handlers[Op.RECLAIM] = Removal(node.replica).handle
-        if len(told) > 1:
-            with pytest.raises(UsageError):  # By a former version; it must not remove the rest.
-                await tell(link, told[0])
-        node.server.handlers[Op.RECLAIM_PART] = node.server.handlers[Op.RECLAIM]
-        outcomes = [await tell(link, order) for order in told]
+        removal = Removal(node.replica)
+        node.server.handlers[Op.RECLAIM_MANY] = removal.handle
+        tell = Delivery(router, removal, node=0).tell_all
+        outcomes = [await tell(order) for order in told]
         assert sum(outcome.removed for outcome in outcomes) == COUNT - len(IN_USE)
-        assert [await tell(link, order) for order in told] == [RemovalCounts(0, 0)] * len(told)
+        assert [await tell(order) for order in told] == [RemovalCounts(0, 0)] * len(told)
         data, (maps,) = node.store.of_layer(LAYER)
         assert {index_of(oid) for oid in data} == IN_USE
         assert maps == map_object(LAYER, 0)

@@ -17,7 +17,7 @@ from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord
 from sheepfs.core.features import FEATURES
 from sheepfs.core.geometry import data_object
-from sheepfs.core.records import LayerRecord
+from sheepfs.core.records import AliveRecord, LayerRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.pack_usage import ObjectUse
 from storaged.cold import group_pass
@@ -78,8 +78,8 @@ def test_a_pool_that_cannot_be_is_refused(sheepctl, code, line, told):
 
 
 def test_an_older_daemon_prevents_a_pool(sheepctl):
-    sheepctl.put(KEYS.map, map_of(3, features="").encoded)
-    assert "'packs'" in sheepctl.bad(1, "cold create archive --yes")
+    sheepctl.put(KEYS.alive_node(1), AliveRecord(1, 1, "h1:1", "z1", 9.0).encode())
+    assert "older than" in sheepctl.bad(1, "cold create archive --yes")
 
 
 def test_the_first_pool_and_a_weak_one_need_consent(sheepctl, monkeypatch):

@@ -50,8 +50,8 @@ def test_a_rack_is_set_for_a_whole_host_and_shown(sheepctl):
     assert told == {"nodes": [{"node": 1, "rack": "r1"}, {"node": 7, "rack": "r1"}]}
     assert "node 7 is in no rack" in sheepctl.good("node rack 1 auto").out
     assert "letters, digits" in sheepctl.bad(2, "node rack 1 a=b")
-    put_map(sheepctl, features="")
-    assert "must support" in sheepctl.bad(1, "node rack 1 r1")
+    sheepctl.put(KEYS.alive_node(1), AliveRecord(1, 1, "h1:1", "z1", 9.0).encode())
+    assert "older than" in sheepctl.bad(1, "node rack 1 r1")
 
 
 @pytest.mark.parametrize(

@@ -28,17 +28,14 @@ async def frozen(path):
             yield cluster, mount, data_object(mount.held.map.get(1), 1)
 
 
-@pytest.mark.parametrize("has_old_node", [False, True])
-async def test_copies_share_a_frame_if_all_nodes_know_how(tmp_path, monkeypatch, has_old_node):
+async def test_copies_share_a_frame(tmp_path, monkeypatch):
     async with frozen(tmp_path) as (_, mount, _):
-        mount.router.links[2].takes_commits = not has_old_node
-        mount.held.replicator.sender.forget_routes()
         rows, prepare = [], sending.prepare_writes
         monkeypatch.setattr(
             sending, "prepare_writes", lambda *frame: rows.append(len(frame[1])) or prepare(*frame)
         )
         codes = burst(mount, [0, AT, 0], [B, B, C])
-        assert (codes, rows) == ([None] * 3, [] if has_old_node else [2])
+        assert (codes, rows) == ([None] * 3, [2])
         await wait_until(lambda: codes == [0] * 3)
         mount = await restart(mount)
         assert [await mount.read(at, 2 * BLOCK) for at in (0, AT)] == [C + A, B + A]

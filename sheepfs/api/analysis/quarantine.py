@@ -30,16 +30,15 @@ class QuarantinedCopy(NamedTuple):
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     """Return a node's quarantine; nothing if its version cannot tell. Raises SheepError."""
     found: list[QuarantinedCopy] = []
-    with suppress(UsageError):
-        while rows := await link.call_json(
-            Op.QUARANTINE,
-            {"after": found[-1].name if found else "", "overruled": True},
-            timeout_s=CALL_TIMEOUT_S,
-        ):
-            try:
-                found += [QuarantinedCopy(link.node, *row) for row in rows]
-            except MALFORMED as error:
-                raise ProtocolError(f"node {link.node} sent a bad list: {error}") from error
+    while rows := await link.call_json(
+        Op.QUARANTINE,
+        {"after": found[-1].name if found else "", "overruled": True},
+        timeout_s=CALL_TIMEOUT_S,
+    ):
+        try:
+            found += [QuarantinedCopy(link.node, *row) for row in rows]
+        except MALFORMED as error:
+            raise ProtocolError(f"node {link.node} sent a bad list: {error}") from error
     return found
 
 

@@ -13,7 +13,6 @@ import trio
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.heartbeat import MOST_FOR_OLDER
 from sheepfs.core.records import RecoveryRecord
 from sim.machine import HOST
 from sim.network import SimClock
@@ -58,11 +57,8 @@ class LargeWorld(World):
         async with self.running():
             self.nursery.start_soon(self.etcd.run)
             self._progress("start")
-            # The leader's poll tells it that no older program is left.
             with patch.object(rooms, "ASK_EVERY_S", 2.0), trio.fail_after(DEADLINE_S):
                 await self.wait_nodes()
-                while len(self.nodes) > MOST_FOR_OLDER and not self.map().requires:
-                    await trio.sleep(0.5)
             await self._as_client(_create)
             await self._settle()
             await trio.sleep_until(STARTED_S)
