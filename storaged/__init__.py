@@ -2,7 +2,7 @@
 
 from sheepfs.aliases import redirect
 
-_HEADERS, _NAMES = "storaged.old_format.headers", "storaged.old_format.names"
+_HEADERS, _NAMES = "storaged.legacy.headers", "storaged.legacy.names"
 
 redirect(
     {
@@ -12,13 +12,14 @@ redirect(
         "storaged.scrub.mapreading:PAGES_AT_ONCE": "sheepfs.core.stored_map",
         "storaged.store.directory:KEPT_RUNS": "storaged.store.base_directory",
         "storaged.store.format:MAGIC,HEADER_SIZE,META_OFFSET,META_SIZE,Header": _HEADERS,
-        "storaged.store.format:encode_meta,decode_header,decode_meta": _HEADERS,
-        "storaged.store.index:stopped_cleanly": "storaged.old_format.index",
+        "storaged.store.format:encode_meta,decode_header,decode_meta,SourcesLostError": _HEADERS,
+        "storaged.store.index:stopped_cleanly": "storaged.legacy.index",
         "storaged.store.index:RUNNING,CHANGES": _NAMES,
         "storaged.store.objects:Usage,PutAside": "storaged.store.base_store",
         "storaged.store.reader:Checked": "storaged.store.entry",
         "storaged.store.removed:is_removed": _NAMES,
-        "storaged.store.startup:object_files,quarantine_path,remove_leftovers": _NAMES,
+        "storaged.store.startup:object_files,quarantine_path": _NAMES,
+        "storaged.store.startup:remove_leftovers": "storaged.engine.directory",
         "storaged.store.startup:quarantined": "storaged.store.base_store",
     }
 )

@@ -1,6 +1,7 @@
 """One storage daemon, from start to clean stop.
 
-Start: open the data directory, learn the cluster from etcd, listen, announce, follow the map.
+Start: learn the cluster from etcd, open the data directory (converting it if it has an old format),
+listen, announce, follow the map.
 Clean stop: withdraw (the leader votes this node out, so nobody waits for it), flush, close.
 A disk error ends the daemon at once and uncleanly: its peers have the data (I5).
 A full disk never does (I14). If it fails a sync, the node starts anew, as after a crash.
@@ -11,7 +12,7 @@ from __future__ import annotations
 import logging
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -34,10 +35,13 @@ from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Network
+from sheepfs.service import notify
 from sheepfs.tasks import first_error, sleep_about
+from storaged.engine.directory import OldFormatError
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store
 from storaged.leader.ping import ping
+from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored, seen_by
 from storaged.membership.etcd_witness import saved_memory
@@ -59,9 +63,8 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
-from storaged.replica.pacing import Work
 from storaged.store.base_directory import Directory
-from storaged.store.disk import Disk
+from storaged.store.disk import Disk, FileDisk
 from storaged.store.reserve import SpaceGuard
 from storaged.store.saved_map import saved_map
 from storaged.wiring import Services
@@ -73,6 +76,9 @@ LONGEST_RESTART_S = 30.0
 START_RETRY_S = 1.0
 CAPACITY_EVERY_S = 60.0
 ROOM_EVERY_S = 5.0
+PROGRESS_EVERY_S = 10.0
+EXTEND_START_US = 600_000_000
+"""What each report of progress asks systemd for, in case a unit limits the time to start."""
 SAME_ROOM = 0.02
 """Hysteresis: usage must drop this far below a limit before the disk has room again."""
 GIB = 1 << 30
@@ -161,15 +167,39 @@ class Daemon:
         complaint = Complaint()
         while not self._is_stopping:
             try:
-                return open_store(path, config.cluster, config.pg_count, disk=disk)
+                with suppress(OldFormatError):
+                    return open_store(path, config.cluster, config.pg_count, disk=disk)
+                await self._convert(disk or FileDisk(path))
             except NoSpaceError as error:
                 if is_new:
                     raise
                 if complaint.due():
                     log.error("waiting for room to start; free a few MiB of other files: %s", error)
-            with trio.move_on_after(ROOM_EVERY_S):
-                await self._stop.wait()
+                _report_start(f"waiting for room to start: {error}")
+                with trio.move_on_after(ROOM_EVERY_S):
+                    await self._stop.wait()
         return None
+
+    async def _convert(self, disk: Disk) -> None:
+        """Convert an old directory, until that is done or the daemon is told to stop.
+
+        The steps block the event loop, which serves nobody yet. So its watchdog notices a disk
+        that hangs (I12).
+        """
+        log.info("the data directory has an old format: this node joins when it is converted")
+        _report_start("listing the object files to convert")
+        activity, report_at = "", 0.0
+        with closing(convert(disk)) as steps:
+            for progress in steps:
+                if progress.activity != activity or trio.current_time() >= report_at:
+                    activity, report_at = progress.activity, trio.current_time() + PROGRESS_EVERY_S
+                    log.info("%s", progress)
+                    _report_start(str(progress))
+                await trio.lowlevel.checkpoint()
+                if self._is_stopping:
+                    log.info("stopped: the next start goes on with the conversion")
+                    return
+        log.info("all object files are converted", extra=fields(event="converted"))
 
     async def _run_once(self, ready: Callable[[str], None]) -> None:
         options = self._options
@@ -268,7 +298,7 @@ class Daemon:
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
-            parts.replica.local.engine.start(nursery, parts.replica.pacer.steps(Work.MOVE))
+            parts.replica.local.engine.start(nursery)
             nursery.start_soon(parts.epochs.run)
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)
@@ -348,6 +378,11 @@ class Daemon:
         log.warning("leaving: this node was removed from the cluster")
         self._is_removed = True
         self._stop.set()
+
+
+def _report_start(status: str) -> None:
+    """Tell systemd why the start takes long."""
+    notify(f"STATUS={status}\nEXTEND_TIMEOUT_USEC={EXTEND_START_US}")
 
 
 def _capacity(objects: SegmentObjects) -> float:

@@ -36,7 +36,6 @@ from storaged.cold.shard_count import ShardCount, Shards
 from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
-from storaged.store.packed import UNKNOWN_PACK
 
 TIMEOUT_S = 30.0
 AT_ONCE = 2_000
@@ -89,7 +88,7 @@ class Census:
         is_counted = False
         if not silent:
             with suppress(RetryableError):  # Freeing space must not wait for it.
-                await self.count.take(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
+                await self.count.take(cluster_map, group, before & named, shards)
                 is_counted = True
         candidates = _candidates(cluster_map, group, shards, named)
         # The youngest first: they need not wait for other groups.
@@ -210,11 +209,9 @@ class Census:
         if not packs:
             return Answer(stamp, frozenset())
         named = set[int]().union(*(self._catalog.packs_of_group(*child) for child in groups))
-        if any(gate.node in (*each.members, *each.away) for each in groups.values()):
-            if UNKNOWN_PACK in named:
-                raise RetryableError(f"node {gate.node} has an object whose header is damaged")
-            if not named.issuperset(packs):
-                await replica.durability.flush()
+        is_member = any(gate.node in (*each.members, *each.away) for each in groups.values())
+        if is_member and not named.issuperset(packs):
+            await replica.durability.flush()
         # After the catalog: objects move from there to here.
         named |= await replica.local.engine.kept_packs(
             lambda oid: (pool_of(oid), pg_of(oid, count)) == group

@@ -35,7 +35,6 @@ from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
-from storaged.store.packed import UNKNOWN_PACK
 
 STRIPES_AT_ONCE = 32
 SAMPLE = 4
@@ -182,7 +181,7 @@ class PackUsage:
         if not gate.is_known or gate.map.epoch < epoch or pool not in gate.map.cold:
             raise RetryableError(f"node {gate.node} has another map")
         in_catalog = (
-            pool_of_pack(pack) == pool and pack != UNKNOWN_PACK
+            pool_of_pack(pack) == pool
             for copies, groups in gate.map.pools.items()
             for pg in range(len(groups))
             for pack in catalog.packs_of_group(copies, pg)

@@ -15,18 +15,24 @@ from contextlib import contextmanager, suppress
 
 from xxhash import xxh3_64_digest
 
-from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, ShortageError
+from sheepfs.core.errors import (
+    CorruptError,
+    DiskError,
+    NoSpaceError,
+    SheepError,
+    ShortageError,
+    UsageError,
+)
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
-from storaged.conversion.beginning import create_beside
-from storaged.conversion.old_directory import OldDirectory
-from storaged.old_format import names
+from storaged.segments.keys import HIDDEN_NAMES
+from storaged.segments.rows import Stat
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
 from storaged.segments.tasks import Inline
 from storaged.segments.tree import LostNodeError
-from storaged.store import superblock
+from storaged.store import superblock, token_log
 from storaged.store.base_directory import Directory
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, FileDisk
@@ -38,50 +44,57 @@ TRIPLE = struct.Struct("<QQQ")
 Triple = tuple[int, int, int]
 
 
+class OldFormatError(UsageError):
+    """The directory has to be converted before it can be opened."""
+
+    def __init__(self) -> None:
+        super().__init__("the data directory has an old format, which a daemon's start converts")
+
+
 class SegmentDirectory(Directory):
     """`direct` appends to the log without a thread, where that is possible."""
 
     segments: SegmentStore
     direct: DirectWriter | None = None
-    old: OldDirectory | None = None
-    """Its object files, until all are converted."""
-    is_store_new = False
 
     def _load(self, made: bool) -> None:
         disk = self.disk
-        names.remove_leftovers(disk)
+        if self.superblock.is_converting or not (made or self.superblock.has_segments):
+            raise OldFormatError
+        remove_leftovers(disk)
         reserve = self.space.reserve_bytes // BLOCK_SIZE
         sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
-        if not (made or self.superblock.has_segments):
-            create_beside(disk, sizes, self.space)  # First: a refusal is to change nothing.
         if made:
             self._tokens.create()
             superblock.write(disk, self.superblock)
+            create(disk, sizes)
+            self._record(has_segments=True)
         else:
             superblock.repair(disk, self.superblock)
             self._tokens.load()
         self.ended = self.superblock.ended
-        if not self.superblock.has_segments:
-            if made:
-                create(disk, sizes)
-            self._record(has_segments=True, is_converting=not made, ended=())
-            self.is_store_new = True
-        if self.superblock.is_converting:
-            self.old = OldDirectory(disk, self.superblock.cluster, self.superblock.log)
-            if self.is_store_new and not self.old.was_clean:
-                self.ended = ()  # With object files, only the index of a clean stop makes it true.
         self.direct = _direct_writer(disk)
         with reading_the_store(self.health):
             self.segments = SegmentStore(
                 disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time,
                 on_loss=self._note_loss, check_index=_INDEX in self.superblock.lost,
             )  # fmt: skip
+            self._refuse_hidden_records()
         if _INDEX in self.superblock.lost:
             self._record(lost=tuple(part for part in self.superblock.lost if part != _INDEX))
         self._keep_unflushed()
         self.was_clean = made or bool(self.ended)
         if self.superblock.ended:
             self._record(ended=())
+
+    def _refuse_hidden_records(self) -> None:
+        """Raise OldFormatError for what 64228979 could leave behind a finished conversion."""
+        replies: list[list[Stat] | SheepError] = []
+        self.segments.list(HIDDEN_NAMES, 1, replies.append)
+        if isinstance(replies[0], SheepError):
+            raise replies[0]
+        if replies[0]:
+            raise OldFormatError
 
     def _note_loss(self, part: str, reason: str) -> None:
         log.error("%s: the objects that may be hit are compared with their peers", reason)
@@ -123,13 +136,6 @@ class SegmentDirectory(Directory):
             raise self.health.refuse(error, superblock.NAME) from error
         self._write_packed(SUSPECTS, left)
 
-    def end_conversion(self) -> None:
-        """Record that no object file is left. Blocks. Raises NoSpaceError, DiskError."""
-        try:
-            self._record(is_converting=False, log=0)
-        except OSError as error:
-            raise self.health.refuse(error, superblock.NAME) from error
-
     def _stop_cleanly(self) -> None:
         self.segments.stop()
         try:
@@ -146,6 +152,13 @@ class SegmentDirectory(Directory):
             # A start reads little of the index: it would pass, and the node fail again.
             with suppress(OSError):
                 self._record(lost=tuple(sorted({*self.superblock.lost, _INDEX})))
+
+
+def remove_leftovers(disk: Disk) -> None:
+    """Remove the temporary files of a crash (OSError)."""
+    for name in disk.listdir("tmp"):
+        if (path := f"tmp/{name}") not in (token_log.SECOND, superblock.SECOND):
+            disk.unlink(path)
 
 
 def packed_triples(rows: Iterable[Triple]) -> bytearray:

@@ -12,7 +12,7 @@ import trio
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.saved_catalog import SavedCatalog
-from storaged.segments.keys import FAMILY, HIDDEN, KEY, RECORD, SHELF
+from storaged.segments.keys import FAMILY, KEY, RECORD
 from storaged.segments.record import HEAD
 
 _MASK_BYTES = BLOCKS_PER_OBJECT // 8
@@ -45,7 +45,7 @@ class Mirror:
         for key, value in puts.items():
             kind, _, shelf, oid = KEY.unpack(key)
             if kind != RECORD or shelf:
-                if kind == FAMILY and 0 < shelf < HIDDEN // SHELF:
+                if kind == FAMILY and shelf:
                     self.quarantined += 1 if value else -1
             elif value:
                 # What `stat_of` tells, without the cost of a `Record`.

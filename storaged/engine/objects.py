@@ -6,7 +6,7 @@ Always holds: only a loss leaves suspects. Each object is whole, at the version 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -55,10 +55,6 @@ class SegmentObjects:
     `pg_count`: the groups of each pool until `set_counts`; later ones are its multiples.
     """
 
-    unready: Container[int] = ()
-    """Names whose records mean nothing yet (storaged.conversion); false if there are none.
-    Whoever goes past this class to `segments` leaves them alone, also as parents and holders."""
-
     def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
         self.directory = directory
         self.health = directory.health
@@ -79,7 +75,7 @@ class SegmentObjects:
         if directory.superblock.lost:
             suspects.mark(directory)
         self.suspects = self._catalog.troubled  # `mark` replaces it.
-        """All objects to be resolved with peers, those with a corrupt header included."""
+        """All objects to be resolved with peers."""
         self._change = self.segments.now.change
         self.segments.kin.on_bequest = self._note_bequest
 
@@ -126,38 +122,33 @@ class SegmentObjects:
 
     def comparable(self, oid: int) -> StoredObject:
         """Like `good`, but also for a suspect."""
-        entry = self.get(oid)
-        return entry if entry and oid not in self.unready else self.good(oid)
+        return self.get(oid) or self.good(oid)
 
     def stored(self, oid: int) -> Table:
         """Like `table`, but also for a suspect."""
         self.comparable(oid)
         return self.segments.now.table(oid)
 
-    def outline(self, oid: int) -> Table:
-        """Like `table`, for a caller that needs no addresses."""
-        return self.table(oid)
-
     async def relatives(self, oid: int, sought: Sought) -> Found:
         """Return the records that store some blocks of an object."""
-        return await ask(self.segments.kin.find, oid, sought, self.unready)
+        return await ask(self.segments.kin.find, oid, sought)
 
     def sums(self, oid: int) -> bytes:
-        return _ALL.pack(*self.outline(oid).checksums)
+        return _ALL.pack(*self.table(oid).checksums)
 
     def extents(self, oid: int) -> bytes:
-        return bitmap(compress(range(BLOCKS_PER_OBJECT), self.outline(oid).checksums))
+        return bitmap(compress(range(BLOCKS_PER_OBJECT), self.table(oid).checksums))
 
     def layout(self, oid: int) -> Sources:
-        return layout_of(self.outline(oid), self._table_if_good)
+        return layout_of(self.table(oid), self._table_if_good)
 
     def _table_if_good(self, oid: int) -> Table | None:
-        is_good = self.has(oid) and oid not in self.unready and oid not in self.suspects
+        is_good = self.has(oid) and oid not in self.suspects
         return self.table(oid) if is_good else None
 
     def origins(self, oid: int) -> Sequence[int]:
         """Return each block's layer or pack, if `layout` has no room for them all."""
-        return () if oid in self.unready else origins_of(self.table(oid))
+        return origins_of(self.table(oid))
 
     def _note_bequest(self, name: int) -> None:
         if name < SHELF and (entry := self._catalog.get(name)):
@@ -211,14 +202,6 @@ class SegmentObjects:
         """Return the groups that were written to since the last call."""
         written, self.mirror.written = self.mirror.written, set()
         return self._catalog.groups_in(written)
-
-    def status(self) -> dict[str, object]:
-        """Return further fields for STATUS."""
-        return {}
-
-    def own_work(self) -> int:
-        """Return how many requests' worth of work it has had that its peers do not have."""
-        return 0
 
     def check_room(self, need_bytes: int, floor: int) -> None:
         """Raise NoSpaceError unless objects may grow so much: see `SpaceGuard.check`."""

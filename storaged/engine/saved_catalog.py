@@ -14,7 +14,7 @@ import trio
 
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import pg_of, pool_of
-from storaged.segments.keys import HIDDEN, RECORD, SHELF, name_in
+from storaged.segments.keys import RECORD, SHELF, name_in
 from storaged.segments.listing import stat_of
 from storaged.segments.record import Record
 from storaged.segments.store import SegmentStore
@@ -93,9 +93,9 @@ class SavedCatalog:
 def _summarize(pg_count: int, keys: list[bytes], values: list[bytes]) -> bytes:
     ids, records, pairs, quarantined = [], [], [], 0
     for key, value in zip(keys, values, strict=True):
-        if key[0] != RECORD or (oid := name_in(key)) >= HIDDEN:
+        if key[0] != RECORD:
             break
-        if oid >= SHELF:
+        if (oid := name_in(key)) >= SHELF:
             quarantined += 1
             continue
         stat = stat_of(Record(oid, value))

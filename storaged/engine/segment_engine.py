@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
 
@@ -60,8 +59,8 @@ class SegmentEngine:
         self._segments = store.segments
         store.segments.serve(workers)
 
-    def start(self, nursery: trio.Nursery, turn: Callable[[int], Awaitable[None]]) -> None:
-        """Start its tasks, if it has any. `turn` waits until so many bytes may be copied."""
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start its tasks, if it has any."""
         if self._store.directory.superblock.lost:
             nursery.start_soon(suspects.follow, self._store.directory)
 
@@ -100,7 +99,7 @@ class SegmentEngine:
         bad = await ask(self._segments.verify, oid)
         self._store.good(oid).damaged = bool(bad)
         read_bytes = (BLOCKS_PER_OBJECT - table.addresses.count(0)) * BLOCK_SIZE
-        return Checked(tuple(bad), False, read_bytes, bool(_tagged(table)))
+        return Checked(tuple(bad), read_bytes, bool(_tagged(table)))
 
     async def withheld(self, oid: int) -> dict[int, int]:
         """Return the withheld blocks, with their real checksums."""
@@ -190,16 +189,13 @@ class SegmentEngine:
         found: list[tuple[int, int, int, int]] = []
         catalog, turn = self._store.directory.catalog, Turn()
         for oids in catalog.ids(after, layers):
-            infos, unready = catalog.infos(oids, count - len(found)), self._store.unready
+            infos = catalog.infos(oids, count - len(found))
             # Of an object that owns all its blocks, the catalog tells enough.
             asked = [i.oid for i in infos if not charges or i.allocated < OBJECT_SIZE]
             masks = await ask(self._segments.kin.holdings, asked) if asked else {}
             for info in infos:
                 own = data = info.allocated // BLOCK_SIZE
-                if info.oid in unready and own < BLOCKS_PER_OBJECT:
-                    with suppress(SheepError):
-                        data = int.from_bytes(await self.extents(info.oid)).bit_count()
-                elif info.oid not in unready and (has := masks.get(info.oid)):
+                if has := masks.get(info.oid):
                     own = (has.owned if charges else has.owned & ~has.inherited).bit_count()
                     data = (has.owned | has.inherited).bit_count()
                 found.append((info.oid, info.version, own, data))
@@ -218,7 +214,7 @@ class SegmentEngine:
                 found.append(PutAside(f"{format_oid(oid)}.{version:016x}.{number}", oid, version))
         return found
 
-    async def kept_content(self, oid: int, name: str, was_suspect: bool) -> Difference:
+    async def kept_content(self, oid: int, name: str) -> Difference:
         """Return a copy in quarantine, as the difference to an absent object."""
         read = await ask(self._segments.contents, kept_name(oid, name), lambda _: BLOCKS)
         return comparison.difference(
@@ -231,14 +227,12 @@ class SegmentEngine:
 
     async def kept_origins(self, oid: int, name: str) -> Sequence[int]:
         """Like `SegmentObjects.origins`, for a copy in quarantine."""
-        if (kept := kept_name(oid, name)) in self._store.unready:
-            return ()
-        return origins_of(await ask(self._segments.table, kept))
+        return origins_of(await ask(self._segments.table, kept_name(oid, name)))
 
     async def kept_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
         """Return the packs that copies of some objects name outside of the catalog."""
         packs, start = set[int](), SHELF
-        while stats := await ask(self._segments.list, range(start, 4 * HIDDEN), _PIECE):
+        while stats := await ask(self._segments.list, range(start, HIDDEN), _PIECE):
             start = stats[-1].name + 1
             packs.update(*(stat.packs for stat in stats if is_wanted(stat.name % SHELF)))
         return packs

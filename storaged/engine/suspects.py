@@ -34,8 +34,8 @@ _LOOK_EVERY_S = 1.0
 def mark(directory: SegmentDirectory) -> None:
     """Make suspects in a catalog that was just filled, which gets a new `troubled`. Blocks."""
     catalog, noted = directory.catalog, directory.read_triples(SUSPECTS)
-    # A dict is faster, so it stays where nothing is lost. A conversion may add its files.
-    expected = len(catalog) + (len(directory.old.files) if directory.old else 0)
+    # A dict is faster, so it stays where nothing is lost.
+    expected = len(catalog)
     catalog.troubled, directory.lost_flushes = States(expected), IdSet(expected)
     for oid, version, lineage in _hit(directory) if noted is None else noted:
         if (entry := catalog.get(oid)) and (entry.version, entry.lineage) == (version, lineage):
@@ -71,7 +71,6 @@ async def follow(directory: SegmentDirectory) -> None:
     noted = most = 0
     while directory.superblock.lost and not directory.health.failed:
         await trio.sleep(_LOOK_EVERY_S)
-        # A conversion has further ones, which may stay.
         most = max(most, count := len(suspects))
         if 4 * (most - count) >= noted or not count:
             with suppress(SheepError):

@@ -13,10 +13,8 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, RETIRED, format_oid
 from sheepfs.core.runs import runs
-from storaged.offline.readonly import ReadOnlyDisk
-from storaged.offline.stored_copy import StoredCopy
-from storaged.old_format import intent_format, names
-from storaged.old_format.headers import (
+from storaged.legacy import intent_format, names
+from storaged.legacy.headers import (
     META_OFFSET,
     META_SIZE,
     decode_first_sector,
@@ -24,8 +22,10 @@ from storaged.old_format.headers import (
     decode_meta,
     unchecked_table,
 )
-from storaged.old_format.index import dirty_log
-from storaged.old_format.replay import Replay
+from storaged.legacy.index import dirty_log
+from storaged.legacy.replay import Replay
+from storaged.offline.readonly import ReadOnlyDisk
+from storaged.offline.stored_copy import StoredCopy
 from storaged.store.disk import read_around
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import SUMS, Sources, cluster_hash

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Self
 
 from sheepfs.core.errors import CorruptError, UsageError, WrongClusterError
+from storaged.legacy import names
+from storaged.legacy.index import stopped_cleanly
 from storaged.offline.object_files import ObjectFiles
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.segment_records import SegmentRecords
 from storaged.offline.shard_files import ShardFiles
 from storaged.offline.stored_copy import StoredCopy as StoredCopy
-from storaged.old_format import names
-from storaged.old_format.index import stopped_cleanly
 from storaged.segments.files import LOG
 from storaged.store import superblock
 from storaged.store.disk import DiskHealth, disk_error

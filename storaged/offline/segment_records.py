@@ -16,8 +16,8 @@ from contextlib import suppress
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, format_oid, layer_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_intact, is_tagged
-from storaged.conversion.inventory import NOTED, STAGED, SUSPECT, quarantine_name
-from storaged.conversion.notes import Fact, Note, is_placeholder
+from storaged.legacy.hidden_records import NOTED, STAGED, SUSPECT, Fact, Note, is_placeholder
+from storaged.legacy.inventory import quarantine_name
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.stored_copy import StoredCopy
 from storaged.segments.keys import HIDDEN, SHELF

@@ -17,7 +17,6 @@ from storaged.engine.waiting import when_ready
 from storaged.peering.evidence import Group
 from storaged.peering.peer_queries import Holdings
 from storaged.replica.replica import Replica
-from storaged.store.packed import UNKNOWN_PACK
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +36,7 @@ class DroppedPacks:
         self, group: Group, oids: Iterable[int], others: Sequence[Holdings]
     ) -> set[int]:
         """Return those of a group's objects that name a pack which is gone."""
-        named = set(self._store.directory.catalog.packs_of_group(*group)) - {UNKNOWN_PACK}
+        named = set(self._store.directory.catalog.packs_of_group(*group))
         gone: set[int] = set()
         # Shards that are out of reach must not keep the group from serving its other data.
         with suppress(RetryableError):

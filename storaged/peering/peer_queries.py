@@ -45,7 +45,6 @@ class PeerQueries:
         self._replica = replica
         self._gate = replica.gate
         self._notes = notes
-        self.vanished = replica.store.directory.vanished
         replica.resyncer.last_copy.before_pull = LateWitnesses(replica, notes).before_pull
 
     async def holdings(self, node: int, group: Group) -> Holdings:

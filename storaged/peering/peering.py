@@ -36,7 +36,6 @@ from sheepfs.core.errors import (
     RecoveringError,
     RetryableError,
     SheepError,
-    ShortageError,
 )
 from sheepfs.core.geometry import describe_oid, is_map_object
 from sheepfs.core.splitting import as_if_split, children
@@ -121,7 +120,6 @@ class Peering:
         self._fences_from: WeakSet[Link] = WeakSet()
         self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
         self._gate.on_first_use = self._record
-        replica.resyncer.on_rollback = self._note_rollback
         replica.local.joins.served_epoch = lambda group: notes.served.get(group, Served()).epoch
 
     def map_changed(self) -> None:
@@ -236,12 +234,6 @@ class Peering:
             self._notes.served[group] = served
             self._notes.served_changed()
 
-    async def _note_rollback(self, oid: int, version: int) -> None:
-        """Correct the baselines, which took the index's word for an object's version."""
-        self._notes.lower_baselines(self._gate.place_of(oid), {oid: version})
-        with suppress(ShortageError):
-            await self._notes.save()
-
     def _begin(self, group: Group, wait: _Wait) -> None:
         members, gate = self._members(group), self._gate
         mark = gate.map.mark(*group)
@@ -292,8 +284,7 @@ class Peering:
         compared = {n for n in heard if serving or not is_behind(n, heard[n].served, records)}
         hollow = await self._dropped.users(group, own, [heard[node] for node in compared])
         better = self._better(own, heard, compared, hollow, members.lost > served.epoch)
-        vanished = self._queries.vanished
-        absent = {oid for oid in better if oid not in own and oid not in vanished}
+        absent = {oid for oid in better if oid not in own}
         # Maps first: they say which of the absent objects were lost, here and in other groups.
         first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
         check_unchanged()
@@ -382,7 +373,6 @@ class Peering:
         is_lost: bool,
     ) -> dict[int, list[Offer]]:
         """Return the copies worth taking; for `hollow` objects, those of the same version too."""
-        vanished = self._queries.vanished
         # Unless holders are told of a loss, they take a version for proof that its write is there.
         # That of a suspect is none, so it replaces a hollow copy only at the same version.
         same = {oid: own[oid] for oid in hollow}
@@ -390,8 +380,7 @@ class Peering:
             (oid, offer)
             for node, holdings in heard.items()
             for oid, offer in holdings.offers.items()
-            if (node in compared or offer.version == vanished.get(oid))
-            and (is_lost or offer.is_clean or oid in vanished or offer.version == same.get(oid))
+            if node in compared and (is_lost or offer.is_clean or offer.version == same.get(oid))
         )
         return better_copies({**own, **{oid: max(own[oid] - 1, 0) for oid in hollow}}, offers)
 

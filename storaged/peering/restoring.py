@@ -111,15 +111,13 @@ class Restoring:
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
     async def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
-        engine, notes = self._local.engine, self._notes
-        kept = notes.diverged.get((oid, version)) or notes.overruled.get((oid, version))
+        engine = self._local.engine
         if what != "read":
             origins = await engine.kept_origins(oid, name) if what == "origins" else ()
             return Layout(await engine.kept_layout(oid, name), b"", origins).encode(
                 with_packs=False
             )
-        was_suspect = kept is not None and kept.was_suspect
-        return (await engine.kept_content(oid, name, was_suspect)).encode()
+        return (await engine.kept_content(oid, name)).encode()
 
     async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
         replica, oid = self._replica, header.oid

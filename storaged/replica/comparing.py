@@ -36,7 +36,7 @@ from storaged.replica.resync_from_peer import SMALL
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
-from storaged.store.entry import CORRUPT, SUSPECT, StoredObject
+from storaged.store.entry import SUSPECT, StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE
 
 log = logging.getLogger(__name__)
@@ -140,7 +140,7 @@ class Comparing:
         if len(payload) != TABLE_SIZE:
             raise Refusal(Status.BAD_REQUEST, "a pull carries 8192 bytes of block hashes")
         entry = self._entry(header.oid)
-        if entry.suspect and not (header.flags & FLAG_SALVAGE and entry.state == CORRUPT):
+        if entry.suspect:
             self._trust.resolve_first(client, header, payload)
         elif first := self._trust.resyncer.last_copy.before_pull(header.oid):
             self._requests.answer(client, header, self._export_after, bytes(payload), first)
@@ -206,7 +206,6 @@ class Comparing:
 
     async def _hand_over(self, client: Client, header: Header, hashes: bytes) -> None:
         oid, resyncer = header.oid, self._trust.resyncer
-        await self._local.load(oid)
         if self._entry(oid).version < header.version:
             raise Refusal(Status.NOT_FOUND, f"{describe_oid(oid)} is older here")
         async with self._requests.holding(oid):
@@ -233,8 +232,6 @@ class Comparing:
 
     async def _vote(self, client: Client, header: Header) -> None:
         found = await self._local.engine.ballot(header.oid)
-        if self._store.directory.is_stale(header.oid):
-            found = None  # It would pass for a witness that nothing later was flushed.
         # The header of a new object has the version of its first write, but not yet its blocks.
         if found is None or not (found.blocks or seems_withheld(found.table)):
             client.reply(header, version=found.version if found else 0)

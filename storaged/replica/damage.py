@@ -175,10 +175,10 @@ class DamageRecord:
         if oid not in self._entries[what]:
             self.add(Problem(oid, what, group=group, is_final=False))
 
-    def outdated(self, oid: int, *, is_stale: bool = False) -> None:
+    def outdated(self, oid: int) -> None:
         """Report an outdated object."""
         detail = "it may lack flushed writes; to read it: sheepctl cluster damage --accept-outdated"
-        cause = _STALE if is_stale or self.is_stale(oid) else ""
+        cause = _STALE if self.is_stale(oid) else ""
         self.add(Problem(oid, OUTDATED, cause + detail))
 
     def is_stale(self, oid: int) -> bool:

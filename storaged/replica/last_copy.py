@@ -28,7 +28,7 @@ from storaged.replica.damage import OUTDATED
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.store.doubts import Doubts
 from storaged.store.entry import SUSPECT, StoredObject
-from storaged.store.format import SUMS, TABLE_SIZE, UNKNOWN_SUM
+from storaged.store.format import SUMS, TABLE_SIZE
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -48,8 +48,6 @@ class LastCopy:
     def __init__(self, local: Local) -> None:
         self._local = local
         self._peers = local.peers
-        self.was_flushed: Callable[[int], Awaitable[bool]] | None = None
-        """Tells whether an object that has no header on any node once had one."""
         self.before_pull: Callable[[int], Callable[[], Awaitable[None]] | None] = lambda oid: None
         """See storaged.peering.late_witness."""
         self._waiting: dict[int, tuple[float, list[int]]] = {}
@@ -85,22 +83,15 @@ class LastCopy:
         if doubts is None or entry is None:
             return None
         builder = PatchBuilder(doubts.table)
-        newest = await self._ask_all(oid, doubts, builder, wait_for_away)
-        if entry.state == SUSPECT and not doubts.has_header:
-            await self._fill_holes(oid, doubts, builder)
-            if not newest:
-                doubts = await self._with_lost_holes(oid, doubts)
+        await self._ask_all(oid, doubts, builder, wait_for_away)
         if zeros := sorted(doubts.zeros - builder.changed):
             builder.add(Difference(0, 0, zeros, zeros, {}, ()).encode())
-        patch = builder.patch(doubts.version if doubts.has_header else newest, doubts.lineage)
+        patch = builder.patch(doubts.version, doubts.lineage)
         if entry.state != SUSPECT:
             if bad := sorted(doubts.blocks - patch.differs):
                 raise CorruptError(
                     f"{describe_oid(oid)}: no node has a good copy of the damaged blocks", bad
                 )
-        elif unrepaired := tuple(each for each in doubts.damaged if each[0] not in patch.differs):
-            log.error("%s: no node has a good copy of its damaged blocks", describe_oid(oid))
-            return patch._replace(unrepaired=unrepaired)
         elif not _changes(patch, doubts.table):
             return None
         log.warning(
@@ -118,7 +109,7 @@ class LastCopy:
         # With a final entry it is withheld already, except for what was written since.
         noted = self._local.damage.get(oid, OUTDATED)
         needs_witness = oid in directory.lost_flushes or bool(noted and not noted.is_final)
-        return directory.is_stale(oid) or (needs_witness and not await self._has_witness(entry))
+        return needs_witness and not await self._has_witness(entry)
 
     async def _has_witness(self, own: StoredObject) -> bool:
         """Return whether a member has this version with a good table, which a lost log voids.
@@ -126,14 +117,11 @@ class LastCopy:
         Raises RetryableError: one cannot tell now. Its good copy would become withheld too.
         """
         gate = self._local.gate
-        # Only an object file has taken a later version's blocks by now.
-        takes_later = not self._local.store.directory.superblock.lost
         silent: RetryableError | None = None
         for node in sorted(set(gate.group_of(own.oid).members) - {gate.node}):
             try:
                 header, table = await self._peers.ask(self._peers.link(node), Op.VOUCH, own.oid)
-                is_later = header.version > own.version and takes_later
-                if (header.version == own.version or is_later) and not seems_withheld(bytes(table)):
+                if header.version == own.version and not seems_withheld(bytes(table)):
                     return True
             except RetryableError as error:
                 silent = error
@@ -151,8 +139,7 @@ class LastCopy:
         local = self._local
         group = local.gate.group_of(oid)
         others = sorted({*group.members, *group.away} - {local.gate.node})
-        # A stale file has logged blocks that others of its version rightly lack.
-        if len(others) < 2 or oid in local.store.directory.indexed:
+        if len(others) < 2:
             return b""
         own = await local.engine.ballot(oid)
         if own is None or not own.version:
@@ -170,10 +157,10 @@ class LastCopy:
 
     async def _ask_all(
         self, oid: int, doubts: Doubts, builder: PatchBuilder, wait_for_away: bool
-    ) -> int:
+    ) -> None:
         """Ask the members, and those expected back, until nothing is in doubt any more.
 
-        Returns the newest version that any has. Raises RecoveringError: one is not back yet.
+        Raises RecoveringError: one is not back yet.
         """
         gate = self._local.gate
         versions = {gate.node: 0}
@@ -192,7 +179,7 @@ class LastCopy:
             missing = [node for node in (*group.members, *away) if node not in versions]
             if not missing or doubts.blocks - doubts.zeros <= builder.changed:
                 self._waiting.pop(oid, None)
-                return max(versions.values())
+                return
             if trio.current_time() > give_up:
                 self._waiting[oid] = (trio.current_time(), missing)
                 raise RecoveringError(
@@ -202,25 +189,6 @@ class LastCopy:
                 )
             with trio.move_on_after(RETRY_DELAY_S):
                 await self._local.map_changed.wait()
-
-    async def _fill_holes(self, oid: int, doubts: Doubts, builder: PatchBuilder) -> None:
-        """For a copy that has lost its header, fill the blocks of zeros from other members.
-
-        A power cut may do that to a file that was never flushed; then any copy will do. Otherwise
-        the file system has lost the content, and zeros must not win.
-        """
-        lost = doubts.holes_filled_by(builder.digests)
-        for node in self._local.gate.group_of(oid).members:
-            if node != self._local.gate.node and not lost.blocks <= builder.changed:
-                await self._ask(node, oid, lost, builder)
-
-    async def _with_lost_holes(self, oid: int, doubts: Doubts) -> Doubts:
-        """Count zeros that no table confirms as damage, unless the copy was never flushed (I3)."""
-        found = SUMS[BLOCKS_PER_OBJECT].unpack(doubts.table)
-        holes = tuple((i, UNKNOWN_SUM) for i in sorted(doubts.blocks) if not found[i])
-        if holes and self.was_flushed is not None and await self.was_flushed(oid):
-            return doubts._replace(damaged=doubts.damaged + holes)
-        return doubts
 
     async def _ask(self, node: int, oid: int, doubts: Doubts, builder: PatchBuilder) -> int | None:
         """Add what a node can vouch for; return the version it has, or None without an answer."""

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain, islice
+from itertools import islice
 
 import trio
 import trio.lowlevel
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
-    CorruptError,
-    ObjectNotFoundError,
-    RecoveringError,
     SheepError,
     UnreachableError,
 )
@@ -26,7 +22,7 @@ from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
 from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import segment_engine
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
@@ -125,15 +121,13 @@ class Local:
         self.store = store
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
-        self.engine = segment_engine(store, self.disk)
+        self.engine = SegmentEngine(store, self.disk)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
         # The log is gone by now, so only the record carries what it showed over another restart.
-        stale = filter(store.directory.is_stale, store.directory.indexed)
-        for oid in islice(chain(stale, store.directory.lost_flushes), MAX_PROBLEMS):
+        for oid in islice(store.directory.lost_flushes, MAX_PROBLEMS):
             self.damage.suspect(oid, OUTDATED)
-        store.directory.catalog.on_corrupt = self._found_bad_header
         self.packs = PackAccess(store, self.engine, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
@@ -177,16 +171,6 @@ class Local:
     def is_in_sync(self, oid: int) -> bool:
         """Return whether this node's copy of an object is known to equal a sync member's."""
         return self.gate.node in self.gate.group_of(oid).sync or oid in self.joins.of(oid).in_sync
-
-    async def load(self, oid: int) -> None:
-        """Read an object's table into memory; damage or absence shows at the next access."""
-        with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
-            await self.engine.sums(oid)
-
-    def _found_bad_header(self, oid: int) -> None:
-        """Have a file repaired that the conversion has met: it holds up packing, too."""
-        if self.gate.is_known or len(self.damage) < MAX_PROBLEMS:  # An overflow needs the map.
-            self.damage.suspect(oid, DAMAGED)
 
     def found_corrupt(self, oid: int, blocks: int) -> None:
         """Count and record an object's blocks that failed their checksums."""

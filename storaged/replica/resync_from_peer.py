@@ -11,7 +11,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 
 import trio
@@ -26,7 +25,6 @@ from sheepfs.core.errors import (
     SheepError,
     ShortageError,
     UnreachableError,
-    UsageError,
 )
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
@@ -34,7 +32,6 @@ from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from storaged.engine.waiting import change_if
-from storaged.replica.damage import OUTDATED
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
@@ -43,8 +40,8 @@ from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.requests import Requests
 from storaged.replica.segment_sharing import SegmentSharing
-from storaged.store.entry import CORRUPT, Place, StoredObject
-from storaged.store.format import EMPTY_TABLE, SourcesLostError
+from storaged.store.entry import Place, StoredObject
+from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -63,12 +60,10 @@ class Resyncer:
     """Resyncs objects that a request waits for.
 
     `asking`: held objects that are being requested from other nodes.
-    `on_rollback` is awaited before an object goes on with an older version than index or log named.
     """
 
     def __init__(self, local: Local, requests: Requests, rebaser: SegmentSharing) -> None:
         self.asking: set[int] = set()
-        self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
         self._local = local
         self._gate = local.gate
@@ -135,13 +130,6 @@ class Resyncer:
                 doubtful.append(node)
             except SheepError as error:
                 problem = error
-        are_all_damaged = self._gate.node in group.sync and damaged == others
-        if own and own.state == CORRUPT and own.version and are_all_damaged:
-            try:
-                if await self._adopt_any(oid, own.version):
-                    return None
-            except RetryableError as error:
-                return error
         if doubtful or damaged:
             self._judge_doubt(oid, group, damaged, doubtful)
         if self._gate.node not in group.joining or group.away or damaged != others:
@@ -164,13 +152,10 @@ class Resyncer:
         Raises:
             FirstInDoubtError: the copy here may be taken as it is.
             InDoubtError: an earlier member's copy is to be accepted.
-            CorruptError: the copy here is unusable.
         """
         own = self._local.store.get(oid)
         if own is None or not own.suspect or self._gate.node not in group.sync:
             return
-        if own.state == CORRUPT:
-            raise CorruptError(f"{describe_oid(oid)}: the header is damaged, and no copy is whole")
         before = group.sync[: group.sync.index(self._gate.node)]
         if len(damaged) + len(doubtful) == len(group.sync) - 1 and not {*before} & {*doubtful}:
             raise FirstInDoubtError(f"{describe_oid(oid)}: the copies of all members are in doubt")
@@ -213,52 +198,10 @@ class Resyncer:
         _, body = await self._peers.ask(self._peers.link(node), Op.ADOPT, oid, flags=FLAG_ORIGINS)
         return Layout.decode(body)
 
-    async def undo_rollback(self, own: StoredObject) -> bool:
-        """Fetch the version that index or log name, if the file is older; return whether it did.
-
-        Raises RetryableError: a node that may have it is not back yet.
-        """
-        version = self._local.store.directory.indexed.get(own.oid, 0)
-        if not own.suspect or version <= own.version:
-            return False
-        self._local.damage.suspect(own.oid, OUTDATED)  # The next index no longer shows it.
-        if await self._adopt_any(own.oid, version):
-            return True
-        if self.on_rollback is not None:
-            await self.on_rollback(own.oid, own.version)
-        return False
-
-    async def _adopt_any(self, oid: int, version: int) -> bool:
-        """Fetch a whole copy of at least this version; return whether any node has one.
-
-        Raises RetryableError: a node that may have it is not back yet.
-        """
-        group = self._gate.group_of(oid)
-        silent: RetryableError | None = None
-        for node in (*group.joining, *group.away):
-            try:
-                await self.adopt(oid, node, version)
-                return True
-            except (ObjectNotFoundError, CorruptError, UsageError):
-                continue
-            except RetryableError as error:
-                silent = error
-        if silent is not None:
-            raise silent
-        return False
-
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
         try:
-            if await self.undo_rollback(own):
-                return None
-            try:
-                better = await self.last_copy.verify(own.oid)
-            except SourcesLostError:
-                # No block of this overlay can be found, so none can be compared.
-                if own.version and await self._adopt_any(own.oid, own.version):
-                    return None
-                raise
+            better = await self.last_copy.verify(own.oid)
             if own.suspect:
                 await self.accept_unverified(own.oid, better)
             elif better is not None:
@@ -290,14 +233,13 @@ class Resyncer:
         """
         local, store = self._local, self._local.store
         withhold = await self.last_copy.is_outdated(oid)
-        is_stale = store.directory.is_stale(oid)
         await local.packs.read(
             local.engine.accept_unverified, oid, self._gate.map.epoch, better, withhold
         )
         store.directory.forget_loss(oid)
         if withhold:
             log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
-            local.damage.outdated(oid, is_stale=is_stale)
+            local.damage.outdated(oid)
         elif store.directory.superblock.has_withheld and await self._has_tags(oid):
             local.damage.outdated(oid)  # The crash may have come before the record was saved.
         elif better is None:

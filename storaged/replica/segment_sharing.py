@@ -36,7 +36,6 @@ from storaged.segments.record import MOST_PACKS
 from storaged.segments.rows import Block, Table
 from storaged.store.entry import Place, sibling
 from storaged.store.format import EMPTY_TABLE, SUMS
-from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.patch import Patch
 
 log = logging.getLogger(__name__)
@@ -218,10 +217,10 @@ class SegmentSharing:
         times, uses = await self.changed_at([oid for oid, _, own, _ in found if own]), []
         for oid, version, own, data in found:
             await turn.give_way()
-            packs = dict.fromkeys(set(self._store.packs_of(oid)) - {UNKNOWN_PACK}, 0)
+            packs = dict.fromkeys(self._store.packs_of(oid), 0)
             use = ObjectUse(oid, version, own, data, times.get(oid, 0.0), packs)
             try:
-                sources = (await when_ready(self._store.outline, oid)).sources if packs else ()
+                sources = (await when_ready(self._store.table, oid)).sources if packs else ()
                 uses.append(use._replace(packed={pack: sources.count(pack) for pack in packs}))
             except SheepError as error:
                 in_doubt = bool(packs) and isinstance(error, RetryableError)

@@ -158,9 +158,7 @@ class Trust:
         except FirstInDoubtError:
             if self._local.gate.group_of(oid).sync != sync:
                 raise
-            own = self._local.store.get(oid)
-            if not (own and await self.resyncer.undo_rollback(own)):
-                await self.resyncer.settle(oid)
+            await self.resyncer.settle(oid)
 
     # -- joining ----------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, pool_of
 from storaged.replica import outdated
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
-from storaged.store.entry import CORRUPT, SUSPECT, Checked
+from storaged.store.entry import SUSPECT, Checked
 
 log = logging.getLogger(__name__)
 
@@ -82,13 +82,11 @@ class SelfCheck:
             return None
         return Checked(
             tuple(block for block in found.blocks if block in again.blocks),
-            found.is_header_bad and again.is_header_bad,
             found.read_bytes + again.read_bytes,
             again.has_tags,
         )
 
     async def _check_once(self, oid: int) -> Checked | None:
-        store = self._replica.store
         try:
             return await self._replica.local.engine.check(oid)
         except ObjectNotFoundError:
@@ -96,8 +94,7 @@ class SelfCheck:
             return None
         except CorruptError as error:
             log.info("%s: %s", describe_oid(oid), error)
-        entry = store.get(oid)
-        return Checked((), True, 0) if entry is not None and entry.state == CORRUPT else None
+            return None
 
     def _is_here(self, oid: int) -> bool:
         return self.is_mine(*self._replica.gate.place_of(oid))
@@ -113,15 +110,13 @@ class SelfCheck:
         replica, findings = self._replica, self.findings
         node, group = replica.gate.node, replica.gate.group_of(oid)
         is_only = (*group.members, *group.away) == (node,)
-        what = f"blocks {', '.join(map(str, found.blocks[:8]))}" if found.blocks else "header"
+        what = f"blocks {', '.join(map(str, found.blocks[:8]))}"
         is_retry = self._note_attempt(oid)
         if not is_retry:
             findings.found += 1
             replica.local.found_corrupt(oid, len(found.blocks))
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
         try:
-            if is_only and not found.blocks:  # Zeros are restored without another copy.
-                raise CorruptError("there is no other copy")
             await replica.trust.repair(oid)
             await replica.durability.flush()
             after = await self._check_once(oid)

@@ -22,7 +22,8 @@ KEY = struct.Struct(">BQQQ")
 RECORD, FAMILY, GROUP, RETIRED = range(4)
 SHELF = 1 << 64
 HIDDEN = SHELF << 61
-"""Names from here on are for the conversion's records, which must never expire."""
+HIDDEN_NAMES = range(HIDDEN, 5 * HIDDEN)
+"""For the records of an unfinished conversion. A store that serves has none."""
 BUCKETS = 256
 PRESENT = b"\1"
 

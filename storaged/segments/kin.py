@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from operator import eq
@@ -26,7 +26,7 @@ from sheepfs.core.withheld import is_intact
 from storaged.segments import listing, lookup
 from storaged.segments.draft import RETIRED_BLOCK, Draft
 from storaged.segments.heirs import Heirs
-from storaged.segments.keys import HIDDEN, KEY, RETIRED, SHELF
+from storaged.segments.keys import KEY, RETIRED, SHELF
 from storaged.segments.record import BLOCK_BITS, PAGE_SLOTS, PAGES, SLOT, Record, Slot
 from storaged.segments.state import State
 from storaged.segments.tasks import Reply, Task
@@ -102,9 +102,9 @@ class Kin:
         """Tell what objects have."""
         self._run(self._each(_holdings, names, 16 * _STEP), reply)
 
-    def find(self, oid: int, sought: Sought, unready: Container[int], reply: Reply[Found]) -> None:
+    def find(self, oid: int, sought: Sought, reply: Reply[Found]) -> None:
         """Tell which other records store some blocks of an object, which need not be here."""
-        self._run(self._find(oid, sought, unready), reply)
+        self._run(self._find(oid, sought), reply)
 
     def sharers(
         self, oid: int, origins: set[int], addresses: Mapping[int, int], reply: Reply[list[int]]
@@ -147,7 +147,7 @@ class Kin:
         self._keep(place_of(least), family, not family.is_listed and heirs.size <= _SMALL_FAMILY)
         return heirs
 
-    def _find(self, oid: int, sought: Sought, unready: Container[int]) -> Task[Found]:
+    def _find(self, oid: int, sought: Sought) -> Task[Found]:
         origins = {origin for origin, _ in sought.values()}
         packs = set(filter(is_pack, origins))
         left = {n: each for n, each in sought.items() if each[0] not in packs}
@@ -156,7 +156,7 @@ class Kin:
 
         def search(names: Iterable[int], blocks: Iterable[int]) -> Task[None]:
             for name in names:
-                if name not in tried and name < HIDDEN and name not in unready:
+                if name not in tried:
                     if not any(map(left.__contains__, blocks)):
                         return
                     tried.add(name)

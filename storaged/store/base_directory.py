@@ -44,11 +44,9 @@ class Directory(ABC):
 
     Attributes:
         superblock: the cluster and node that it belongs to.
-        indexed: object -> the version that index or log named, if its file has another.
-        lost_flushes: unresolved suspects that may lack flushes, since the intent log was damaged.
+        lost_flushes: unresolved suspects that may lack flushes, since the log was damaged.
         unflushed: (object, version) that a crash has left and no flush had covered -> the version
-            at its last flush. An object file names only that one.
-        vanished: objects that were here at the last clean stop and have no file -> their versions.
+            at its last flush.
     """
 
     path: Path
@@ -76,10 +74,8 @@ class Directory(ABC):
         self.health.make_room = self.space.make_room
         self._recording = threading.Lock()
         self._lock_fd = -1
-        self.indexed: dict[int, int] = {}
         self.lost_flushes: MutableSet[int] = set()
         self.unflushed: dict[tuple[int, int], int] = {}
-        self.vanished: dict[int, int] = {}
 
     @classmethod
     def open(
@@ -241,14 +237,8 @@ class Directory(ABC):
         except OSError as error:
             raise self.health.refuse(error, name) from error
 
-    def is_stale(self, oid: int) -> bool:
-        """Return whether index or intent log named a later version than an object's file has."""
-        entry = self.catalog.get(oid)
-        return entry is not None and entry.version < self.indexed.get(oid, 0)
-
     def forget_loss(self, oid: int) -> None:
-        """Forget what index and log showed of an object, once it is replaced or withheld."""
-        self.indexed.pop(oid, None)
+        """Forget what the log showed of an object, once it is replaced or withheld."""
         self.lost_flushes.discard(oid)
 
     def close(self, clean: bool = True) -> None:

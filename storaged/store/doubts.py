@@ -43,7 +43,6 @@ class Doubts(NamedTuple):
             if only flushed content is acceptable.
         table: checksums of all blocks as far as the copy knows them; not sent, like the rest.
         zeros: blocks in doubt that were flushed as zeros.
-        damaged: blocks of a suspect that no write explains, with their flushed checksums.
     """
 
     version: int
@@ -52,7 +51,6 @@ class Doubts(NamedTuple):
     found: tuple[bytes, ...] = ()
     table: bytes = b""
     zeros: frozenset[int] = frozenset()
-    damaged: tuple[tuple[int, int], ...] = ()
 
     @property
     def blocks(self) -> set[int]:
@@ -70,15 +68,6 @@ class Doubts(NamedTuple):
         Content that several such copies agree on may just be stale.
         """
         return self.has_header and 0 < version < self.version
-
-    def holes_filled_by(self, others: bytes) -> Self:
-        """Return doubts for the blocks that are zeros here and hold data in `others`.
-
-        `others`: checksums. They are asked for as if they had been flushed here.
-        """
-        own, theirs = _ALL.unpack(self.table), _ALL.unpack(others)
-        wanted = _ALL.pack(*(0 if a else b for a, b in zip(own, theirs, strict=True)))
-        return self._replace(flushed=wanted, found=())
 
     def without_restored(self, sums: bytes, changed: Container[int]) -> Self:
         """Return the doubts that are left once the `changed` blocks have these checksums."""

@@ -17,9 +17,7 @@ from sheepfs.core.stripes import is_pack
 
 OK = 0
 SUSPECT = 1
-"""Its data may differ from its table: an old file was dirty, or the store has lost a part."""
-CORRUPT = 2
-"""Its header or table is unreadable."""
+"""Its data may differ from its table: the store has lost a part."""
 
 
 class ObjectInfo(NamedTuple):
@@ -50,20 +48,18 @@ class Checked(NamedTuple):
 
     Attributes:
         blocks: numbers of the blocks whose data is not what the table says.
-        is_header_bad: it is CORRUPT.
         read_bytes: bytes read, excluding holes.
         has_tags: some blocks may be withheld; those are not among `blocks`.
     """
 
     blocks: tuple[int, ...]
-    is_header_bad: bool
     read_bytes: int
     has_tags: bool = False
 
     @property
     def is_good(self) -> bool:
         """Whether nothing is wrong."""
-        return not (self.blocks or self.is_header_bad)
+        return not self.blocks
 
 
 @dataclass(slots=True, eq=False)
@@ -71,7 +67,7 @@ class StoredObject:
     """An object that the store has.
 
     Attributes:
-        state: OK, SUSPECT or CORRUPT.
+        state: OK or SUSPECT.
         blocks: those that it owns.
         bases: the packs that it names, perhaps more; set by the catalog.
     """

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.checksums import block_digests
-from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
 
@@ -36,10 +35,6 @@ SUMS = [struct.Struct(f"<{count}Q") for count in range(BLOCKS_PER_OBJECT + 1)]
 def cluster_hash(cluster: str) -> int:
     """Return the number by which files name their cluster."""
     return xxh3_64_intdigest(cluster.encode())
-
-
-class SourcesLostError(CorruptError):
-    """A header says that blocks are inherited, but their sources are unreadable."""
 
 
 class Sources(NamedTuple):

@@ -13,12 +13,8 @@ from contextlib import contextmanager
 from typing import NamedTuple, TypeAlias
 
 from sheepfs.core.errors import CorruptError, RetryableError
-from sheepfs.core.stripes import COLD_POOLS, POOL_SHIFT
 from sheepfs.core.wire import Buffer
 from storaged.store.format import UNKNOWN_SUM
-
-UNKNOWN_PACK = COLD_POOLS[0] << POOL_SHIFT
-"""Stands among the bases of an object whose header is lost: it may name any pack."""
 
 Needs: TypeAlias = Mapping[int, Sequence[int]]
 """Pack -> blocks of it, in order; none: the checksums of all its blocks."""

@@ -21,7 +21,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_tagged, withholds
-from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, bitmap, block_sums, blocks_in
+from storaged.store.format import BITMAP_SIZE, SUMS, bitmap, block_sums, blocks_in
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _BITMAPS_SIZE = 3 * BITMAP_SIZE
@@ -57,7 +57,6 @@ class Patch(NamedTuple):
         differs: all blocks that change.
         steps: what to do, in this order: (first block, end, their data or None for a hole).
         damaged: some blocks had no good copy at the source, and have none after this.
-        unrepaired: damaged blocks of a suspect, with the checksums that they keep.
         has_withheld: the source named withheld blocks.
         origins: the layer that wrote each block, or the pack of one that is not sent; empty if
             they are not known.
@@ -69,7 +68,6 @@ class Patch(NamedTuple):
     differs: frozenset[int]
     steps: Sequence[tuple[int, int, memoryview | None]]
     damaged: bool
-    unrepaired: tuple[tuple[int, int], ...] = ()
     has_withheld: bool = False
     origins: Sequence[int] = ()
 
@@ -85,11 +83,6 @@ class Patch(NamedTuple):
             for start, end, data in self.steps
             for i in range(start, end)
         }
-
-
-def nothing_but_damage(version: int, lineage: int, first: int, end: int) -> Difference:
-    """Return the difference to a copy whose header or table is damaged: nothing of it is known."""
-    return Difference(version, lineage, (), (), dict.fromkeys(range(first, end), UNKNOWN_SUM), ())
 
 
 class PatchBuilder:

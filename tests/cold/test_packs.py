@@ -21,7 +21,7 @@ from storaged.cold.pack_format import (
     pool_of_pack,
 )
 from storaged.cold.packing import build, rebuild, reconstruct, unpack
-from storaged.old_format.headers import META_SIZE
+from storaged.legacy.headers import META_SIZE
 
 STORED = Path(__file__).with_name("format_1")
 """`MIXED` as 2+1, with each codec."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from conversion.serving import Work
+from legacy.serving import Work
 from store import helpers
 from store.packs import BASE, HEIR
 from xxhash import xxh3_64_intdigest
@@ -28,7 +28,9 @@ from e2e.test_former_cluster import SHA256
 from e2e.test_upgrade import OURS, refill_node, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import open_store, segment_engine
+from storaged.engine.opening import open_store
+from storaged.engine.segment_engine import SegmentEngine
+from storaged.legacy.conversion import convert
 from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
 
@@ -197,14 +199,10 @@ def fill_nine_tenths(disk):
 
 
 async def convert_and_check(path, expected):
-    async def turn(_):
-        assert not store.worker.problem
-
+    list(convert(FileDisk(path)))
     store = open_store(path, "", 4)
     try:
-        assert not store.status()["conversion"]["problem"]
-        engine = segment_engine(store, Work())
-        await store.run(turn)
+        engine = SegmentEngine(store, Work())
         assert not [*path.glob("objects/*/*/*")]
         for oid, digest in expected.items():
             assert xxh3_64_intdigest(*await engine.read(oid, 0, 4 * MIB)) == digest

@@ -7,33 +7,27 @@ import os
 import random
 import shutil
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
-from conversion.rig import Converting, make, twin
-from conversion.test_model import NAMES, history
+from legacy.rig import NAMES, converting, history, twin
 from segments.model import Story
 from segments.rig import block, oid, walk
-from store.helpers import Killed, flush, open_store, put
+from store.helpers import Killed
 
 from e2e.soak import gate_cases, slow
-from fakes.faulty_disk import FaultyDisk
 from offline.engines import node_at, spoil
 from offline.rescuing import salvage_of
 from offline.test_offline_directory import change, salvage
 from sheepctl.__main__ import main
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
 from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum
-from storaged.conversion.inventory import END, SUSPECT
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.old_format.headers import META_OFFSET
 from storaged.segments.files import TABLES
-from storaged.segments.keys import record_key
+from storaged.segments.keys import HIDDEN, record_key
 from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
 from storaged.segments.rows import NOTHING, Block, Write
-from storaged.store import superblock
 from storaged.store.format import block_sum
 
 pytestmark = slow
@@ -235,7 +229,7 @@ class Rescued(Story):
         assert (store.damage, store.may_be_behind) == ({}, False)
         disk.faults = {}
         rig.open()
-        for name, *_ in rig.call("list", range(END), 100):
+        for name, *_ in rig.call("list", range(HIDDEN), 100):
             table, data, _ = rig.call("contents", name, lambda _: range(1024))
             assert found.pop(name) == (list(table[1:4]), data)
         assert not found
@@ -246,67 +240,22 @@ def test_a_crashed_store_reads_as_after_its_next_start(seed):
     Rescued(seed).run()
 
 
-def converting(disk):
-    rig = Converting(disk)
-    superblock.write(disk, replace(superblock.read(disk), has_segments=True))
-    return rig
-
-
-@pytest.mark.parametrize("seed", range(3))
-async def test_a_conversion_that_is_cut_off_anywhere_changes_no_rescue(seed):
-    disk, model, bases = history(random.Random(seed))
-    rig = converting(disk)
-    if retired := max(bases.values()):
-        await rig.converter.delete(retired, rig.version)
-        model[retired] = None
-    expected = {name: model.get(SUSPECT + name, model[name]) for name in NAMES if model[name]}
-    for cut in itertools.count(seed, 3):
-        rig.disk = twin(disk)
-        rig.open()
-        rig.disk.calls_left = cut
+@pytest.mark.parametrize("seed", range(2))
+def test_a_conversion_that_is_cut_off_anywhere_changes_no_rescue(seed, monkeypatch):
+    monkeypatch.setattr("storaged.legacy.room.BATCH_FILES", 2)
+    old, model = history(rng := random.Random(seed), crashes=seed)
+    expected = {name: model[name] for name in NAMES if name in model}
+    for cut in itertools.count(seed, 5):
+        (disk := twin(old)).calls_left = cut
         with suppress(Killed):
-            await rig.finish()
-        rig.disk.power_cut(rig.rng)
-        rescue = salvage_of([rig.disk])
+            list(converting(disk))
+        disk.power_cut(rng)
+        rescue = salvage_of([disk])
         found = {name: rescue.object(name) for name in rescue.oids()}
         assert {name: each.blocks for name, each in found.items()} == expected, cut
         assert not any(f.lost or f.unverified or f.outdated or f.problems for f in found.values())
         (directory,) = rescue.directories
         assert (len(directory.quarantined), directory.marks_lost) == (1, False)
-        assert directory.marked == {name for name in NAMES if SUSPECT + name in model}
-        if rig.disk.calls_left >= 0:
+        if disk.calls_left >= 0:
             break
     assert cut > 20
-
-
-async def test_hidden_records_give_what_their_files_had():
-    store = open_store(disk := FaultyDisk())
-    for name in BASE, LATE:
-        make(store, name, {0: block(1), 1: block(2)})
-    file = store.get(LATE).path
-    store.close()
-    disk.rot(file, META_OFFSET + BLOCK_SIZE + 8)
-    put(open_store(disk), BASE, BLOCK_SIZE, block(3))
-    disk.kill()
-    await converting(disk).finish()
-    found = salvage_of([disk]).object(BASE)
-    assert (found.blocks, found.unverified, found.lost) == ({0: block(1), 1: block(3)}, [1], [])
-    found = salvage_of([disk]).object(LATE)
-    assert (found.blocks, found.outdated, 1 in found.lost) == ({0: block(1)}, True, True)
-
-
-async def test_a_suspect_that_lost_its_intent_log_stays_outdated_until_it_is_resolved():
-    store = open_store(disk := FaultyDisk())
-    make(store, BASE, {0: block(1)})
-    flush(store)
-    store.grow_log()
-    disk.kill()
-    disk.unlink("intent.log")
-    await (rig := converting(disk)).finish()
-    found = salvage_of([disk]).object(BASE)
-    assert (found.blocks, found.outdated) == ({0: block(1)}, True)
-    rig.write(BASE, 1, block(2), NOTHING)
-    rig.call("flush")
-    found = (rescue := salvage_of([disk])).object(BASE)
-    assert (found.blocks, found.outdated) == ({1: block(2)}, False)
-    assert not rescue.directories[0].marked

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from cold.samples import MIXED, image
-from conversion.serving import serving
+from legacy.serving import serving
 
 from e2e.soak import slow
 from offline.packed_directories import BASE, HEIR, MAP, PACK, PG, SNAPSHOT_MAP, WRITTEN, shards_of

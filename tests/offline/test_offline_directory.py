@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from conversion import test_intent_log as intents
-from conversion.serving import serving
+from legacy import test_intent_log as intents
+from legacy.serving import started
 from released.storaged.store.directory import DataDirectory
 from released.storaged.store.objects import ObjectStore
 from store.helpers import CLUSTER, copy, flush, get, put
@@ -22,9 +22,9 @@ from offline.engines import ENGINES, Node, node_at, spoil
 from sheepctl.__main__ import main
 from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_oid, make_layer
+from storaged.legacy.headers import META_OFFSET
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage, Salvaged
-from storaged.old_format.headers import META_OFFSET
 from storaged.segments.rows import Block, Patch
 from storaged.store import superblock
 from storaged.store.format import UNKNOWN_SUM
@@ -394,8 +394,7 @@ async def test_the_blank_table_of_a_new_file_makes_no_hole_of_a_lost_block(is_co
     store.write(OID, 0, DATA[:BLOCK_SIZE], 5, create=True, pool=3, pg=0)
     store.close(clean=False)
     if is_converted:
-        async with serving(theirs) as served:
-            await served.finish()
+        started(theirs).store.close()
     directories = [OfflineDirectory(Path(), disk, superblock.read(disk)) for disk in (ours, theirs)]
     assert Salvage(directories).object(OID).lost == [0]
 

@@ -201,7 +201,7 @@ def test_the_cold_pages_of_a_family_are_read_together(rig, monkeypatch):
 @pytest.mark.parametrize("step", ["at_hand", "patch", "move_to_base"])
 async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
     async def relatives(name, sought):
-        found = await ask(rig.store.kin.find, name, sought, ())
+        found = await ask(rig.store.kin.find, name, sought)
         rig.store.tick()
         return found
 

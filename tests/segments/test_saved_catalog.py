@@ -10,7 +10,9 @@ import trio
 from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
+from storaged.cold.pack_format import pack_id
 from storaged.engine import saved_catalog
+from storaged.engine.directory import SegmentDirectory
 from storaged.engine.opening import open_store
 from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
 from storaged.segments.keys import record_key
@@ -20,7 +22,6 @@ from storaged.segments.summaries import NAME, Walk
 from storaged.segments.tree import LostNodeError
 from storaged.store.disk import DiskHealth
 from storaged.store.object_catalog import ObjectCatalog
-from storaged.store.packed import UNKNOWN_PACK
 
 COUNT = 700
 
@@ -31,7 +32,7 @@ def rig(monkeypatch):
     rig = Rig(MEDIUM)
     rig.disk.mkdir("tmp")
     rig.disk.fsync_dir("")
-    packed = {n: Block(None, 7, UNKNOWN_PACK + 1) for n in range(24)}
+    packed = {n: Block(None, 7, pack_id(129, 3, 1)) for n in range(24)}
     rig.apply(*(Patch(oid(1, n), 0, 0, 1, n, packed) for n in range(COUNT)))
     rig.version = 1
     rig.call("settle")
@@ -115,7 +116,7 @@ def test_a_start_is_refused_for_as_long_as_a_leaf_is_lost_that_has_failed_the_st
     flip()
     store.segments.verify(oid(1), print)
     store.close(clean=False)
-    monkeypatch.setattr("storaged.engine.opening.stored_notes", lambda _: ())  # In the only leaf.
+    monkeypatch.setattr(SegmentDirectory, "_refuse_hidden_records", lambda _: None)  # Reads it.
     for _ in range(2):
         with pytest.raises(DiskError, match=r"page of the index.*replace the drive"):
             opened()

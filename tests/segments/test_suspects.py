@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from conversion.serving import serving
+from legacy.serving import serving
 
 from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, SMALL, Rig, block, oid
@@ -20,7 +20,7 @@ from storaged.engine.id_sets import States
 from storaged.engine.waiting import ask
 from storaged.segments.rows import NOTHING, Repair, Write
 from storaged.store.disk import FileDisk
-from storaged.store.entry import CORRUPT, SUSPECT
+from storaged.store.entry import SUSPECT
 
 A = oid(1)
 
@@ -112,7 +112,7 @@ def test_compact_states_behave_like_a_dict():
     rng, states, model = random.Random(1), States(200), {}
     for _ in range(2000):
         name = oid(1, rng.randrange(50))
-        if state := rng.choice([0, SUSPECT, CORRUPT]):
+        if state := rng.choice([0, SUSPECT, SUSPECT + 1]):
             states[name] = model[name] = state
         else:
             assert states.pop(name, None) == model.pop(name, None)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import ageing, converting, family, segment_stores
+from sim import ageing, family, segment_stores
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
@@ -48,7 +48,7 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
-    is_drawn = int(number) % 7 == 3 and not (size.packs or size.converts)
+    is_drawn = int(number) % 7 == 3 and not size.packs
     if not kind and (size.has_neighbour or is_drawn):
         # The tiny stores that other seeds draw have no room for the neighbour's writes.
         return run(int(number), replace(size, has_neighbour=True), one_by_one)
@@ -85,7 +85,6 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--only", default="", metavar="FAULT,…", help="leave all others out")
     parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
-    parser.add_argument("--converting", action="store_true", help="nodes restart on old files")
     parser.add_argument("--splitting", action="store_true", help="groups split in every seed")
     parser.add_argument("--neighbours", action="store_true", help="a busy disk in every seed")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
@@ -122,7 +121,6 @@ def main() -> int:
         only=_names(arguments.only),
         bug=arguments.bug,
         has_write_cache=not arguments.writethrough,
-        converts=arguments.converting,
         packs=arguments.packing,
         splits=arguments.splitting,
         has_neighbour=arguments.neighbours,
@@ -149,14 +147,12 @@ def main() -> int:
         if arguments.history:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
-        again = f"python -m sim {failed[0]}" + " --converting" * size.converts
+        again = f"python -m sim {failed[0]}"
         again += " --splitting" * size.splits + " --neighbours" * size.has_neighbour
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
     is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
-    if size.converts:
-        is_untested |= _is_untested(seen, converting.EXPECTED, are_enough)
     return int(bool(failed) or is_untested)
 
 

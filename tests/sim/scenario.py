@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import converting, hangs, neighbour, segment_stores, splits
+from sim import hangs, neighbour, segment_stores, splits
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -93,8 +93,6 @@ class Size:
     bug: str = ""
     """Name of a planted one."""
     has_write_cache: bool = True
-    converts: bool = False
-    """See converting.py."""
     draws_sizes: bool = False
     """Segment stores may be too small for a full object."""
     packs: bool = False
@@ -131,7 +129,7 @@ def _world_of(seed: int, size: Size) -> World:
         world.knobs[heartbeat, "PEERS"] = size.peers
         world.knobs[router, "IDLE_S"] = 2.0
         world.knobs |= {(map_log, "MAX_WHOLE_ROWS"): 8, (map_log, "PART_BYTES"): 250}
-    if seed % 3 == 2 and not size.converts:
+    if seed % 3 == 2:
         world.narrow_serials = 1 + seed // 3 % 6
     if size.draws_sizes:
         world.sizes, world.cold_share = segment_stores.drawn(seed)
@@ -155,7 +153,6 @@ def run(
     began = time.process_time()
     outcome = Outcome(seed, 0, 0, 0.0, 0.0, "", world.history.lines)
     packing = Packing(world, seed)
-    conversions = converting.drawn(seed, outcome.stores) if size.converts else nullcontext()
     if size.packs:
         scenario = partial(_beside_packing, scenario, packing)
 
@@ -180,7 +177,6 @@ def run(
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
-            conversions,
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

@@ -18,7 +18,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.stripes import is_pack
 from sim.directories import copy_of
-from storaged.old_format.headers import META_SIZE, decode_header
+from storaged.legacy.headers import META_SIZE, decode_header
 from storaged.segments import keys
 from storaged.segments.draft import RETIRED_BLOCK
 

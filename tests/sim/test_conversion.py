@@ -1,192 +1,84 @@
-"""Stories in which nodes convert their object files."""
+"""Stories in which all nodes start on directories of the old format."""
 
-from __future__ import annotations
-
-from dataclasses import asdict
+import random
 
 import pytest
-import trio
+from store import helpers as released
 
-from e2e.soak import SOAK, gate_cases, in_soak, slow
-from sheepctl.commands.node import print_nodes
-from sheepfs.api.nodes import node_statuses
-from sheepfs.callbacks import completion, read_bytes
-from sheepfs.cluster.connecting import join
-from sheepfs.core.records import Patience
-from sheepfs.core.wire import Op
-from sim import test_peering as peering
-from sim.converting import RESUMED, Conversions
-from sim.directories import remove_file
-from sim.machine import HOST
-from sim.outages import LATER, NEW, OLD, assert_well, end, start
-from sim.running import simulate
-from sim.sick_nodes import change_setting
-from sim.stories import MIB, change, tell, write
-from sim.world import CLUSTER
+from e2e.soak import always_or_in_soak, slow
+from fakes.drive import Drive
+from fakes.faulty_disk import FaultyDisk
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, object_path, pool_of
+from sim.directories import put_file
+from sim.lost_logs import BLOCK, content_after_start, told
+from sim.outages import LATER, NEW, OLD, ZEROS, end, health, oldest
+from storaged.store import superblock
+from storaged.store.disk import read_file, replace_file
 
 pytestmark = slow
-NEVER_S = 1e9
+FLUSHED = [OLD, ZEROS, OLD, OLD, ZEROS]
 
 
-@pytest.fixture
-def conversions():
-    with Conversions(NEVER_S).installed() as installed:
-        yield installed
+def downgrade(node):
+    """Give a stopped node its objects as files; return the release's open store."""
+    new, block = node.disk, superblock.read(node.disk)
+    node.disk = FaultyDisk()
+    store = released.open_store(node.disk, cluster=block.cluster, node_uuid=block.uuid)
+    store.directory.set_node_id(block.node)
+    store.directory.set_epoch(block.epoch)
+    if new.exists("served"):
+        replace_file(node.disk, "served", read_file(new, "served"))
+    for oid in Drive(new).objects():
+        with Drive(new).view() as view:
+            data = b"".join(view.blocks(oid, range(BLOCKS_PER_OBJECT))).rstrip(b"\0")
+            store.mark([oid])
+            store.write(oid, 0, data, view.version(oid), create=True, pool=pool_of(oid), pg=0)
+    store.close()
+    return released.open_store(node.disk, cluster="")
 
 
-async def statuses(cluster):
-    return {n: await link.call_json(Op.STATUS) for n, link in dict(cluster.router.links).items()}
+async def assert_all_have(world, oid, blocks):
+    await end(world.nodes, "stop")
+    for node in world.nodes:
+        with Drive(node.disk).view() as view:
+            assert list(view.blocks(oid, range(len(blocks)))) == blocks, node.name
 
 
-async def fill(cluster):
-    record = await cluster.catalog.vdis.create("v.raw", 12 * MIB, 3)
-    for place in range(3):
-        await change(cluster, "v.raw", place * 4 * MIB, OLD + OLD)
-    await cluster.snapshot(record.id, "s")
-    await change(cluster, "v.raw", 0, NEW)
-
-
-def test_nodes_convert_in_turn_without_copying_from_peers(conversions, capsys):
+@pytest.mark.parametrize("seed", always_or_in_soak(range(3), range(3, 30)))
+def test_replicas_agree_after_a_power_cut_among_unflushed_writes(seed):
     async def story(world, cluster):
-        await fill(cluster)
-        for node in world.nodes:
-            await end([node], "stop")
-            await start([node])
-            await world.wait_whole()
-        assert await peering.content(cluster) == [NEW, OLD, OLD]
-        assert not conversions.seen["converted files"]
-        await change(cluster, "v.raw", 4 * MIB, LATER)
-        before = await statuses(cluster)
-        print_nodes(list(map(asdict, node_statuses(cluster.router.map, before))))
-        assert capsys.readouterr().out.count("files to convert") == 3
-        await conversions.finish(world)
-        await assert_well(world, cluster, [NEW, LATER, OLD])
-        for node, status in (await statuses(cluster)).items():
-            assert "conversion" not in status
-            assert not (status["pulled_bytes"])
-            assert status["objects"] == before[node]["objects"]
-
-    tell(story, groups=2, as_it_is=True)
-
-
-def test_a_read_of_a_bad_file_has_it_converted_and_repaired(conversions):
-    async def story(world, cluster):
-        await fill(cluster)
-        await end(world.nodes, "stop")
-        for node in world.nodes[1:]:
-            for path in node.disk.paths("objects"):
-                node.disk.rot(path, 0)
-        await start(world.nodes)
-        await world.wait_whole()
-        assert await peering.content(cluster) == [NEW, OLD, OLD]
-        while not any(s["repaired_blocks"] for s in (await statuses(cluster)).values()):
-            await trio.sleep(1)
-
-    tell(story, groups=2, as_it_is=True)
-
-
-def test_a_discarded_object_goes_without_a_conversion(conversions):
-    async def story(world, cluster):
-        await fill(cluster)
-        await end(world.nodes, "stop")
-        await start(world.nodes)
-        await world.wait_whole()
-        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
-            await volume.attach()
-            await volume.punch(0, 4 * MIB)
-            await completion(volume.flush)
-        await assert_well(world, cluster, [peering.ZEROS, OLD, OLD])
-        assert conversions.seen["deleted files"] == 3
-        await conversions.finish(world)
-
-    tell(story, groups=2, as_it_is=True)
-
-
-def test_a_crashed_cluster_converts_between_power_cuts(conversions):
-    async def story(world, cluster):
-        await fill(cluster)
-        for calls in 20, 45:
-            conversions.pause_s = NEVER_S
-            await end(world.nodes)
-            for node in world.nodes:
-                node.disk.power_cut(world.rng)
-            await start(world.nodes, 0.7)
-            conversions.pause_s = 0
-            for number, node in enumerate(world.nodes):
-                node.process.calls_left = calls + 4 * number
-            await trio.sleep(0.3)
         await end(world.nodes)
-        await start(world.nodes)
-        await assert_well(world, cluster, [NEW, OLD, OLD])
-        async with cluster.opened((await cluster.lookup("v@s.raw")).id) as snapshot:
-            assert await read_bytes(snapshot, 0, 2 * len(OLD)) == OLD + OLD
-        await conversions.finish(world)
-        assert conversions.seen[RESUMED] >= 3
-        assert conversions.seen["accepted suspects"]
+        rng, oid = random.Random(seed), oldest(world.nodes[0])
+        for node in world.nodes:
+            (store := downgrade(node)).mark([oid])
+            for number, data in [(0, NEW), (1, NEW), (2, LATER)][: rng.randint(1, 3)]:
+                store.write(oid, number * BLOCK, data, store.get(oid).version + 1)
+            if rng.random() < 0.5:
+                store.begin_flush()
+            node.disk.power_cut(rng)
+        found = await content_after_start(world, cluster)
+        for block, before, after in zip(found, FLUSHED, [NEW, NEW, LATER, OLD, ZEROS], strict=True):
+            assert set(block) <= set(before + after)
+        assert await health(cluster) == ""
+        await assert_all_have(world, oid, found)
 
-    tell(story, groups=2, as_it_is=True)
+    told(story, 3 - seed % 3)
 
 
-def test_a_node_that_first_writes_make_slow_is_not_taken_out(conversions):
+@pytest.mark.parametrize("hit", always_or_in_soak([0], [1]))
+@pytest.mark.parametrize("is_dirty", [False, True])
+@pytest.mark.parametrize("harm", ["rot", "emptied"])
+def test_a_good_copy_wins_over_a_damaged_file(harm, is_dirty, hit):
     async def story(world, cluster):
-        world.network.latency_s, world.network.far = 0.0002, (1.0,)
-        world.network._factors.clear()
-        node, offsets = world.nodes[2], range(0, 12 * 4 * MIB, 4 * MIB)
-        record = await cluster.catalog.vdis.create("v.raw", offsets.stop, 3)
-        for offset in offsets:
-            await change(cluster, "v.raw", offset, OLD)
-        await end([node], "stop")
-        await start([node])
-        await world.wait_whole()
-        change_setting(world, "patience", Patience())
-        HOST.set(host := world.network.host("vm"))
-        async with (
-            join(world.etcd_client(host), CLUSTER, "vm", stays=True, network=host) as mount,
-            mount.opened(record.id) as volume,
-        ):
-            await volume.attach()
-            world.threads.delay_s[node.name] = 0.3  # The simulation knows no load.
-            for offset in offsets:
-                await write(volume, offset, NEW)
-                await completion(volume.flush)
-                assert not world.map().sick
-            with trio.fail_after(60):  # Now nothing explains it.
-                while not world.map().sick:
-                    await write(volume, 0, NEW)
-                    await completion(volume.flush)
-            world.threads.delay_s.clear()
+        await end(world.nodes)
+        oid = oldest(world.nodes[0])
+        for node in world.nodes:
+            downgrade(node).mark([oid] * is_dirty)
+            node.disk.kill()
+        disk, path = world.nodes[hit].disk, object_path(oid, 2, 0)
+        disk.rot(path, 0) if harm == "rot" else put_file(disk, path, None)
+        assert await content_after_start(world, cluster) == FLUSHED
+        if is_dirty:
+            await assert_all_have(world, oid, FLUSHED)
 
-    tell(story, groups=2, as_it_is=True)
-
-
-@gate_cases("1-log", "3-segments/0")
-@pytest.mark.parametrize("path", ["log", "segments/0"])
-@pytest.mark.parametrize("down", [1, 3])
-def test_peers_make_up_for_a_file_that_is_lost_during_a_conversion(conversions, path, down):
-    async def story(world, cluster):
-        await fill(cluster)
-        await end(world.nodes, "stop")
-        await start(world.nodes)
-        await world.wait_whole()
-        await change(cluster, "v.raw", 4 * MIB, LATER)
-        await end(world.nodes[:down])
-        remove_file(world.nodes[0].disk, path)
-        await start(world.nodes[:1])
-        await start(world.nodes[1:down])
-        await world.wait_whole()
-        await conversions.finish(world)
-        await assert_well(world, cluster, [NEW, LATER, OLD])
-        await end(world.nodes[1:], "stop")
-        async with cluster.opened((await cluster.lookup("v@s.raw")).id) as snapshot:
-            for place in range(3):
-                assert await read_bytes(snapshot, place * 4 * MIB, 2 * len(OLD)) == OLD + OLD
-
-    tell(story, groups=2, as_it_is=True)
-
-
-@in_soak
-@pytest.mark.parametrize("options", [(), ("--packing",)], ids=["plain", "packing"])
-def test_seeds_with_conversions_at_restarts(options):
-    seeds = ("0-19", "h0-39") if SOAK else ("h0",)
-    result = simulate("--converting", *options, *seeds)
-    assert not result.returncode, result.stdout + result.stderr
+    told(story, 2)

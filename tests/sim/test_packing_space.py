@@ -19,7 +19,7 @@ from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
-from storaged.store.entry import CORRUPT, OK, SUSPECT
+from storaged.store.entry import OK, SUSPECT
 
 pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
@@ -209,7 +209,6 @@ async def test_an_unreadable_copy_is_not_counted_as_empty(world, cold):
     catalog = daemon.replica.store.directory.catalog
     for state, expected in (
         (SUSPECT, (0, False, True)),
-        (CORRUPT, (0, False, False)),
         (OK, (BLOCKS, True, False)),
     ):
         catalog.judge(catalog.get(oid), state)

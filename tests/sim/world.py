@@ -48,7 +48,8 @@ from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import open_store, segment_engine
+from storaged.engine.opening import open_store
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.leader import planner
 from storaged.membership import membership
 from storaged.recovery import recovery
@@ -536,7 +537,7 @@ async def differ(
 
     Of those that may be damaged, a block that they refuse to give does not count.
     """
-    digests = [await segment_engine(store, Inline()).digests(oid) for store in sides]
+    digests = [await SegmentEngine(store, Inline()).digests(oid) for store in sides]
     if digests[0] == digests[1]:
         return False
     for block, sums in enumerate(zip(*map(_DIGESTS.unpack, digests), strict=True)):
@@ -548,7 +549,7 @@ async def differ(
                 given.add(on_disk)
                 continue
             with suppress(CorruptError, RecoveringError):
-                engine = segment_engine(store, Inline())
+                engine = SegmentEngine(store, Inline())
                 data = await engine.read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
                 given.add(block_sum(b"".join(data)))
         if len(given) > 1:

@@ -6,7 +6,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from conversion.serving import serving, started
+from legacy.serving import serving, started
 
 from e2e.soak import slow
 from fakes.drive import answer
@@ -99,9 +99,8 @@ async def test_a_power_cut_while_a_store_is_made_leaves_one_that_can_be_made(see
         disk.power_cut(random.Random(f"{seed} {cut}"))
         async with serving(disk) as node:
             await node.put(BASE, 0, NEW)
-            await node.finish()
             assert await node.content(BASE) == {0: NEW}
-            assert not node.store.status()
+            assert not node.store.directory.superblock.is_converting
     assert cut > 20
 
 

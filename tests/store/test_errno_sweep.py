@@ -5,9 +5,8 @@ import random
 import sys
 
 import pytest
-from conversion.rig import twin
-from conversion.serving import serving, started
-from conversion.test_engine import pull
+from legacy.rig import twin
+from legacy.serving import pull, serving, started
 from segments.rig import oid
 
 from e2e.soak import always_or_in_soak, gate_cases, slow

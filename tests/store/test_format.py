@@ -11,7 +11,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_LAYER
-from storaged.old_format.headers import (
+from storaged.legacy.headers import (
     META_OFFSET,
     META_SIZE,
     Header,

@@ -1,6 +1,6 @@
 """A list of one layer's objects does not look at those of other layers."""
 
-from conversion.serving import started
+from legacy.serving import started
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import data_object, make_layer, map_object

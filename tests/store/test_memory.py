@@ -8,9 +8,9 @@ import random
 from pathlib import Path
 
 import pytest
-from conversion.serving import started
 from hypothesis import given
 from hypothesis import strategies as st
+from legacy.serving import started
 from xxhash import xxh3_64_hexdigest
 
 from fakes.faulty_disk import FaultyDisk

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
-from conversion.serving import serving, started
+from legacy.serving import serving, started
 
 from e2e.power import missing
 from e2e.soak import slow

@@ -4,7 +4,7 @@ import errno
 import random
 
 import pytest
-from conversion.serving import outcome, started
+from legacy.serving import outcome, started
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, UsageError
@@ -52,7 +52,7 @@ async def test_an_absent_object_is_not_zeros(node):
 
 @pytest.mark.parametrize("harm", ["rot", "make_unreadable"])
 async def test_bad_blocks_are_named_and_only_replaced_as_a_whole(node, harm):
-    store, engine, _ = node
+    store, engine = node
     await ask(store.segments.settle)
     addresses = (await when_ready(store.table, BASE)).addresses
     for n in (bad := (3, 4, 9)):
@@ -70,7 +70,7 @@ async def test_bad_blocks_are_named_and_only_replaced_as_a_whole(node, harm):
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 async def test_after_a_failed_flush_every_call_fails_for_good(node, number):
-    store, engine, _ = node
+    store, engine = node
     await node.put(BASE, 0, b"x")
     store.directory.disk.faults["fdatasync"] = number
     assert await outcome(node.commit()) is DiskError

@@ -5,15 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from conversion.serving import serving, started
+from legacy.serving import started
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.store.doubts import Doubts
-from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
+from storaged.store.format import SUMS
 from storaged.store.packed import Fetched, PackLostError, PacksNeededError
-from store.helpers import put
 from store.packs import (
     BASE,
     DATA,
@@ -22,7 +21,6 @@ from store.packs import (
     PATH,
     P,
     Q,
-    R,
     adopt,
     lent,
     packed,
@@ -37,8 +35,6 @@ START = BLOCK_SIZE - 9
 
 async def converted(old):
     old.close()
-    async with serving(old.directory.disk) as node:
-        await node.finish()
     return started(old.directory.disk)
 
 
@@ -121,7 +117,7 @@ async def test_damage_beside_packed_blocks_is_found():
 
 
 async def test_a_peer_gets_packed_blocks_only_once_they_are_fetched(node):
-    store, engine, _ = node
+    store, engine = node
     doubts = Doubts(0, 0, await engine.sums(BASE), (bytes(ALL.size),))
     for work in partial(engine.vouch, BASE, doubts), partial(engine.difference, BASE, bytes(8192)):
         assert await needs(work()) == {P: [0, 2, 600, 1023], Q: [1]}
@@ -134,38 +130,3 @@ async def test_a_peer_gets_packed_blocks_only_once_they_are_fetched(node):
 async def test_a_good_object_knows_its_checksums_without_a_fetch(node):
     assert await node.engine.digests(BASE) == await node.engine.sums(BASE)
     assert await node.engine.doubts(BASE, b"") is None
-
-
-def suspect():
-    """Serve a file whose table has the checksum of a lost write to packed block 0."""
-    store = packed(disk := FaultyDisk())
-    put(store, BASE, 0, NEW)
-    store.begin_flush()
-    disk.kill()
-    return serving(disk)
-
-
-async def test_a_suspect_takes_the_checksums_of_packed_blocks_from_the_pack():
-    async with suspect() as node:
-        store, engine, _ = node
-        for work in engine.digests, partial(engine.doubts, agreed=b""), node.accept:
-            assert await needs(work(BASE)) == {P: [], Q: []}
-        with lent(store):
-            assert ALL.unpack(await engine.digests(BASE))[0] == block_sum(DATA[0])
-            assert (await engine.doubts(BASE, b"")).blocks == {0}
-            await node.accept(BASE)
-        assert await content(node, BASE) == DATA
-
-
-async def test_a_suspect_believes_a_peer_only_about_the_same_pack():
-    async with suspect() as node:
-        sums = ALL.unpack(await node.engine.digests(BASE, places(P, [0, 1]) | places(R, [2])))
-    assert sums[:4] == (block_sum(DATA[0]), UNKNOWN_SUM, UNKNOWN_SUM, 0)
-    assert sums[600] == UNKNOWN_SUM
-
-
-async def test_a_suspect_whose_pack_is_lost_has_no_holes_there():
-    async with suspect() as node:
-        with lent(node.store, data=dict.fromkeys(DATA)):
-            await node.accept(BASE)
-            assert await node.content(BASE) == dict.fromkeys(DATA, PackLostError)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from cold.test_shards import FILE, NAME, listed, start
-from conversion.serving import started
+from legacy.serving import started
 from xxhash import xxh3_64_hexdigest
 
 from fakes.changing_maps import large_map, one_word_changed

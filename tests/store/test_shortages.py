@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from conversion.rig import SIZES
-from conversion.serving import started
+from legacy.rig import SIZES
+from legacy.serving import started
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import NoSpaceError

@@ -3,18 +3,19 @@
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from conversion.serving import Work, outcome, serving, started
+from legacy.serving import Work, outcome, serving, started
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.withheld import WithheldError, withheld_sum, withholds
-from storaged.engine.opening import segment_engine
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.engine.waiting import ask, when_ready
 from storaged.replica.comparing import Comparing
 from storaged.replica.local import Local
 from storaged.replica.outdated import accept_all
 from storaged.store import superblock
+from storaged.store.entry import SUSPECT
 from storaged.store.format import EMPTY_TABLE, ZERO_BLOCK, block_sum
 from storaged.store.patch import PatchBuilder
 from store.packs import BASE, DATA, HEIR, NEW, lent, packed, plain
@@ -26,9 +27,9 @@ REAL = {i: block_sum(DATA.get(i, ZERO_BLOCK)) for i in range(BLOCKS_PER_OBJECT)}
 async def outdated(old):
     old.close(clean=False)
     async with serving(old.directory.disk) as node:
+        node.store.directory.catalog.judge(node.store.get(BASE), SUSPECT)
         with lent(node.store):
             await node.engine.accept_unverified(BASE, 1, None, True)
-        await node.finish()
         await ask(node.store.segments.settle)
     return started(old.directory.disk)
 
@@ -51,7 +52,7 @@ def patch_of(digests, difference):
 def local_of(node):
     local = Local(node.store, 1, 1, Mock(), Mock())
     local.gate, local.resync_floor = Mock(place_of=lambda _: (3, 0)), lambda *_: 0
-    local.engine = segment_engine(node.store, Work())
+    local.engine = SegmentEngine(node.store, Work())
     return local
 
 
@@ -115,7 +116,7 @@ async def test_a_copy_comes_back_from_quarantine_withheld():
     node = await outdated(plain())
     await when_ready(node.store.quarantine, BASE)
     (item,) = await node.engine.put_aside()
-    kept = await node.engine.kept_content(BASE, item.name, True)
+    kept = await node.engine.kept_content(BASE, item.name)
     await node.engine.patch(BASE, patch_of(EMPTY_TABLE, kept), int)
     await assert_withheld(node)
 

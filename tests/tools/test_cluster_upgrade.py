@@ -14,7 +14,7 @@ from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
-from sheepfs.core.errors import NoSpaceError, UsageError
+from sheepfs.core.errors import UsageError
 
 
 def map_of(*addresses: str) -> ClusterMap:
@@ -80,30 +80,9 @@ def session_of(status):
     return SimpleNamespace(cluster_map=cluster_map, statuses=statuses)
 
 
-async def test_a_node_without_room_to_convert_is_not_restarted(monkeypatch, capsys):
-    monkeypatch.delenv("SHEEPFS_PREALLOCATE_MIB", raising=False)
-    full = {"version": "0.1.0", "total": 1 << 40, "free": 100 << 20, "objects": 1024}
-    with pytest.raises(NoSpaceError, match="node 1 lacks 732 MiB"):
-        await cluster_upgrade._lead_through(session_of(full), "host1", [1])
-    assert not capsys.readouterr().out
-    cluster_upgrade._check_room({1: full | {"format": 8}, 2: full | {"free": 832 << 20}}, [1, 2])
-
-
 async def test_a_node_that_stays_away_holds_up_the_others_and_is_named(autojump_clock, capsys):
     with pytest.raises(trio.TooSlowError), trio.fail_after(60):
         await cluster_upgrade._lead_through(session_of("no answer"), "host1", [1])
     assert capsys.readouterr().err.count("node 1, which does not answer") == 1
     statuses = {1: {"version": "0.1.0"}, 2: "no answer"}
     assert list(behind(map_of("a:1", "b:1"), statuses, "0.2.0")) == ["b", "a"]
-
-
-async def test_a_node_that_recovery_has_filled_is_not_restarted(autojump_clock, monkeypatch):
-    status = {"version": "0.1.0", "total": 1 << 40, "free": 1 << 30, "objects": 1024}
-
-    async def look_without(*_):
-        is_recovering, status["free"] = bool(status["free"]), 0
-        return SimpleNamespace(may_change=is_recovering, stopped=())
-
-    monkeypatch.setattr(cluster_upgrade, "look_without", look_without)
-    with pytest.raises(NoSpaceError, match="lacks at least"), trio.fail_after(60):
-        await cluster_upgrade._lead_through(session_of(status), "host1", [1])

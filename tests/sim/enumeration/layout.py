@@ -9,7 +9,7 @@ from typing import NamedTuple
 from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sim.directories import copy_of, put_file, remove_file
-from storaged.old_format.headers import META_OFFSET
+from storaged.legacy.headers import META_OFFSET
 
 TARGET = 1
 """The block of each data object that is damaged, unless all of it is."""

@@ -11,18 +11,16 @@ from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
-from sheepfs.core.errors import NoSpaceError, TerminalError, UsageError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.metadata.identities import Identities
 from sheepfs.version import age_key
-from storaged.conversion.beginning import room_to_convert
-from storaged.segments.sizes import Sizes
 
 POLL_S = 1.0
 SILENT_POLLS = 10
 """A node that has not answered so many times is doing more than an ordinary restart."""
 CONVERSION = (
-    "a node that still has object files converts them at its restart, and older versions then"
-    " refuse its directory: see docs/upgrade.md"
+    'a node with "files to convert" in sheepctl node list converts all of them at its restart,'
+    " and serves nothing meanwhile: see docs/upgrade.md"
 )
 Hosts = dict[str, list[int]]
 """Address of a host -> nodes there."""
@@ -51,8 +49,6 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
     names = ", ".join(map(str, nodes))
     told = False
     while True:
-        # Each time: the recovery that this waits for may fill them.
-        _check_room(await session.statuses(await session.cluster_map()), nodes)
         if not (without := await look_without(session, nodes)).may_change:
             break
         if not told:
@@ -78,28 +74,10 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
         if polls == SILENT_POLLS:
             say(
                 f"waiting for node {', '.join(silent)}, which does not answer: restart no other"
-                " host. Its log tells why, such as no room to convert:"
+                " host. Its log tells why, such as a conversion:"
                 " journalctl -u 'sheepfs-storaged@*'. If it is gone for good: sheepctl node remove"
             )
         await trio.sleep(POLL_S)
-
-
-def _check_room(statuses: Answers, nodes: list[int]) -> None:
-    """Raise NoSpaceError if one of these nodes would refuse to convert its object files."""
-    for node in nodes:
-        status = statuses.get(node, "")
-        if isinstance(status, str) or "format" in status or "total" not in status:
-            continue
-        total, free = status["total"], status["free"]
-        lack = room_to_convert(Sizes.of_drive(total), status["objects"], total - free) - free
-        if lack > 0:
-            # A node does not say how much of its reserve it has used.
-            amount = f"{'' if free else 'at least '}{-(-lack >> 20)} MiB"
-            raise NoSpaceError(
-                f"node {node} lacks {amount} to convert its data directory, so the new"
-                " version would not start there. Delete disks, lower its weight or grow its file"
-                " system, and run this again"
-            )
 
 
 async def _behind(session: Session) -> Hosts:
