@@ -70,7 +70,7 @@ class NodeStatus:
         joining: placement groups that it is resyncing.
         suspects: objects whose replicas are yet to be compared.
         device_class: `ssd` or `hdd`.
-        conversion: `files_left` and any `problem`, while it converts its object files.
+        conversion: `files_left` and any `problem`, while a node of 64228979 converts its files.
     """
 
     node: int

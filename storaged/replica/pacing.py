@@ -45,7 +45,7 @@ class Work(Enum):
     REPAIR = auto()
     """Getting copies or shards that are missing."""
     MOVE = auto()
-    """Rebalancing, conversion, and packing on a full drive: no redundancy depends on them."""
+    """Rebalancing, and packing on a full drive: no redundancy depends on them."""
     SERVE = auto()
     """Reading for other nodes' repairs and moves, however many ask."""
     RECLAIM = auto()

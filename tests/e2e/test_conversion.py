@@ -152,7 +152,7 @@ def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tm
 @in_soak
 @pytest.mark.parametrize(("release", "edition"), [("65b9b00", 2), ("31ff734b", 4)])
 def test_a_release_whose_nodes_all_crashed_is_converted(release, edition, tmp_path):
-    """A stored directory has the crash in format 3 (tests/conversion/test_fixtures.py)."""
+    """A stored directory has the crash in format 3 (tests/legacy/test_fixtures.py)."""
     cluster = QuickCluster(tmp_path / "data", has_zones=True)
     cluster.node_options = ["--pgs=8"]
     with running(cluster, tmp_path / "mnt") as mounted:
