@@ -6,7 +6,6 @@ So one member's answer proves nothing. That of all does: a group goes on only th
 Only etcd can speak for a group with standbys (sheepfs.core.unwritten).
 
 Always holds:
-- A check counts only for marks that were taken before it began.
 - Either proof is enough: losing etcd, or a node, stops no read (I10).
 - A group that is not read is not checked (I16).
 """
@@ -14,22 +13,18 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import math
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
 
 import trio
 
 from sheepfs.core.errors import FencedError, SheepError, Status
 from sheepfs.core.wire import FLAG_READER, Header, Op
+from sheepfs.net.epoch_proofs import Group, take_mark
 from sheepfs.net.link import Link, next_request
-
-if TYPE_CHECKING:
-    from sheepfs.net.router import Router
+from sheepfs.net.router import Router
 
 log = logging.getLogger(__name__)
 
@@ -40,57 +35,35 @@ ETCD_RETRY_S = 0.5
 COMPLAIN_AFTER_S = 5.0
 COMPLAIN_EVERY_S = 60.0
 
-Group = tuple[int, int]
-"""Pool and placement group."""
 
-take_mark = count(1).__next__
-"""Returns a number that stands for this moment. A clock could give two moments the same."""
+async def confirm_group(router: Router, group: Group, mark: int) -> None:
+    """Wait until `router.epochs` covers a group; readers that wait together share one check."""
+    proofs = router.epochs
+    if proofs.covers(group, mark):
+        return
+    async with proofs.asking_members[group]:
+        if not proofs.covers(group, mark):
+            members = partial(_ask_members, router, group, trio.current_time())
+            await ask_members_or_etcd(members, partial(_ask_etcd, router, mark))
 
 
-class EpochChecks:
-    """Up to which mark the groups in one router's map are known to have been current."""
+async def _ask_members(router: Router, group: Group, waits_since: float, attempt: int) -> bool:
+    proofs, began = router.epochs, take_mark()
+    if await ask_group(router, group):
+        proofs.members_agreed(group, began)
+        return True
+    now = trio.current_time()
+    if now - waits_since > COMPLAIN_AFTER_S and now - proofs.complained_at > COMPLAIN_EVERY_S:
+        proofs.complained_at = now
+        log.warning("a read waits: neither etcd nor all members of group %d answer", group[1])
+    return False
 
-    def __init__(self, router: Router) -> None:
-        self._router = router
-        self._all = 0
-        self._groups: dict[Group, int] = {}
-        self._asking: dict[Group, trio.Lock] = defaultdict(trio.Lock)
-        self._asking_etcd = trio.Lock()
-        self._complained_at = -math.inf
 
-    def map_was_read(self, mark: int) -> None:
-        """Note that the router has the map which etcd gave after `mark` was taken."""
-        self._all = max(self._all, mark)
-
-    def covers(self, group: Group, mark: int) -> bool:
-        """Return whether each `sync` member has all writes that were complete at `mark`."""
-        return self._all > mark or self._groups.get(group, 0) > mark
-
-    async def confirm(self, group: Group, mark: int) -> None:
-        """Wait until `covers` holds; readers that wait together share one check."""
-        if self.covers(group, mark):
-            return
-        async with self._asking[group]:
-            if not self.covers(group, mark):
-                members = partial(self._ask_members, group, trio.current_time())
-                await ask_members_or_etcd(members, partial(self._ask_etcd, mark))
-
-    async def _ask_members(self, group: Group, waits_since: float, attempt: int) -> bool:
-        began = take_mark()
-        if await ask_group(self._router, group):
-            self._groups[group] = began
-            return True
-        now = trio.current_time()
-        if now - waits_since > COMPLAIN_AFTER_S and now - self._complained_at > COMPLAIN_EVERY_S:
-            self._complained_at = now
-            log.warning("a read waits: neither etcd nor all members of group %d answer", group[1])
-        return False
-
-    async def _ask_etcd(self, mark: int) -> bool:
-        async with self._asking_etcd:
-            if self._all <= mark:
-                await self._router.refresh()
-        return self._all > mark
+async def _ask_etcd(router: Router, mark: int) -> bool:
+    async with router.epochs.asking_etcd:
+        if not router.epochs.covers_all(mark):
+            await router.refresh()
+    return router.epochs.covers_all(mark)
 
 
 async def ask_members_or_etcd(

@@ -11,18 +11,16 @@ Source: docs/internals/maps.md.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import trio
 
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.map_delta import digest_of, last_epoch
 from sheepfs.core.wire import Buffer, Header, MapRequest, Op
 from sheepfs.net.link import Link, ignore_answer, next_request
-
-if TYPE_CHECKING:
-    from sheepfs.net.router import Router
 
 log = logging.getLogger(__name__)
 
@@ -35,26 +33,34 @@ PAGE_TIMEOUT_S = 1.0
 
 
 class MapFeed:
-    """Keeps a router's subscriptions, and fills its gaps."""
+    """Subscribes to new maps, and fetches those that no push has brought.
 
-    def __init__(self, router: Router, *, is_daemon: bool) -> None:
+    Args:
+        known_map: returns the newest map that the receiver has.
+        deliver: gives the receiver a map, or deltas from `known_map`, as they came in a frame.
+    """
+
+    def __init__(
+        self,
+        known_map: Callable[[], ClusterMap],
+        deliver: Callable[[bytes], None],
+        *,
+        is_daemon: bool,
+    ) -> None:
         self.sources: list[Link] = []
-        self._router = router
+        self._known_map = known_map
+        self._deliver = deliver
         self._is_daemon = is_daemon
         self._ahead: tuple[Link, int] | None = None
         """The node that last showed a newer epoch, and that epoch."""
         self._is_behind = trio.Event()
         self._fetching = trio.Lock()
-        if not is_daemon:
-            router.on_link.append(lambda link: self._choose_sources())
-            router.on_lost.append(lambda link: self._choose_sources())
-            router.on_map.append(lambda old, new: self._choose_sources())
 
     def take(self, link: Link, payload: Buffer, epoch: int = 0) -> None:
         """Take a push, or the payload and epoch of STALE_EPOCH. An empty one only tells of news."""
         lines = bytes(payload)
-        epoch = epoch or (last_epoch(lines) if lines else self._router.map.epoch + 1)
-        self._router.take_encoded(lines)
+        epoch = epoch or (last_epoch(lines) if lines else self._known_map().epoch + 1)
+        self._deliver(lines)
         self._heard_of(link, epoch)
 
     def ping_answered(self, link: Link, reply: Header) -> None:
@@ -62,13 +68,13 @@ class MapFeed:
         self._heard_of(link, reply.epoch)
 
     def _heard_of(self, link: Link, epoch: int) -> None:
-        if epoch > self._router.map.epoch:
+        if epoch > self._known_map().epoch:
             self._ahead = link, epoch
             self._is_behind.set()
 
     def hint(self, link: Link) -> None:
         """Tell a node that it lacks this router's map."""
-        epoch = self._router.map.epoch
+        epoch = self._known_map().epoch
         link.request(Op.MAP, next_request(), ignore_answer, flags=MapRequest.HINT, epoch=epoch)
 
     async def catch_up(self, link: Link) -> None:
@@ -91,7 +97,7 @@ class MapFeed:
 
     async def _fetch(self, link: Link, epoch: int) -> None:
         async with self._fetching:
-            known = self._router.map
+            known = self._known_map()
             if epoch <= known.epoch:
                 return
             asked: dict[str, Any] = {
@@ -106,13 +112,14 @@ class MapFeed:
                     Op.MAP, b"", timeout_s=PAGE_TIMEOUT_S, offset=len(lines), **asked
                 )
                 lines += page
-            self._router.take_encoded(lines)
+            self._deliver(lines)
 
-    def _choose_sources(self) -> None:
-        """Keep two healthy sources, as far apart as the watched nodes allow."""
-        router, before = self._router, self.sources
-        nodes = router.map.nodes
-        fit = list(filter(self._is_fit, dict.fromkeys((*before, *router.watched_links()))))
+    def choose_sources(self, candidates: Sequence[Link]) -> None:
+        """Keep two healthy sources, as far apart as the candidates allow."""
+        known, before = self._known_map(), self.sources
+        nodes = known.nodes
+        kept = [link for link in before if link in candidates]
+        fit = [link for link in dict.fromkeys((*kept, *candidates)) if _is_fit(known, link)]
 
         def nearness(link: Link) -> tuple[bool, bool]:
             first, other = nodes[fit[0].node], nodes[link.node]
@@ -126,14 +133,13 @@ class MapFeed:
             if link not in before:
                 link.request(Op.MAP, next_request(), self._subscribed, flags=MapRequest.SUBSCRIBE)
 
-    def _is_fit(self, link: Link) -> bool:
-        router = self._router
-        node = router.map.nodes.get(link.node)
-        if node is None or link.lost or node.id not in router.watched:
-            return False
-        is_out = node.state is NodeState.DOWN or router.map.sickness(node.id)
-        return not is_out
-
     def _subscribed(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         if header is not None:
             self._heard_of(link, header.epoch)
+
+
+def _is_fit(cluster_map: ClusterMap, link: Link) -> bool:
+    node = cluster_map.nodes.get(link.node)
+    if node is None or link.lost:
+        return False
+    return node.state is not NodeState.DOWN and not cluster_map.sickness(node.id)

@@ -30,7 +30,7 @@ from sheepfs.core.map_delta import advance
 from sheepfs.core.wire import FROM_LEADER, Buffer, Op
 from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
-from sheepfs.net.epoch_checks import EpochChecks, take_mark
+from sheepfs.net.epoch_proofs import EpochProofs, take_mark
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
 from sheepfs.net.map_feed import MapFeed
@@ -93,7 +93,7 @@ class Router:
         self.heard: dict[tuple[int, int], float] = {}
         """(node, incarnation) -> when it last answered a ping; of watched nodes that are up."""
         self.client = uuid4().hex
-        self.epochs = EpochChecks(self)
+        self.epochs = EpochProofs()
         self.on_map: list[Callable[[ClusterMap, ClusterMap], object]] = []
         """Called with (old, new) after each new map."""
         self.on_link: list[Callable[[Link], None]] = []
@@ -102,7 +102,11 @@ class Router:
         """Called when a link has ended."""
         self.on_end: list[Callable[[], None]] = []
         """Called when the router stops, so that nothing waits for a node forever."""
-        self.feed = MapFeed(self, is_daemon=bool(skip_node))
+        self.feed = MapFeed(lambda: self.map, self.take_encoded, is_daemon=bool(skip_node))
+        if not skip_node:  # A daemon subscribes to nobody: the leader pushes to it.
+            self.on_map.append(self._choose_sources)
+            self.on_link.append(self._choose_sources)
+            self.on_lost.append(self._choose_sources)
         self._fetch_map = fetch_map
         self._skip_node = skip_node
         self.network = network
@@ -202,6 +206,9 @@ class Router:
             is_out = node.state is NodeState.DOWN or has_sickened
             if is_out and (contact.is_presumed_up or number in self.links):
                 contact.link.give_up()
+
+    def _choose_sources(self, *_: object) -> None:
+        self.feed.choose_sources(self.watched_links())
 
     def take_encoded(self, data: Buffer) -> None:
         """Take a map or deltas as they came in a frame."""

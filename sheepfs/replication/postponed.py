@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable
-from typing import Protocol
 
 import trio
 
@@ -23,15 +22,11 @@ RETRY_S = 0.5
 PATIENCE_S = 30.0
 
 
-class Retrier(Protocol):
-    """What postponed writes need of the replicator."""
-
-    def retry(self, state: ObjectState, overdue: list[ObjectWrite]) -> None:
-        """Send the postponed changes of an object again; those that are `overdue` get ENOSPC."""
-
-
 class Postponed:
     """The postponed changes of one holder; each is in its object's `postponed` between attempts.
+
+    Args:
+        resend: sends an object's postponed changes again, and fails the listed ones with ENOSPC.
 
     Attributes:
         timeouts: how often a write was refused that had waited for `PATIENCE_S`.
@@ -39,11 +34,13 @@ class Postponed:
         on_refused: called at each refusal with the object, and ENOSPC if it was a timeout, else 0.
     """
 
-    def __init__(self, replicator: Retrier, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, resend: Callable[[ObjectState, list[ObjectWrite]], None]
+    ) -> None:
         self.timeouts = 0
         self.on_timeout: Callable[[], None] = lambda: None
         self.on_refused: Callable[[ObjectState, int], None] = lambda state, code: None
-        self._replicator = replicator
+        self._resend = resend
         self._nursery = nursery
         self.since: dict[ObjectWrite, float] = {}
         """Changes that have not ended -> when they were first postponed."""
@@ -94,7 +91,7 @@ class Postponed:
                     continue  # The changes that queued behind the last attempt come first.
                 _apply_discards(state.postponed)
                 unacknowledged = (each for each in state.postponed if not each.flags & FLAG_EARLY)
-                self._replicator.retry(state, list(filter(self._is_overdue, unacknowledged)))
+                self._resend(state, list(filter(self._is_overdue, unacknowledged)))
         self._is_retrying = False
 
     @property

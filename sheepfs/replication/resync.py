@@ -15,7 +15,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from typing import Protocol
+from collections.abc import Callable
 
 import trio
 
@@ -42,38 +42,37 @@ STAT_TIMEOUT_S = 5.0
 REPAIR_TIMEOUT_S = 10.0
 
 
-class Opener(Protocol):
-    """What a resync needs of the replicator."""
-
-    router: Router
-    unflushed: Unflushed
-    vdi: int
-    token: int
-    is_over: bool
-
-    def fields(self, oid: int) -> dict[str, int]:
-        """Return the header fields that address an object in the current epoch."""
-
-    def fence(self, reason: str) -> None:
-        """Another holder took over: fail all pending and future writes."""
-
-    def opened(self, state: ObjectState, failure: SheepError | None) -> None:
-        """An object is open, or cannot be: carry out or fail what waits for it."""
-
-
 class Resyncer:
     """Opens the objects of one holder.
+
+    Args:
+        on_opened: called when an object is open, or with the reason why it cannot be.
+        on_fenced: called with the reason when a member says that another holder has taken over.
 
     Attributes:
         failed: an object could not be resynced on all members.
     """
 
-    def __init__(self, replicator: Opener, nursery: trio.Nursery) -> None:
+    def __init__(
+        self,
+        router: Router,
+        nursery: trio.Nursery,
+        unflushed: Unflushed,
+        vdi: int,
+        token: int,
+        *,
+        on_opened: Callable[[ObjectState, SheepError | None], None],
+        on_fenced: Callable[[str], None],
+    ) -> None:
         self.failed = False
         self._opening: dict[ObjectState, None] = {}
         self._asking: dict[ObjectState, int] = {}
         """Those that are opened without a task -> the number of their STAT."""
-        self._replicator = replicator
+        self._is_over = False
+        self._router = router
+        self._unflushed = unflushed
+        self._vdi, self._token = vdi, token
+        self._on_opened, self._on_fenced = on_opened, on_fenced
         self._nursery = nursery
 
     async def open(self, state: ObjectState) -> None:
@@ -120,8 +119,7 @@ class Resyncer:
 
     def _ask(self, state: ObjectState) -> bool:
         """Ask all sync members for an object's version; False if not all of them can be asked."""
-        replicator = self._replicator
-        router, cluster_map = replicator.router, replicator.router.map
+        router, cluster_map = self._router, self._router.map
         pool, pg = cluster_map.place(state.oid)
         sync = cluster_map.pools[pool][pg].sync
         links = [link for node in sync if (link := router.link(node))]
@@ -144,10 +142,10 @@ class Resyncer:
             elif len(found) == len(links):
                 del self._asking[state], self._opening[state]
                 state.trust(header.version)
-                replicator.opened(state, None)
+                self._on_opened(state, None)
 
         unsealed = prepare(
-            Op.STAT, 0, request, cluster_map.epoch, replicator.vdi, pool, pg, replicator.token,
+            Op.STAT, 0, request, cluster_map.epoch, self._vdi, pool, pg, self._token,
             state.oid, 0, 0, 0, 0, 0, 0,
         )  # fmt: skip
         for link in links:
@@ -160,9 +158,14 @@ class Resyncer:
         self._nursery.start_soon(self._open, state)
 
     def stop_asking(self) -> None:
-        """The map has changed, or the attach has ended: answers that are under way do not count."""
+        """Ignore the answers that are under way, because the map has changed."""
         for state in list(self._asking):
             self._leave_to_task(state)
+
+    def end(self) -> None:
+        """Make no further attempts, because the attach has ended."""
+        self._is_over = True
+        self.stop_asking()
 
     @property
     def oldest(self) -> ObjectState | None:
@@ -172,28 +175,28 @@ class Resyncer:
     def why_stalled(self) -> str:
         """Return why that object is not open yet."""
         state = next(state for state in self._opening if state.queue)
-        return why_silent(self._replicator.router, state.group)
+        return why_silent(self._router, state.group)
 
     async def _open(self, state: ObjectState) -> None:
         failure: SheepError | None = None
         try:
             damaged: set[int] = set()
             while not await self._resync(state, damaged):
-                if self._replicator.is_over:
+                if self._is_over:
                     raise FencedError("this mount does not hold the VDI any more")
                 with trio.move_on_after(RETRY_S):
-                    await self._replicator.router.wait_map()
+                    await self._router.wait_map()
         except SheepError as error:
             failure = error
         if isinstance(failure, FencedError):
-            self._replicator.fence(str(failure))
+            self._on_fenced(str(failure))
         elif failure is not None:
             log.error("%s: %s", describe_oid(state.oid), failure)
         if failure is not None and not isinstance(failure, ObjectNotFoundError):
             # What no member has is the same everywhere: it was just discarded, or is lost.
             self.failed = True
         del self._opening[state]
-        self._replicator.opened(state, failure)
+        self._on_opened(state, failure)
 
     async def _resync(self, state: ObjectState, damaged: set[int]) -> bool:
         """Ask all sync members for the version, resync those that differ; True when all agree.
@@ -201,7 +204,7 @@ class Resyncer:
         Args:
             damaged: nodes whose copy turned out to be unreadable; this call may add to it.
         """
-        router = self._replicator.router
+        router = self._router
         cluster_map = router.map
         pool, pg = cluster_map.place(state.oid)
         group = cluster_map.pools[pool][pg]
@@ -248,7 +251,7 @@ class Resyncer:
         for node in behind:
             await self._repair(node, state.oid, source, damaged)
         # Copy and source may still be in the page cache of their nodes.
-        self._replicator.unflushed.add(state)
+        self._unflushed.add(state)
         return False
 
     async def _stat(
@@ -260,7 +263,7 @@ class Resyncer:
     ) -> None:
         try:
             header, _ = await link.call(
-                Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._replicator.fields(state.oid)
+                Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._fields(state.oid)
             )
             found[link.node] = (header.version, header.span)
         except (ObjectNotFoundError, CorruptError):
@@ -277,7 +280,7 @@ class Resyncer:
         Returns:
             True if it did, or if it is joining and now knows that it lacks this copy.
         """
-        link = self._replicator.router.link(node)
+        link = self._router.link(node)
         if link is None:
             return False
         try:
@@ -286,7 +289,7 @@ class Resyncer:
                 b"",
                 span=source,
                 timeout_s=REPAIR_TIMEOUT_S,
-                **self._replicator.fields(oid),
+                **self._fields(oid),
             )
         except CorruptError as error:
             log.error("%s at node %d: %s", describe_oid(oid), source, error)
@@ -296,3 +299,6 @@ class Resyncer:
         else:
             return True
         return False
+
+    def _fields(self, oid: int) -> dict[str, int]:
+        return {**self._router.map.address(oid), "vdi": self._vdi, "token": self._token}

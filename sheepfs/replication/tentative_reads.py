@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 from xxhash import xxh3_64_intdigest
@@ -34,11 +34,10 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import describe_oid, layer_of
 from sheepfs.core.splitting import descendants
 from sheepfs.core.wire import FLAG_READER, Op
-from sheepfs.replication.object_writes import Group
+from sheepfs.net.router import Router
+from sheepfs.replication.object_writes import Group, ObjectState
+from sheepfs.replication.sending import Sender
 from sheepfs.tasks import for_each
-
-if TYPE_CHECKING:
-    from sheepfs.replication.replicator import Replicator
 
 PARALLEL = 16
 RETRY_S = 0.02
@@ -69,9 +68,21 @@ class _Read:
 class TentativeReads:
     """Those of one attach."""
 
-    def __init__(self, holder: Replicator, nursery: trio.Nursery) -> None:
-        self._holder = holder
-        self._router = holder.router
+    def __init__(
+        self,
+        router: Router,
+        nursery: trio.Nursery,
+        sender: Sender,
+        objects: Mapping[int, ObjectState],
+        fields: Callable[[int], dict[str, int]],
+        fence: Callable[[str], None],
+        *,
+        last_version: Callable[[], int],
+        is_over: Callable[[], bool],
+    ) -> None:
+        self._router, self._sender, self._objects = router, sender, objects
+        self._fields, self._fence = fields, fence
+        self._last_version, self._is_over = last_version, is_over
         self._nursery = nursery
         self._groups: dict[Group, _Read] = {}
         self.on_change: Callable[[dict[str, Any]], None] = lambda change: None
@@ -85,7 +96,7 @@ class TentativeReads:
                 oid = int(key)
                 read = self._groups.setdefault((pool, pg), _Read(noted["changed"]))
                 is_own = layer_of(oid) in layers
-                read.objects[oid] = digest, own if is_own else self._holder.last_version + 1
+                read.objects[oid] = digest, own if is_own else self._last_version() + 1
                 read.is_cut_off |= digest == UNKNOWN
         self.map_changed()
 
@@ -99,11 +110,11 @@ class TentativeReads:
 
     async def note(self, oid: int) -> None:
         """Remember what an object holds. Raises SheepError, as a read of it would."""
-        holder, group = self._holder, self._router.map.place(oid)
+        group = self._router.map.place(oid)
         if group in self._groups and oid in self._groups[group].objects:
             return
-        state = holder.objects.get(oid)
-        own = state.writes[0].version if state and state.writes else holder.last_version + 1
+        state = self._objects.get(oid)
+        own = state.writes[0].version if state and state.writes else self._last_version() + 1
         if (found := await self._ask(oid)) is not None:
             read = self._groups.setdefault(group, _Read(self._changed(group)))
             digest, own = read.objects.setdefault(oid, (found[0], own))
@@ -129,11 +140,11 @@ class TentativeReads:
 
     def _pause_writes(self) -> None:
         groups = self._groups.items()
-        self._holder.sender.is_paused = any(r.changed != self._changed(g) for g, r in groups)
+        self._sender.is_paused = any(r.changed != self._changed(g) for g, r in groups)
 
     def _check_soon(self, group: Group, read: _Read) -> None:
         is_due = read.changed != self._changed(group) or not self._is_resumed(group)
-        if is_due and not (read.is_checking or self._holder.is_over):
+        if is_due and not (read.is_checking or self._is_over()):
             read.is_checking = True
             self._nursery.start_soon(self._check, group, read)
 
@@ -147,8 +158,8 @@ class TentativeReads:
             else:
                 await for_each(partial(self._compare, read), oids, min(PARALLEL, len(oids)))
         except SheepError as error:
-            self._holder.fence(str(error))
-        if self._holder.is_over:
+            self._fence(str(error))
+        if self._is_over():
             return  # Nothing is proven, so the next process compares again.
         read.changed, read.is_checking = changed, False
         if is_final and changed == self._changed(group):
@@ -162,36 +173,36 @@ class TentativeReads:
     async def _compare(self, read: _Read, oid: int) -> None:
         digest, own = read.objects[oid]
         if digest == UNKNOWN:
-            self._holder.fence(
+            self._fence(
                 "a node may have returned with newer data than it read before its mount was"
                 " restarted: restart its VM"
             )
             return
         found = await self._ask(oid)
         # A clone's base has the versions of another VDI, which may be far above this holder's.
-        if found and found[0] != digest and not own <= found[1] <= self._holder.last_version:
-            self._holder.fence(
+        if found and found[0] != digest and not own <= found[1] <= self._last_version():
+            self._fence(
                 f"it has read an outdated copy of {describe_oid(oid)}, and a node has returned"
                 " with a newer one: restart its VM"
             )
 
     async def _ask(self, oid: int) -> tuple[int, int] | None:
         """Return the digest of an object's checksums, and its version; None if nobody has them."""
-        holder, router = self._holder, self._router
-        while not holder.is_over:
+        router = self._router
+        while not self._is_over():
             members, lacking = router.map.group(oid), 0
             flags = FLAG_READER if self.applies(oid) else 0
             for link in filter(None, map(router.link, members.sync)):
                 with suppress(RetryableError):
                     try:
                         header, sums = await link.call(
-                            Op.SUMS, b"", flags=flags, timeout_s=TIMEOUT_S, **holder.fields(oid)
+                            Op.SUMS, b"", flags=flags, timeout_s=TIMEOUT_S, **self._fields(oid)
                         )
                     except (CorruptError, ObjectNotFoundError):
                         lacking += 1
                         continue
                     except FencedError as error:
-                        holder.fence(str(error))
+                        self._fence(str(error))
                         raise
                     if router.map.group(oid).changed == members.changed:
                         return xxh3_64_intdigest(sums), header.version

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Protocol
 
 import trio
 
@@ -32,21 +31,6 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.02
 ALL_LAYERS = 0
 """In place of a layer: everything that the nodes have not flushed."""
-
-
-class Writer(Protocol):
-    """What a flush needs of the replicator."""
-
-    router: Router
-    sender: Sender
-    vdi: int
-    fenced: bool
-
-    def fence(self, reason: str) -> None:
-        """Another holder took over: fail all pending and future writes."""
-
-    def fail_groups(self, groups: set[Group]) -> None:
-        """Fail the writes in flight in these groups."""
 
 
 class _Flush:
@@ -68,7 +52,7 @@ class _Flush:
         if header is None or header.status:
             self.is_good = False
             if header is not None and header.status == Status.FENCED:
-                self.owner.replicator.fence(describe(bytes(payload or b"")))
+                self.owner.on_fenced(describe(bytes(payload or b"")))
         self.left -= 1
         if not self.left:
             self.done(self.is_good)
@@ -83,6 +67,10 @@ class _Flush:
 class Unflushed:
     """The unflushed changes of one holder, by placement group.
 
+    Args:
+        on_lost: called with the groups whose unflushed changes were lost.
+        on_fenced: called with the reason when a member says that another holder has taken over.
+
     Attributes:
         groups: groups with complete changes that were not flushed.
         layers: layers of their objects; `ALL_LAYERS` stands for any.
@@ -93,7 +81,15 @@ class Unflushed:
         on_turn: called then, too.
     """
 
-    def __init__(self, replicator: Writer) -> None:
+    def __init__(
+        self,
+        router: Router,
+        sender: Sender,
+        vdi: int,
+        *,
+        on_lost: Callable[[set[Group]], None],
+        on_fenced: Callable[[str], None],
+    ) -> None:
         self.groups: set[Group] = set()
         self.layers: set[int] = set()
         self._begun = 0
@@ -108,7 +104,10 @@ class Unflushed:
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
         """Called with each epoch up to which no loss is left to repair."""
-        self.replicator = replicator
+        self.on_fenced = on_fenced
+        self._on_lost = on_lost
+        self._is_fenced = False
+        self._router, self._sender, self._vdi = router, sender, vdi
         self._flushing: set[Group] = set()
         self._last: _Flush | None = None
         self._ahead: dict[ObjectWrite, int] = {}
@@ -130,13 +129,13 @@ class Unflushed:
 
     def add(self, state: ObjectState) -> None:
         """An object has changed, on all its members or some."""
-        self.groups.add(self.replicator.router.map.place(state.oid))
+        self.groups.add(self._router.map.place(state.oid))
         self.layers.add(state.layer)
         state.flush = self._begun
 
     def add_everything(self, pools: set[int]) -> None:
         """Flush all groups of these pools next time, to cover a previous holder's writes."""
-        known = self.replicator.router.map.pools
+        known = self._router.map.pools
         self.groups.update((pool, pg) for pool in pools for pg in range(len(known.get(pool, ()))))
         self.layers.add(ALL_LAYERS)
 
@@ -149,7 +148,7 @@ class Unflushed:
             intact: called with each such epoch from now on.
         """
         self.on_intact = intact
-        now = self.replicator.router.map
+        now = self._router.map
         self.map_changed(since or now.epoch, now)
 
     def map_changed(self, since: int, new: ClusterMap) -> None:
@@ -158,8 +157,8 @@ class Unflushed:
         for pool, pg in sorted(lost):
             log.error(
                 "VDI %d: group %d of pool %d lost every member with unflushed writes",
-                self.replicator.vdi, pg, pool,
-                extra=fields(event="lost-writes", vdi=self.replicator.vdi),
+                self._vdi, pg, pool,
+                extra=fields(event="lost-writes", vdi=self._vdi),
             )  # fmt: skip
         if lost:
             self.lose(lost)
@@ -179,7 +178,7 @@ class Unflushed:
         self.losses += 1
         self.lost |= groups
         self._turn(is_losing=not self._is_over)
-        self.replicator.fail_groups(groups)
+        self._on_lost(groups)
 
     async def wait_lost(self) -> None:
         """Wait until writes are lost, and the map is to be repaired."""
@@ -190,8 +189,12 @@ class Unflushed:
         """The map names only what the first `losses` losses have left; more may have come since."""
         if losses == self.losses:
             self.lost = set()
-            self.on_intact(self.replicator.router.map.epoch)
+            self.on_intact(self._router.map.epoch)
             self._turn(is_losing=False)
+
+    def fence(self) -> None:
+        """Fail every flush from now on, because another holder has taken over."""
+        self._is_fenced = True
 
     def end(self) -> None:
         """The VDI was taken over or released: no loss is repaired any more."""
@@ -222,7 +225,7 @@ class Unflushed:
             FencedError: another holder took over.
             LostWritesError: unflushed changes may have been lost with the nodes that had them.
         """
-        router = self.replicator.router
+        router = self._router
         self._flushing, self.groups = self.groups, set()
         layers, self.layers = self.layers, set()
         self._begun = number = self._begun + 1
@@ -249,7 +252,7 @@ class Unflushed:
         self.covered = number
 
     def _members(self, groups: set[Group]) -> set[int]:
-        pools = self.replicator.router.map.pools
+        pools = self._router.map.pools
         nodes: set[int] = set()
         for pool, pg in groups:
             group = pools[pool][pg]
@@ -284,7 +287,7 @@ class Unflushed:
             outcome.append(good)
             finished.set()
 
-        with self.replicator.sender.gathering():
+        with self._sender.gathering():
             flush = self._last if self.flush_directly(done, submit()) else None
         if flush is None:
             return False
@@ -292,11 +295,11 @@ class Unflushed:
             await finished.wait()
         finally:
             flush.give_up()
-        return outcome[0] and self._intact and not self.replicator.fenced
+        return outcome[0] and self._intact and not self._is_fenced
 
     def _check_usable(self) -> None:
-        vdi = self.replicator.vdi
-        if self.replicator.fenced:
+        vdi = self._vdi
+        if self._is_fenced:
             raise FencedError(f"VDI {vdi} was taken over by another holder")
         if not self._intact:
             raise LostWritesError(f"VDI {vdi}: unflushed writes were lost with their nodes")
@@ -313,9 +316,9 @@ class Unflushed:
             False: the fast path does not apply; nothing was started. Else `done` is called once,
             with False if `make_durable` must do it after all, once these writes are complete.
         """
-        if not (self.groups or behind) or self.replicator.fenced or not self._intact:
+        if not (self.groups or behind) or self._is_fenced or not self._intact:
             return False
-        router, sender = self.replicator.router, self.replicator.sender
+        router, sender = self._router, self._sender
         taken, layers = self.groups, self.layers
         groups, began_with = taken.copy(), router.map
         for write in behind:
@@ -358,7 +361,7 @@ class Unflushed:
 
     def why_stalled(self) -> str:
         """Return why the flush in flight is stalled."""
-        router = self.replicator.router
+        router = self._router
         away = {node for node in self._members(self._flushing) if router.link(node) is None}
         if last := self._last:
             away.update(link.node for link in last.links if last.request in link.changes)
@@ -374,7 +377,7 @@ class Unflushed:
         is_behind: bool = False,
     ) -> bool:
         """Flush on all members, if all are linked; `done` is told whether all did it."""
-        links, router = [], self.replicator.router
+        links, router = [], self._router
         for link in map(router.links.get, self._members(groups)):
             if link is None or link.lost:
                 for node in self._members(groups):
@@ -384,7 +387,7 @@ class Unflushed:
         if not links:
             return False
         layer = next(iter(layers)) if len(layers) == 1 else ALL_LAYERS
-        request = self.replicator.sender.send_flush(links, layer, is_behind)
+        request = self._sender.send_flush(links, layer, is_behind)
         self._last = flush = _Flush(self, request, links, done)
         for link in links:
             link.changes[request] = flush

@@ -28,7 +28,8 @@ from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_objec
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Buffer
 from sheepfs.metadata.store import NO_ANSWER
-from sheepfs.net.epoch_checks import ask_group, take_mark
+from sheepfs.net.epoch_checks import ask_group
+from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader

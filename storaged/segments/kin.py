@@ -77,9 +77,9 @@ class Kin:
         self._families: OrderedDict[int, _Family] = OrderedDict()
         self._remembered = 0
         self.on_bequest: Callable[[int], None] = lambda name: None
-        state.on_borrow = self._note_heir
 
-    def _note_heir(self, name: int) -> None:
+    def note_heir(self, name: int) -> None:
+        """Learn that a record may have come to name the addresses of another record."""
         family = self._families.get(place_of(name)) if self._families else None
         if family and family.heirs.least <= name < SHELF:
             family.heirs.unseen.add(name)
@@ -91,7 +91,7 @@ class Kin:
             family.unseen.add(name)
             family.notes += 1
             self._count(family)
-            self._note_heir(name)
+            self.note_heir(name)
 
     def bequeathed(self, name: int) -> None:
         """Learn that the sweeper gives blocks to a record."""

@@ -70,13 +70,22 @@ class _Shelf:
 
 
 class View:
-    """It takes no memory, and costs rows nothing, until something is shown. Raises OSError.
+    """It takes no memory, and costs rows nothing, until it is open and shows something.
 
     Attributes:
-        address: tells a program on this host how to open it.
+        address: tells a program on this host how to open it. Empty while it is not open.
+        is_showing: mounts may rely on it, so it must `follow` every row.
     """
 
     def __init__(self, state: State) -> None:
+        self.address: dict[str, object] = {}
+        self.is_showing = False
+        self._state = state
+
+    def open(self) -> None:
+        """Make the shared memory, unless it exists. Raises OSError."""
+        if self.address:
+            return
         name = f"sheepfs-view-{secrets.token_hex(8)}"
         self._fd = fd = syscalls.memfd_create(
             name, syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING
@@ -91,15 +100,17 @@ class View:
             os.close(fd)
             raise
         self.address = {"layout": layout.LAYOUT, "pid": os.getpid(), "fd": fd, "name": name}
-        self._state = state
         self._words = memoryview(self._memory).cast("Q")
-        self._words[layout.SPAN] = state.files.span
+        self._words[layout.SPAN] = self._state.files.span
         self._records = _Shelf(self._memory, self._words, layout.RECORDS)
         self._pages = _Shelf(self._memory, self._words, layout.PAGES)
         self._marks = 0
 
     def close(self) -> None:
         """End it for all readers."""
+        if not self.address:
+            return
+        self.address = {}
         self.clear()
         os.close(self._fd)
         self._words.release()
@@ -107,10 +118,10 @@ class View:
 
     def clear(self) -> None:
         """Show nothing any more."""
-        if self._state.view:
+        if self.is_showing:
             self._records.clear()
             self._pages.clear()
-            self._state.view = None
+            self.is_showing = False
 
     def show(self, epoch: int, ranges: Collection[tuple[int, int, int]]) -> None:
         """Show what leads to each (oid, offset, length), as far as that is in memory.
@@ -118,9 +129,9 @@ class View:
         The caller clears the view when its epoch changes.
         """
         state = self._state
-        if not state.view or self._marks > 2 * len(state.cache.unwritten):
+        if not self.is_showing or self._marks > 2 * len(state.cache.unwritten):
             self._mark_anew()
-        state.view, self._words[layout.EPOCH] = self, epoch
+        self.is_showing, self._words[layout.EPOCH] = True, epoch
         shown = self._records.among([each[0] for each in ranges])
         for oid, offset, length in ranges:
             with suppress(ColdError, SheepError):

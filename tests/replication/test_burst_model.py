@@ -50,7 +50,6 @@ async def test_bursts_agree_with_a_model(tmp_path):
             meter = partial(getattr, node.server.traffic, "read")
             reads = BatchedReads(node.replica, meter, cluster.nursery)
             node.server.handlers[Op.READS] = reads.handle
-            node.server.offer.pop("unmarked", None)
         mount = StaticMount(cluster, StaticRecord(SIZE))
         await mount.start()
         for step in range(1, 200):

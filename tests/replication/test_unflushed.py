@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -34,7 +33,7 @@ def cluster_map(epoch: int, lost: int = 0) -> ClusterMap:
 )
 def test_writes_are_lost_when_the_map_says_so(maps: tuple[ClusterMap, ...], is_lost: bool) -> None:
     failed: list[Any] = []
-    unflushed = Unflushed(cast(Any, SimpleNamespace(vdi=7, fail_groups=failed.append)))
+    unflushed = Unflushed(None, None, 7, on_lost=failed.append, on_fenced=pytest.fail)
     unflushed.groups.add((2, 0))
     for old, new in pairwise(maps):
         unflushed.map_changed(old.epoch, new)

@@ -16,7 +16,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.core.wire import Header
 from sheepfs.metadata import claims, outcomes
-from sheepfs.net import epoch_checks, fencing, router
+from sheepfs.net import epoch_proofs, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim.planted_damage import IN_ENUMERATION
@@ -200,7 +200,7 @@ def trust_the_map_for_a_second(put: Put) -> None:
 def read_without_a_lease(put: Put) -> None:
     """A host that does not hold a disk believes any one node that accepts its map and token."""
     put(stored_reads.StoredReads, "_has_lease", lambda self: True)
-    put(epoch_checks.EpochChecks, "covers", lambda self, group, mark: True)
+    put(epoch_proofs.EpochProofs, "covers", lambda self, group, mark: True)
 
 
 def attach_within_a_readers_lease(put: Put) -> None:

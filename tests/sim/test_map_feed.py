@@ -9,10 +9,10 @@ import trio
 
 from sheepfs.core import map_delta, map_log
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.map_delta import advance
 from sheepfs.metadata.stored_map import read_map, write_map
 from sheepfs.net.link import connect_node
 from sheepfs.net.map_feed import MapFeed
-from sheepfs.net.router import Router
 from sim.machine import HOST
 from sim.stories import MIB, change, tell
 from sim.world import PORT
@@ -53,11 +53,11 @@ async def next_epoch(world):
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_a_change_is_pushed_twice_to_a_mount_and_once_to_a_daemon(monkeypatch, is_large):
-    pushes, take = [], Router.take_encoded
+    pushes = []
 
-    def noted(router, data):
+    def noted(known, data):
         pushes.append((HOST.get().name, len(data)))
-        take(router, data)
+        return advance(known, data)
 
     async def story(world, cluster):
         await until(lambda: map_log.is_logged(cluster.router.map) == is_large)
@@ -67,7 +67,7 @@ def test_a_change_is_pushed_twice_to_a_mount_and_once_to_a_daemon(monkeypatch, i
         async with connect_node(
             address, world.map().cluster, on_map=whole.append, network=HOST.get()
         ):
-            monkeypatch.setattr(Router, "take_encoded", noted)
+            monkeypatch.setattr("sheepfs.net.router.advance", noted)
             await next_epoch(world)
         assert [*map(ClusterMap.decode, whole)] == [cluster.router.map] == [world.map()]
         counts = Counter(host for host, _ in pushes)

@@ -57,6 +57,7 @@ from storaged.replica import batched_reads, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
 from storaged.segments import files, kin
+from storaged.segments.audit import Audit
 from storaged.segments.sizes import Sizes
 from storaged.segments.tasks import Inline
 from storaged.store import token_log
@@ -611,6 +612,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
         put(server.Server, "publish", lambda self, cluster_map: None)
         put(MapFeed, "ping_answered", lambda *_: None)
     put(secrets, "token_hex", lambda size=16: rng.randbytes(size).hex())
+    put(Audit, "is_enabled", True)
     put(Sizes, "of_drive", lambda _: world.sizes)
     put(secrets, "randbits", rng.getrandbits)
     put(uuid, "uuid4", made_up)

@@ -15,33 +15,11 @@ def python_files(*folders: str) -> list[Path]:
     return [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
 
 
-def import_graph(*, with_types: bool) -> grimp.ImportGraph:
-    """Return the product's imports, including those inside functions."""
-    return grimp.build_graph(
-        *PACKAGES, exclude_type_checking_imports=not with_types, cache_dir=None
-    )
-
-
-def test_no_import_cycle_at_run_time() -> None:
-    graph = import_graph(with_types=False)
+def test_no_import_cycle() -> None:
+    """Imports inside functions and under `TYPE_CHECKING` count too."""
+    graph = grimp.build_graph(*PACKAGES, cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the cycle.
-
-
-def test_cycles_of_type_imports_stay_within_one_folder() -> None:
-    graph = import_graph(with_types=True)
-    folder = {
-        module: module if graph.find_children(module) else module.rpartition(".")[0]
-        for module in graph.modules
-    }
-    cycles = [
-        graph.find_shortest_chain(imported, module)
-        for module in graph.modules
-        for imported in graph.find_modules_directly_imported_by(module)
-        & graph.find_downstream_modules(module)
-        if folder[imported] != folder[module]
-    ]
-    assert not cycles
 
 
 def test_no_product_file_is_too_long() -> None:
