@@ -75,9 +75,12 @@ def compare(samples: Collection[float], peers: Sequence[Collection[float]]) -> C
 
 
 def holds_up(samples: Sequence[float], peers: Sequence[Collection[float]]) -> bool:
-    """Return whether a node's requests are outliers: often, or the last one by far."""
+    """Return whether a node's requests are outliers: often, or one of the last two by far.
+
+    A late request counts for two looks: the first starts the probes, and the second reads them.
+    """
     found = compare(samples, peers)
-    is_late = bool(samples) and samples[-1] > LATE_S + SLOW_FACTOR * found.peers_s
+    is_late = max(list(samples)[-2:], default=0.0) > LATE_S + SLOW_FACTOR * found.peers_s
     return is_late or found.is_slow()
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
-from sheepfs.core.outliers import CUT_S, MIN_SAMPLES, Observation, probers
+from sheepfs.core.outliers import CUT_S, LAG_S, MIN_SAMPLES, Observation, probers
 from sheepfs.core.records import AliveRecord, Patience
 from sheepfs.core.stripe_placement import unreadable
 
@@ -123,9 +123,13 @@ def _slow(
         each
         for each in known
         if each.probes.is_slow(patience.slow_s) and not each.is_busy
-        if each.is_lagging or not lagging
+        if each.lag_s > LAG_S or not lagging
     ]
     if len(slow) < 2 or 2 * len(slow) <= len(known):
+        return ""
+    # One prober that gets late answers shows that the node has not merely paused. The others may
+    # hear nothing at all, because TCP's backoff silences a lossy connection for seconds.
+    if lagging and not any(each.is_lagging for each in slow):
         return ""
     probes = min((each.probes for each in slow), key=lambda probes: probes.upper_s)
     what = "its link" if lagging else "its disk or its link"

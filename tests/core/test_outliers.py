@@ -9,7 +9,7 @@ import pytest
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.outliers import Comparison, Observation, compare, hears_others, probers
+from sheepfs.core.outliers import Comparison, Observation, compare, hears_others, holds_up, probers
 
 FAST = [0.002] * 8
 
@@ -84,3 +84,8 @@ def test_the_map_names_sick_nodes_only_if_there_are_some():
     assert found.encoded.endswith(b',"sick":{"2":[2,"slow"]}}')
     assert ClusterMap.decode(found.encoded) == found
     assert [found.sickness(n) for n in (1, 2, 9)] == ["", "slow", ""]
+
+
+def test_one_late_request_is_suspicious_until_the_first_probes_are_read():
+    found = [holds_up([*FAST, 0.4, *FAST[:looks]], [FAST, FAST]) for looks in range(3)]
+    assert found == [True, True, False]

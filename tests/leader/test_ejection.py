@@ -74,6 +74,18 @@ def test_whose_word_counts(reports, is_sick):
     assert (cluster.map.nodes[1].state is NodeState.DOWN) is is_sick
 
 
+@pytest.mark.parametrize(
+    ("other", "is_sick"),
+    [
+        pytest.param(probed(3, lag_s=2.0), True, id="late answers"),
+        pytest.param(probed(3, lag_s=2.0, silent_s=2.0), False, id="a pause"),
+        pytest.param(probed(3, FAST), False, id="one bad connection"),
+    ],
+)
+def test_a_prober_that_hears_nothing_confirms_a_lag_that_another_sees(other, is_sick):
+    assert Cluster().hear(1, probed(2, lag_s=2.0, silent_s=2.0), other) is is_sick
+
+
 def test_a_short_slowness_is_forgotten():
     cluster = Cluster()
     for _ in range(5):

@@ -62,13 +62,18 @@ def test_a_sick_node_is_out_until_it_is_well(fault, role, nodes):
     with_vm(story, nodes)
 
 
-@gate_cases("slow_s-0.3-leader", "loss-0.25-follower")
+@gate_cases("slow_s-0.3-0-leader", "loss-0.25-0-follower")
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize(("table", "value"), [("slow_s", 0.3), ("loss", 0.25)])
-def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table, value, role):
+@pytest.mark.parametrize(
+    ("table", "value", "moment"),
+    [("slow_s", 0.3, 0), *(("loss", 0.25, moment) for moment in range(20))],
+)
+def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(
+    table, value, moment, role
+):
     async def story(world, vm):
-        # Which packets are lost depends on the moment. At one in ten, the vote takes up to 7 s.
-        await trio.sleep(0.137)
+        # Which packets are lost depends on when the fault begins.
+        await trio.sleep(moment * 0.137)
         name, before = pick(world, role), world.map()
         getattr(world.network, table).update(dict.fromkeys(links_of(world, name), value))
         await until(lambda: world.map().epoch != before.epoch, LONGEST_WAIT_S)
