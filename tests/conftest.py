@@ -30,7 +30,11 @@ pytest_plugins = [
 # A failed assertion in these support modules shows its values, as in a test file.
 pytest.register_assert_rewrite(
     "backups.sites",
+    "e2e.disk_contents",
     "e2e.ordered_writer",
+    "e2e.quickstart_script",
+    "e2e.transfer_site",
+    "mount.tapped",
     "replica.one_object",
     "segments.model",
     "sim.lost_logs",
@@ -38,6 +42,7 @@ pytest.register_assert_rewrite(
     "sim.sick_nodes",
     "sim.stories",
     "sim.two_hosts",
+    "tools.ebs_direct",
     "tools.ebs_shop",
     "volume.cached_writes",
 )

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from monitoring.test_exposition import parse
+from monitoring.scraping import parse
 
 from fakes.memory_console import MAP, status
 from sheepfs.api.alerts.conditions import of_health

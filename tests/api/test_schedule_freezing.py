@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from tools.test_guest_agent import running
 
 from api.scheduling import add, held, keys_of_problems, tags, until
 from api.simulated import MIB, simulated
+from fakes.guest_agent import running
 from harness.prerequisites import needs
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError

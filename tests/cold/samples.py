@@ -1,6 +1,7 @@
 """Objects and packs for the tests."""
 
 from hashlib import shake_128
+from pathlib import Path
 
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.stripes import Code
@@ -12,6 +13,8 @@ from storaged.store.format import block_sums
 CLUSTER = 0x1122334455667788
 ID = pack_id(133, 3, 0xBCDEF01234567)
 ORIGIN = Origin(CLUSTER, oid=0x20B000000C, version=3 << 40 | 77, lineage=9)
+STORED = Path(__file__).with_name("format_1")
+"""`MIXED` as 2+1, with each codec."""
 
 
 def noise(number, size=BLOCK_SIZE):
@@ -41,3 +44,7 @@ def opened(files):
     shards = [decode_shard(CLUSTER, ID, slot, file) for slot, file in enumerate(files)]
     (pack,) = {header.pack for header, _ in shards}
     return pack, [payload for _, payload in shards]
+
+
+def stored(codec):
+    return [(STORED / f"{codec.name.lower()}.{slot}").read_bytes() for slot in range(3)]

@@ -1,12 +1,22 @@
 """The format of packs, and reading them from any k shards."""
 
 from itertools import combinations
-from pathlib import Path
 from random import Random
 
 import pytest
 
-from cold.samples import CLUSTER, ID, MIXED, ORIGIN, image, noise, opened, packed, text
+from cold.samples import (
+    CLUSTER,
+    ID,
+    MIXED,
+    ORIGIN,
+    image,
+    noise,
+    opened,
+    packed,
+    stored,
+    text,
+)
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_LAYER, OBJECT_SIZE
 from sheepfs.core.stripes import Code
@@ -22,9 +32,6 @@ from storaged.cold.pack_format import (
 )
 from storaged.cold.packing import build, rebuild, reconstruct, unpack
 from storaged.legacy.headers import META_SIZE
-
-STORED = Path(__file__).with_name("format_1")
-"""`MIXED` as 2+1, with each codec."""
 
 
 def blocks_from(pack, payloads):
@@ -45,10 +52,6 @@ def check_any_k(files, blocks):
         assert blocks_from(pack, some) == blocks
         for lost in set(range(pack.code.shards)) - set(slots):
             assert rebuild(pack, lost, some, multiply) == files[lost]
-
-
-def stored(codec):
-    return [(STORED / f"{codec.name.lower()}.{slot}").read_bytes() for slot in range(3)]
 
 
 def test_golden_bytes():

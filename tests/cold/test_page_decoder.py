@@ -6,8 +6,7 @@ from random import Random
 
 import pytest
 
-from cold.samples import CLUSTER, ID, noise, packed
-from cold.test_packs import STORED, stored
+from cold.samples import CLUSTER, ID, STORED, noise, packed, stored
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.cold import galois

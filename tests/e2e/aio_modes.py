@@ -159,7 +159,7 @@ def measure(directory, rounds=3, seconds=0.7):
 
 
 def measure_on_debians_kernel(directory):
-    from e2e import test_debian_kernel as debian
+    from e2e import debian_kernel as debian
 
     debian.PROGRAMS += (QEMU, *map(str, Path("/usr/lib").glob("*/qemu/accel-tcg-x86_64.so")))
     debian.run_in_guest(directory, IN_GUEST, ("aio",))

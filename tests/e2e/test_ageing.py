@@ -5,7 +5,7 @@ import json
 import pytest
 
 from e2e.soak import SOAK, always_or_at_full_length, in_soak
-from e2e.test_torture import torture
+from e2e.torture_process import torture
 
 
 @in_soak

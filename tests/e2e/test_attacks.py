@@ -23,23 +23,19 @@ import pytest
 import trio
 
 from e2e import forked, knocking
+from e2e.hostile import ALLOWED_GROWTH_KIB, authority_of, greeting, resident_kib
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
-from e2e.test_hostile_frames import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.witness import StampingWriter, now
 from fakes.waiting import DEADLINE_S
-from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError
-from sheepfs.core.keys import Keys
 from sheepfs.core.wire import HEADER_SIZE, MAX_FRAME, Op, encode
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import Identity
 from sheepfs.identity.files import AUTHORITY
 from sheepfs.identity.roles import Role
-from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.identities import Identities
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import Tcp, Transport
@@ -86,12 +82,6 @@ class Site:
     def connect(self) -> socket.socket:
         """Connect to the daemon."""
         return socket.create_connection(("127.0.0.1", self.port), timeout=DEADLINE_S)
-
-
-async def authority_of(cluster: LocalCluster) -> Authority:
-    """Read what only nodes and admins can."""
-    async with Etcd(cluster.etcd_address, identity=cluster.identity) as store:
-        return await Identities(store, Keys(cluster.cluster)).authority()
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from e2e.hostile import authority_of
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak
-from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import LocalCluster

@@ -6,42 +6,23 @@ nothing but how long that takes.
 
 from __future__ import annotations
 
-import compileall
-import shutil
-import subprocess
-import sys
-import sysconfig
 from pathlib import Path
 
 import pytest
 
-from e2e import guest, lone_node, power, writeback
+from e2e import lone_node, power, writeback
+from e2e.debian_kernel import (
+    run_in_guest,
+)
 from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import in_soak, slow
 
-IMPORTS = (
-    "import fakes.memory_mount, mount.test_without_resend, e2e.lone_node, storaged.__main__,"
-    " sheepctl.commands.vdi, sheepfs.cluster.connecting, sheepfs.mount.__main__"
-)
-SOURCES = (
-    *("sheepfs", "storaged", "systemd", "tools/sheepctl"),
-    *("tests/e2e", "tests/fakes", "tests/mount"),
-)
-PROGRAMS = "etcd", "losetup", "mkfs.ext4", "mount", "setpriv", "umount"
 ALWAYS = (
     "test_a_write_that_was_just_read_is_carried_out_by_the_next_process",
     "test_a_write_that_was_just_answered_never_covers_newer_data",
     "test_a_signal_that_the_dead_process_was_told_of_still_ends_a_program",
 )
 AT_FULL_LENGTH = ("test_a_program_waits_for_its_lock_through_several_processes",)
-INIT = """#!/bin/busybox sh
-/bin/busybox --install -s /bin
-mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
-for module in /modules/*; do insmod $module; done
-ip link set lo up
-PATH=/bin PYTHONPATH=/src:/src/tests:/src/tools {python} -u /run_tests.py {tests}
-poweroff -nf
-"""
 RUN_TESTS = """
 import os, pathlib, sys, tempfile
 from fakes.mount_process import MountProcess
@@ -66,82 +47,6 @@ from e2e import writeback
 getattr(writeback, sys.argv[1])(writeback.Host())
 print("PASSED", sys.argv[1], "on Linux", os.uname().release)
 """
-
-
-def imported_packages() -> list[Path]:
-    """Return the installed packages that the guest needs; all of them would take long to unpack."""
-    code = f"{IMPORTS}, sys\nfor m in [*sys.modules.values()]: print(vars(m).get('__file__'))"
-    files = subprocess.check_output(
-        [sys.executable, "-c", code], cwd=guest.REPOSITORY / "tests", text=True
-    )
-    site = Path(sysconfig.get_path("purelib"))
-    inside = [Path(file) for file in files.splitlines() if Path(file).is_relative_to(site)]
-    return sorted({site / file.relative_to(site).parts[0] for file in inside})
-
-
-def copy(source: Path, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    if source.is_dir():
-        unneeded = shutil.ignore_patterns("test", "_tests", "config-*", "site-packages", "sitecus*")
-        shutil.copytree(source, target, ignore=unneeded, ignore_dangling_symlinks=True)
-    else:
-        shutil.copy2(source, target)
-
-
-def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Path:
-    root, python = directory / "root", Path(sys.executable).resolve()
-    for name in ("proc", "sys", "dev", "tmp", "modules"):
-        (root / name).mkdir(parents=True)
-    for name in SOURCES:
-        copy(guest.REPOSITORY / name, root / "src" / name)
-    compileall.compile_dir(root / "src", quiet=1)
-    for package in imported_packages():
-        copy(package, root / "src" / package.name)
-    stdlib = Path(sysconfig.get_path("stdlib"))
-    copy(stdlib, root / stdlib.relative_to("/"))
-    busybox = shutil.which("busybox") or "/bin/busybox"
-    copy(Path(busybox), root / "bin" / "busybox")
-    programs = [Path(shutil.which(name, path=guest.PATH) or name) for name in PROGRAMS]
-    for program in programs:
-        copy(program, root / "bin" / program.name)
-    linked = [python, *programs, *root.rglob("*.so")]
-    needed = {library for file in linked for library in guest.libraries(str(file))}
-    for file in {python, *needed}:
-        if file.is_file() and not file.is_relative_to(root):
-            copy(file, root / file.relative_to("/"))
-    for number, module in enumerate(guest.module_closure(["fuse", "loop", *guest.MODULES])):
-        (root / "modules" / f"{number:02}.ko").write_bytes(guest.read_module(module))
-    (root / "run_tests.py").write_text(script)
-    (root / "init").write_text(INIT.format(python=python, tests=" ".join(tests)))
-    (root / "init").chmod(0o755)
-    names = "\n".join(str(path.relative_to(root)) for path in sorted(root.rglob("*")))
-    initramfs = directory / "initramfs.cpio"
-    with initramfs.open("wb") as packed:
-        argv = ["cpio", "--quiet", "-o", "-H", "newc"]
-        subprocess.run(argv, cwd=root, input=names.encode(), stdout=packed, check=True)
-    shutil.rmtree(root)
-    return initramfs
-
-
-def run_in_guest(directory: Path, script: str, tests: tuple[str, ...], *options: str) -> None:
-    if reason := guest.missing_for_guest() or missing_for_mount():
-        pytest.skip(reason)
-    initramfs = build_initramfs(directory, script, tests)
-    argv = [
-        *(guest.EMULATOR, *(guest.BOARD or ("-cpu", "Nehalem"))),
-        *("-accel", "tcg", "-icount", "shift=0,sleep=off"),
-        *("-m", "2048", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
-        *("-kernel", str(guest.kernel_image()), "-initrd", str(initramfs)),
-        *("-append", f"{guest.OPTIONS} mitigations=off init_on_alloc=0"),
-        *options,
-    ]
-    # A file, so that a guest that hangs leaves its last words.
-    with (directory / "console").open("wb") as file:
-        subprocess.run(argv, stdin=subprocess.DEVNULL, stdout=file, check=True, timeout=1800)
-    console = (directory / "console").read_text(errors="replace")
-    initramfs.unlink()
-    print(console)
-    assert all(f"PASSED {name}" in console for name in tests)
 
 
 @in_soak

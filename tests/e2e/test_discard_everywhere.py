@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from e2e import slow_disk
+from e2e.disk_contents import discard
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import in_soak
 from e2e.stored_copies import copies_in
-from e2e.test_full_disk import discard
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 

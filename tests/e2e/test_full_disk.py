@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import shutil
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.disk_contents import discard
 from e2e.guest import DONE, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, run
 from e2e.power import LosableDisk, missing
@@ -209,13 +209,6 @@ def is_out_of_room(monitor: Path) -> bool:
         return bool(control(monitor, "query-status")["status"] == "io-error")
     except OSError:
         return False  # It is about to start, or to end.
-
-
-def discard(fd: int, offset: int, length: int) -> None:
-    """Discard a range (fallocate with FALLOC_FL_PUNCH_HOLE)."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    result = libc.fallocate(fd, 0x02 | 0x01, ctypes.c_int64(offset), ctypes.c_int64(length))
-    assert result == 0, os.strerror(ctypes.get_errno())
 
 
 def takes(path: Path, size_bytes: int) -> bool:

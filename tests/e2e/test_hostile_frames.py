@@ -2,34 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import struct
 import threading
-from pathlib import Path
 from random import Random
 
+from e2e.hostile import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import in_soak
-from sheepfs.core.features import FEATURES
-from sheepfs.core.wire import HEADER_SIZE, MAX_FRAME, VERSION, Op, encode
+from sheepfs.core.wire import HEADER_SIZE, MAX_FRAME, Op, encode
 
 pytestmark = in_soak
 
-ALLOWED_GROWTH_KIB = 128 << 10
 SLOWEST_READ_S = 5.0
-
-
-def resident_kib(pid: int) -> int:
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.partition("VmRSS:")[2].split()[0])
-
-
-def greeting(cluster: str, client: str = "stranger") -> bytes:
-    body = json.dumps(
-        {"cluster": cluster, "protocol": VERSION, "features": FEATURES, "client": client}
-    ).encode()
-    return encode(0, Op.HELLO, 1, body) + body
 
 
 class Attacker:

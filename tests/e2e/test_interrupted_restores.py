@@ -9,14 +9,13 @@ from queue import SimpleQueue
 
 import pytest
 
-from e2e import forked
-from e2e import test_interrupted_transfers as transfers
+from e2e import forked, transfer_site
 from e2e.soak import only_at_full_length
-from e2e.test_interrupted_transfers import FAULTS, SIZE, WAIT_S
+from e2e.transfer_site import FAULTS, SIZE, WAIT_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = only_at_full_length
-site = transfers.site
+site = transfer_site.site
 
 
 def lose_etcd(site, command):

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import threading
-import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Any
 
 import pytest
 import trio
-from prometheus_client.parser import text_string_to_metric_families
+from monitoring.scraping import metrics
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
@@ -33,18 +32,6 @@ from sheepfs.metadata.etcd import Etcd
 pytestmark = slow
 
 MIB = 1 << 20
-
-
-def metrics(mounted: Mounted, program: str) -> dict[str, float]:
-    """Scrape a program; of a metric with labels the sum."""
-    port = mounted.cluster.ports[f"{program}-metrics"]
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_S) as answer:
-        text = answer.read().decode()
-    found: dict[str, float] = {}
-    for family in text_string_to_metric_families(text):
-        for sample in family.samples:
-            found[sample.name] = found.get(sample.name, 0) + sample.value
-    return found
 
 
 def command(mounted: Mounted, *arguments: str) -> list[str]:

@@ -6,11 +6,11 @@ The tests share a cluster. The last one stops it.
 from __future__ import annotations
 
 import itertools
-from random import Random
 
 import pytest
 
 from e2e import forked, pack_files
+from e2e.disk_contents import change, content, expect
 from e2e.packed_site import MIB, WAIT_S, digest, packed_site
 from e2e.soak import in_soak, only_at_full_length
 from e2e.test_upgrade import OURS, former, replace_mount  # noqa: F401
@@ -23,29 +23,6 @@ pytestmark = in_soak
 def site(tmp_path_factory):
     with packed_site(tmp_path_factory.mktemp("packed"), "2+1", spares=1) as site:
         yield site
-
-
-def content(seed):
-    """Return two objects and a half, of which a part compresses."""
-    rng = Random(seed)
-    return rng.randbytes(3 * MIB) + rng.randbytes(2 * MIB).hex().encode() + rng.randbytes(3 * MIB)
-
-
-def change(site, name, data, seed):
-    """Write inside a block, across two objects, and enough for a pack; return the disk's bytes."""
-    rng, data = Random(seed), bytearray(data)
-    sizes = {5000 + seed: 700, 4 * MIB - 6000: 20_000, 8 * MIB + 4096 * seed: MIB // 2}
-    pieces = {offset: rng.randbytes(size) for offset, size in sizes.items()}
-    site.write(name, pieces)
-    for offset, piece in pieces.items():
-        data[offset : offset + len(piece)] = piece
-    return bytes(data)
-
-
-def expect(site, disks):
-    assert {name: digest(site.read(name)) for name in disks} == {
-        name: digest(data) for name, data in disks.items()
-    }
 
 
 def assert_clean(site, *names):

@@ -9,67 +9,18 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from e2e.mounted_cluster import missing_for_mount, run
+from e2e import quickstart_script
+from e2e.mounted_cluster import run
+from e2e.quickstart_script import REPOSITORY, Quickstart
 from e2e.soak import in_soak
 from harness.prerequisites import needs
-from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
+from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 
-REPOSITORY = Path(__file__).resolve().parents[2]
-
-
-class Quickstart:
-    """Runs the script in a directory of its own."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory / "sheepfs"
-        self.mount = directory / "mnt"
-
-    def argv(self, *arguments: str) -> list[str]:
-        script = str(REPOSITORY / "tools" / "quickstart")
-        return [script, "--dir", str(self.directory), "--mount", str(self.mount), *arguments]
-
-    def run(self, *arguments: str) -> str:
-        done = subprocess.run(
-            self.argv(*arguments), capture_output=True, text=True, timeout=300, check=False
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    def processes(self) -> list[str]:
-        """Command lines of all processes that work in the directory."""
-        found = []
-        for entry in Path("/proc").iterdir():
-            if entry.name.isdigit():
-                try:
-                    line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-                except (OSError, UnicodeDecodeError):
-                    continue
-                if str(self.directory) in line and "quickstart" not in line:
-                    found.append(line)
-        return found
-
-    def assert_nothing_left(self) -> None:
-        assert self.processes() == []
-        assert not is_mounted(self.mount)
-
-
-@pytest.fixture
-def quickstart(tmp_path: Path) -> Iterator[Quickstart]:
-    if reason := missing_for_mount():
-        pytest.skip(reason)
-    if not (REPOSITORY / ".venv" / "bin" / "python").exists():
-        pytest.skip("no .venv: tools/test makes it")
-    result = Quickstart(tmp_path)
-    yield result
-    LocalCluster(result.directory).destroy()
-    if is_mounted(result.mount):
-        unmount_lazily(result.mount)
+quickstart = quickstart_script.quickstart
 
 
 def test_detached_quickstart_ends_in_a_mounted_disk_and_stop_leaves_nothing_but_the_data(

@@ -4,42 +4,16 @@ import json
 import os
 import signal
 import subprocess
-import sys
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from torture.real_faults import FAULTS
 
-from e2e import partition, power
-from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import SOAK, in_soak, slow
+from e2e.torture_process import torture
 
-ROOT = Path(__file__).parents[2]
 QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
 POWER = ["power_cut_node", "power_cut_nodes", "power_cut_site"]
 OTHERS = [name for name in FAULTS if name not in QUICK + POWER]
-
-
-@contextmanager
-def torture(tmp_path, *arguments):
-    """Run the tool; however it ends, it must leave no mount."""
-    if reason := partition.missing() or missing_for_mount() or power.missing("xfs"):
-        pytest.skip(reason)
-    path = f"{ROOT / 'tests'}:{ROOT / 'tools'}"
-    with subprocess.Popen(
-        [sys.executable, "-m", "torture", "--json", f"--directory={tmp_path}", *arguments],
-        env={**os.environ, "PYTHONPATH": path},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        process_group=0,
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.terminate()
-    assert f"{tmp_path}/" not in Path("/proc/mounts").read_text()
 
 
 def evidence(tmp_path):

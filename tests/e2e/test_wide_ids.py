@@ -5,9 +5,9 @@ import os
 import trio
 
 from e2e import forked
+from e2e.disk_contents import change, content, expect
 from e2e.packed_site import WAIT_S, digest, packed_site
 from e2e.soak import only_at_full_length
-from e2e.test_packed_disks import change, content, expect
 from fakes.drive import Drive
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import MAX_LAYER, MAX_SERIAL, MAX_VDI_SIZE, layer_of

@@ -7,11 +7,11 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
+from membership.announcing import CLUSTER, KEYS, alive_record, put_config, until_announced
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import OutcomeUnknownError, UsageError, WrongClusterError
-from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import AliveRecord, ClusterConfig, NodeWish
+from sheepfs.core.records import NodeWish
 from storaged.membership.membership import (
     Announcer,
     MapFollower,
@@ -20,28 +20,9 @@ from storaged.membership.membership import (
     register,
 )
 
-KEYS = Keys("test")
-CLUSTER = "c" * 32
-
-
-async def alive_record(store: FakeEtcd, node: int) -> AliveRecord | None:
-    found = await store.get(KEYS.alive_node(node))
-    return AliveRecord.decode(found.value) if found else None
-
-
-def put_config(store: FakeEtcd, cluster: str = CLUSTER) -> None:
-    store.server.commit(Transaction([], [Put(KEYS.config, ClusterConfig(cluster, 8).encode())]))
-
 
 def announcer(store: FakeEtcd, node: int = 1) -> Announcer:
     return Announcer(store, KEYS, CLUSTER, node, f"host-{node}:7000", "zone", 10.0)
-
-
-async def until_announced(store: FakeEtcd, node: int = 1) -> AliveRecord:
-    with trio.fail_after(60):
-        while (record := await alive_record(store, node)) is None:
-            await trio.sleep(0.05)
-    return record
 
 
 async def test_daemons_that_start_at_once_make_one_cluster() -> None:

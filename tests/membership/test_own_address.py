@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
-from membership.test_membership import CLUSTER, KEYS, alive_record, put_config, until_announced
+from membership.announcing import CLUSTER, KEYS, alive_record, put_config, until_announced
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.records import AliveRecord
 from storaged.leader.liveness import Liveness

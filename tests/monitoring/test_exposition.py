@@ -4,27 +4,14 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from prometheus_client.parser import text_string_to_metric_families
 
+from monitoring.scraping import parse
 from sheepfs.cluster.accounts import Account
 from sheepfs.cluster.mount_metrics import mount_metrics
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.traffic import Meter, Traffic
 from sheepfs.monitoring.exposition import family, histogram, labels
 from storaged.metrics import cluster_metrics
-
-Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
-
-
-def parse(text: str) -> Samples:
-    """Return (name, labels) -> value; no series may be there twice."""
-    found: Samples = {}
-    for metric in text_string_to_metric_families(text):
-        for sample in metric.samples:
-            key = (sample.name, tuple(sorted(sample.labels.items())))
-            assert key not in found
-            found[key] = sample.value
-    return found
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))

@@ -4,38 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.mount_process import MountProcess
 from fakes.waiting import wait_until
+from mount.tapped import tap_with_a_disk
 from sheepfs.core.backend import Done
-from sheepfs.journal import Journal
 from sheepfs.mount import protocol
-from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
-from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
+from sheepfs.mount.tap import INTERRUPT_GRACE_S
 from sheepfs.scheduler import WIDE_WINDOW
 from sheepfs.volume.throttle import Throttle
-
-
-@asynccontextmanager
-async def tap_with_a_disk(nursery: trio.Nursery) -> AsyncIterator[tuple[Tap, Handles, int]]:
-    """Return a tap without a kernel, its open files, and the id of a VDI."""
-    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
-        handles = Handles(namespace, nursery, Journal())
-        kernel, libfuse = socketpair()
-        with kernel, libfuse:
-            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
-            yield tap, handles, vdi
-        await handles.shut_down()
 
 
 @pytest.mark.parametrize(

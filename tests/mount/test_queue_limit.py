@@ -7,8 +7,7 @@ import mmap
 import pytest
 import trio
 
-from mount.test_interrupts import tap_with_a_disk
-from mount.test_unanswered import Kernel
+from mount.tapped import Kernel, tap_with_a_disk
 from sheepfs.mount.protocol import MAX_BACKGROUND, MAX_WRITE
 from sheepfs.mount.queue_limit import KERNEL_MAXIMUM, STEP, QueueLimit
 from sheepfs.mount.unanswered import SLOTS_AT, Unanswered

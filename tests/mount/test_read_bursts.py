@@ -1,7 +1,7 @@
 """Small reads that arrive together are one batch, and each gets exactly one reply."""
 
 from fakes.waiting import wait_until
-from mount.test_write_bursts import burst, request, writing
+from mount.tapped import burst, request, writing
 from sheepfs.mount import protocol
 from sheepfs.mount.lanes import LARGE
 from sheepfs.mount.protocol import Op

@@ -12,50 +12,17 @@ from pathlib import Path
 
 import pytest
 
+from mount.tapped import Kernel
 from sheepfs import journal as journals
 from sheepfs.core.errors import UsageError
 from sheepfs.journal import CACHE_SIZE, REQUESTS_VERSION, Journal, create_file
-from sheepfs.mount import protocol, unanswered
+from sheepfs.mount import unanswered
 from sheepfs.mount.protocol import MAX_WRITE, Op
 from sheepfs.mount.unanswered import SLOTS_AT, WARM_BYTES, Unanswered
 
 
 class Killed(BaseException):
     """Ends a process between two lines."""
-
-
-class Kernel:
-    """Hands requests over, and knows which have no reply."""
-
-    def __init__(self) -> None:
-        self.pending: dict[int, bytes] = {}
-        self._numbers = count(2, 2)
-
-    def is_pending(self, unique: int) -> bool:
-        return unique & ~1 in self.pending
-
-    def send(self, kept: Unanswered, size: int, op: Op = Op.WRITE, unique: int = 0) -> int:
-        unique = unique or next(self._numbers)
-        header = protocol.IN_HEADER.pack(protocol.IN_HEADER_SIZE + size, op, unique, 7, *[0] * 5)
-        request = header + bytes([unique % 251]) * size
-
-        def read(buffer: memoryview) -> int:
-            buffer[: len(request)] = request
-            if op not in protocol.NO_REPLY:
-                self.pending[unique] = request
-            return len(request)
-
-        kept.receive(read, kept.buffer)
-        return unique
-
-    def reply(self, kept: Unanswered, unique: int) -> None:
-        del self.pending[unique]
-        kept.forget(unique)
-
-    def next_process(self, memory: mmap.mmap) -> Unanswered:
-        kept = Unanswered(memory)
-        assert kept.recover(self.is_pending) == list(self.pending.values())
-        return kept
 
 
 @pytest.fixture

@@ -4,45 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import asynccontextmanager
 
-from fakes.waiting import wait_until
-from mount.test_interrupts import tap_with_a_disk
-from sheepfs.mount import protocol
+from mount.tapped import burst, request, writing
 from sheepfs.mount.protocol import Op
-
-
-def request(op, unique, fh, offset=0, data=b"", flags=0):
-    body = protocol.TRANSFER.pack(fh, offset, len(data), 0, 0, flags, 0) + data
-    return protocol.IN_HEADER.pack(protocol.IN_HEADER_SIZE + len(body), op, unique, *[0] * 6) + body
-
-
-def burst(tap, *requests):
-    for each in requests:
-        tap._socket.send(each)  # Here it is the other end of the tap's device.
-    with open(tap._device, "rb", 0, closefd=False) as device:
-        assert tap._read(device.readinto, memoryview(bytearray(4096)))
-
-
-@asynccontextmanager
-async def writing(nursery, monkeypatch):
-    """Return a tap, a file that holds its disk, and the replies: number -> errno."""
-    async with tap_with_a_disk(nursery) as (tap, handles, vdi):
-        replies = {}
-
-        def note(*messages):
-            for message in messages:
-                _, code, unique = protocol.OUT_HEADER.unpack_from(message)
-                assert unique not in replies
-                replies[unique] = -code
-
-        monkeypatch.setattr(tap._replies, "_write", note)
-        monkeypatch.setattr(tap._replies, "send", lambda parts: note(parts[0]))
-        handle = await handles.open(vdi, os.O_RDWR)
-        burst(tap, request(Op.WRITE, 1, handle.fh, 0, b"a"))
-        await wait_until(lambda: replies)
-        assert replies.pop(1) == 0
-        yield tap, handle, replies
 
 
 async def test_each_write_of_a_batch_gets_its_own_reply(nursery, monkeypatch):

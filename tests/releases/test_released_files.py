@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from cold import test_packs
+from cold import samples
 from cold.samples import CLUSTER, ID
 from scrub import test_saved_state
 
@@ -35,6 +35,6 @@ assert [(each.what, each.blocks) for each in problems] == [("damaged", (0, 70)),
 
 
 def test_unknown_pages_are_damaged_and_new_fields_are_skipped(tmp_path):
-    files = test_packs.STORED / "partial.0", test_saved_state.STORED / "with_entries"
+    files = samples.STORED / "partial.0", test_saved_state.STORED / "with_entries"
     env = unpack("31ff734b", tmp_path)
     subprocess.run([sys.executable, "-c", READER, *files], env=env, cwd=tmp_path, check=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -64,3 +64,12 @@ def in_shop(story: Callable[[Shop], Awaitable[None]], **settings: Any) -> None:
             nursery.cancel_scope.cancel()
 
     tell_two(told)
+
+
+def as_read(value: Any) -> Any:
+    """Return a value as botocore gives it: times are datetimes."""
+    if isinstance(value, Mapping):
+        return {name: as_read(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [as_read(each) for each in value]
+    return datetime.fromtimestamp(value, UTC) if isinstance(value, float) else value

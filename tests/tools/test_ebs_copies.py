@@ -21,8 +21,8 @@ from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
 from sheepfs.api.ebs.records import RegionRecord
 from sheepfs.api.ebs.regions import add_region
 from sheepfs.core.errors import RetryableError
+from tools.ebs_direct import Direct, block
 from tools.ebs_shop import Shop, in_shop
-from tools.test_ebs_direct import Direct, block
 
 pytestmark = slow
 

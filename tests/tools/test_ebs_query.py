@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from datetime import UTC, datetime
 from functools import cache
 from typing import Any
 from urllib.parse import urlencode
@@ -19,6 +17,7 @@ from ebs.api_errors import ApiError, Reply, refusal
 from ebs.model import Shape, load
 from ebs.query import parse, parse_form, serialize, serialize_sts
 from fakes.aws_client import read, serialized
+from tools.ebs_shop import as_read
 
 MODEL = load("ec2", EC2)
 LETTERS = st.text(
@@ -58,15 +57,6 @@ def requests(action: str) -> st.SearchStrategy[Any]:
 def answers(action: str) -> st.SearchStrategy[Any]:
     shape = MODEL.operations[action].output
     return values(shape) if shape.members else st.just({})
-
-
-def as_read(value: Any) -> Any:
-    """Return a value as botocore gives it: times are datetimes."""
-    if isinstance(value, Mapping):
-        return {name: as_read(each) for name, each in value.items()}
-    if isinstance(value, list):
-        return [as_read(each) for each in value]
-    return datetime.fromtimestamp(value, UTC) if isinstance(value, float) else value
 
 
 @slow

@@ -16,7 +16,7 @@ from ebs.model import Shape, load
 from ebs.restjson import find, parse, serialize
 from ebs.signature import Request
 from fakes.aws_client import read, signed_by_path
-from tools.test_ebs_query import as_read
+from tools.ebs_shop import as_read
 
 MODEL = load("ebs", DIRECT)
 WORDS = st.text("abc019-+/=. é&?%", min_size=1, max_size=20)

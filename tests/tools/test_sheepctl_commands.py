@@ -19,16 +19,7 @@ from sheepfs.api.hypervisor import guest_agent
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.catalog import Catalog
-
-
-def snapshot(sheepctl: Bench, vdi_name: str, tag: str) -> int:
-    """Take a snapshot, whatever that takes of a mount; give its id."""
-
-    async def take() -> int:
-        etcd = FakeEtcd(sheepctl.server)
-        return (await take_snapshot(Catalog(etcd, KEYS), etcd, vdi_name, tag)).id
-
-    return trio.run(take)
+from tools.sheepctl_support import names, snapshot
 
 
 @pytest.fixture
@@ -38,10 +29,6 @@ def vm1(sheepctl: Bench) -> int:
     snapshot(sheepctl, "vm1.raw", "daily")
     snapshot(sheepctl, "vm1.raw", "weekly")
     return int(made["id"])
-
-
-def names(sheepctl: Bench, area: str) -> list[str]:
-    return sheepctl.good(f"{area} list --names").out.split()
 
 
 def test_a_guest_that_thawed_before_its_snapshot_is_reported(

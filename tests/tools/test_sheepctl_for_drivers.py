@@ -13,7 +13,7 @@ from sheepctl.commands import vdi as vdi_commands
 from sheepctl.output import print_json
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import LockRecord
-from tools.test_sheepctl_commands import names, snapshot
+from tools.sheepctl_support import names, snapshot
 
 HOLDER = "host1:1:/mnt"
 

@@ -10,7 +10,6 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from sheepctl.commandline.completion import script
 from sheepctl.commandline.parser import build_parser
 from sheepfs.core.errors import SheepError
 from sheepfs.tasks import plain_errors
+from tools.sheepctl_support import commands
 
 NOWHERE = ("--etcd", "127.0.0.1:1")
 
@@ -79,18 +79,6 @@ def test_options_may_stand_before_and_after_the_command() -> None:
     parser = build_parser()
     for line in (["--etcd", "h:1", "vdi", "list"], ["vdi", "list", "--etcd", "h:1"]):
         assert parser.parse_args(line).etcd == "h:1"
-
-
-def commands(
-    parser: argparse.ArgumentParser, path: tuple[str, ...] = ()
-) -> Iterator[tuple[tuple[str, ...], argparse.ArgumentParser]]:
-    """Yield each command that can be run, and its parser."""
-    areas = [a for a in parser._actions if isinstance(a, argparse._SubParsersAction)]
-    for action in areas:
-        for name, child in action.choices.items():
-            yield from commands(child, (*path, name))
-    if not areas:
-        yield path, parser
 
 
 def test_every_command_has_its_function_in_a_module_of_its_name() -> None:

@@ -14,7 +14,7 @@ from sheepfs.api import audit, session
 from sheepfs.cluster import connecting
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import UsageError, VdiNotFoundError
-from tools.test_sheepctl_program import commands
+from tools.sheepctl_support import commands
 
 PARSER = build_parser()
 USES = (

@@ -13,35 +13,10 @@ from fakes.waiting import wait_until
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK, OBJECT_SIZE
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.volume.capture import Captured, capture
-from sheepfs.volume.together import Together
 from sheepfs.volume.vdimap import VdiMap
 from storaged.space.live import Family, Indexes, orders
 from storaged.space.removal import Removal
-
-
-class GivenUp(Together):
-    """Another disk of the same moment could not be frozen; or nobody waits for the snapshot."""
-
-    def __init__(self) -> None:
-        """Needs nothing."""
-
-    async def meet(self) -> None:
-        """See Together."""
-        raise SheepError("given up")
-
-
-async def give_up_snapshot(mount: StaticMount) -> None:
-    async def begin(layer: int) -> tuple[int, int]:
-        upcoming = mount.etcd.new_layer()
-        mount._change(layer=layer, next=upcoming)
-        return upcoming, mount.etcd.new_layer()
-
-    async def commit(_: Captured) -> None:
-        raise AssertionError("it was given up")
-
-    with pytest.raises(SheepError, match="given up"):
-        await mount.volume.as_holder(lambda held: capture(held, begin, commit, GivenUp()))
+from volume.faults import give_up_snapshot
 
 
 async def reclaim(cluster: StaticCluster, mount: StaticMount) -> None:

@@ -7,50 +7,20 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
-from fakes.static_mount import StaticMount
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import NoSpaceError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.wire import Op
 from sheepfs.replication import postponed, stalls
 from volume.cached_writes import BLOCK, written_once
-from volume.test_broken_snapshots import give_up_snapshot
+from volume.faults import ZEROS, B, C, Space, answer_writes, give_up_snapshot, restart
 
-B, C, ZEROS = b"b" * BLOCK, b"c" * BLOCK, bytes(BLOCK)
 HOLE = 5 * BLOCK
 
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
     monkeypatch.setattr(postponed, "RETRY_S", 0.005)  # Less than it takes to undo an attempt.
-
-
-class Space:
-    """Node 1's free space, which another program can take without warning."""
-
-    def __init__(self, cluster):
-        node = cluster.nodes[1]
-        self._probe = node.probe
-        self._write, node.store.write = node.store.write, self._count
-        self.refusals = 0
-        self.is_full = True
-
-    def _set_full(self, is_full):
-        (self._probe.fill_unnoticed if is_full else self._probe.free)()
-
-    is_full = property(fset=_set_full)
-
-    def _count(self, *arguments, **options):
-        try:
-            self._write(*arguments, **options)
-        except NoSpaceError:
-            self.refusals += 1
-            raise
-
-    async def refuses(self):
-        before = self.refusals
-        await wait_until(lambda: self.refusals > before + 1)
 
 
 @asynccontextmanager
@@ -61,20 +31,6 @@ async def refused_once(path):
         await mount.write_back(HOLE, B)
         await space.refuses()
         yield space, mount
-
-
-async def restart(mount):
-    await mount.end()
-    following = StaticMount(mount.cluster, mount.etcd, mount)
-    await following.start()
-    with trio.fail_after(DEADLINE_S):
-        await following.volume.attach()
-    return following
-
-
-def answer_writes(cluster, handler=None):
-    for node in cluster.nodes.values():
-        node.server.handlers[Op.WRITE] = handler or node.replica.handle
 
 
 async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkeypatch):

@@ -16,8 +16,7 @@ from sheepfs.replication import postponed, sending
 from sheepfs.volume.mapping import rewrite
 from sheepfs.volume.vdimap import VdiMap
 from volume.cached_writes import BLOCK, burst, held_up, written_once
-from volume.test_broken_snapshots import give_up_snapshot
-from volume.test_cache_faults import ZEROS, B, C, Space, answer_writes, restart
+from volume.faults import ZEROS, B, C, Space, answer_writes, give_up_snapshot, restart
 
 pytestmark = slow
 

@@ -12,7 +12,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import sending, stalls
 from volume.cached_writes import BLOCK, burst, held_up, written_once
-from volume.test_cache_faults import B, C, Space, answer_writes, restart
+from volume.faults import B, C, Space, answer_writes, restart
 
 A = b"a" * BLOCK
 AT = OBJECT_SIZE

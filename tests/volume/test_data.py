@@ -5,8 +5,6 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -14,8 +12,8 @@ import pytest
 import trio
 import trio.testing
 
-from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.static_mount import LAYER, StaticMount, StaticRecord
+from fakes.static_cluster import StaticCluster
+from fakes.static_mount import LAYER, StaticMount
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
@@ -31,28 +29,7 @@ from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.attach import Attachment
 from sheepfs.replication import replicator, sending
 from sheepfs.volume import attached, flusher, stored_reads
-
-BLOCK = 4096
-A, B = b"a" * BLOCK, b"b" * BLOCK
-
-
-@asynccontextmanager
-async def mounted(
-    path: Path, size: int = 0
-) -> AsyncIterator[tuple[StaticCluster, StaticMount, StaticMount]]:
-    """A cluster, and two mounts of its one VDI."""
-    async with static_cluster(path) as (cluster, _):
-        etcd = StaticRecord(size)
-        here, there = StaticMount(cluster, etcd), StaticMount(cluster, etcd)
-        await here.start()
-        await there.start()
-        yield cluster, here, there
-
-
-def copies(cluster: StaticCluster, oid: int) -> list[bytes | None]:
-    """The first block of an object as each node has it."""
-    return [n.probe.read(oid) if n.store.has(oid) else None for n in cluster.nodes.values()]
-
+from volume.one_disk import BLOCK, A, B, copies, fill, mounted
 
 # -- size and map -------------------------------------------------------------------------------
 
@@ -353,12 +330,6 @@ async def test_nobody_waits_for_ever_for_a_flush_of_a_vdi_that_is_let_go(tmp_pat
 
 
 # -- no space -----------------------------------------------------------------------------------
-
-
-def fill(mount: StaticMount, node: int) -> None:
-    """Leave only the reserve on a node's disk. The mount knows, so it caches no write."""
-    mount.cluster.nodes[node].probe.fill()
-    mount.router.links[node].has_room = False
 
 
 async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Path) -> None:

@@ -16,8 +16,7 @@ from fakes.waiting import wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
-
-from .test_data import BLOCK, A, B, copies, fill, mounted
+from volume.one_disk import BLOCK, A, B, copies, fill, mounted
 
 
 @contextmanager

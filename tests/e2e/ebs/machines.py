@@ -5,14 +5,17 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from e2e.ebs.conftest import Ebs
 from e2e.guest import control
 from e2e.mounted_cluster import QuickCluster
-from sheepctl.quickstart.processes import ManagedProcess
+from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
 ARGV = (
     *("qemu-system-x86_64", "-accel", "tcg", "-machine", "q35", "-m", "64"),
@@ -87,3 +90,34 @@ class OtherHost:
         """End all at once, as without power."""
         self._service.kill()
         self._cluster.kill_mount(self._mount)
+
+
+@contextmanager
+def running(ebs: Ebs, name: str, *options: str, monitors: Path | None = None) -> Iterator[Machine]:
+    """Run a virtual machine that the service finds, and forgets when it is killed.
+
+    Args:
+        monitors: those of another host.
+    """
+    machine = Machine(monitors or ebs.mounted.cluster.monitors, name, *options)
+    try:
+        eventually(lambda: machine.ident in instances(ebs), f"{name} to be found")
+        yield machine
+    finally:
+        machine.end()
+    eventually(lambda: machine.ident not in instances(ebs), f"{name} to be forgotten")
+
+
+def eventually(condition: Callable[[], object], what: str) -> None:
+    """Wait for what takes seconds; to ask all the time would take most of the processor time."""
+
+    def ask() -> object:
+        time.sleep(0.3)
+        return condition()
+
+    wait_for(ask, 60, what)
+
+
+def instances(ebs: Ebs) -> dict[str, Any]:
+    found = ebs.client().describe_instances()["Reservations"]
+    return {each["InstanceId"]: each for one in found for each in one["Instances"]}

@@ -9,8 +9,7 @@ import venv
 from pathlib import Path
 
 from e2e.ebs.conftest import Ebs
-from e2e.ebs.machines import CONTROLLER
-from e2e.ebs.test_instances import running
+from e2e.ebs.machines import CONTROLLER, running
 from e2e.soak import in_soak
 
 pytestmark = in_soak  # What it installs has 600 MB.

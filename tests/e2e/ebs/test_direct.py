@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import random
 import subprocess
 import sys
 import textwrap
-from base64 import b64encode
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,40 +16,14 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from e2e.ebs.conftest import Ebs
+from e2e.ebs.direct_blocks import BLOCK, checksum, complete, put
 from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = in_soak
 
-BLOCK = 512 << 10
 ZONE = "us-east-1a"
-
-
-def checksum(data: bytes) -> str:
-    return b64encode(hashlib.sha256(data).digest()).decode()
-
-
-def put(client: Any, snapshot: str, index: int, data: bytes, **changes: Any) -> None:
-    client.put_snapshot_block(
-        **{
-            "SnapshotId": snapshot,
-            "BlockIndex": index,
-            "BlockData": data,
-            "DataLength": len(data),
-            "Checksum": checksum(data),
-            "ChecksumAlgorithm": "SHA256",
-            **changes,
-        }
-    )
-
-
-def complete(client: Any, snapshot: str, blocks: Mapping[int, bytes]) -> None:
-    digests = [hashlib.sha256(blocks[index]).digest() for index in sorted(blocks)]
-    client.complete_snapshot(
-        SnapshotId=snapshot, ChangedBlocksCount=len(blocks), Checksum=checksum(b"".join(digests)),
-        ChecksumAlgorithm="SHA256", ChecksumAggregationMethod="LINEAR",
-    )  # fmt: skip
 
 
 def content(path: Path, blocks: Mapping[int, bytes]) -> dict[int, bytes]:

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import signal
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 from botocore.exceptions import ClientError
 
 from e2e.ebs.conftest import Ebs
-from e2e.ebs.machines import CONTROLLER, Machine, OtherHost, other_service
+from e2e.ebs.machines import (
+    CONTROLLER,
+    Machine,
+    OtherHost,
+    eventually,
+    instances,
+    other_service,
+    running,
+)
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, Hypervisor
 from e2e.soak import in_soak, slow
-from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 
@@ -43,37 +46,6 @@ def vm1(ebs: Ebs) -> Iterator[Machine]:
     """A virtual machine that the service knows."""
     with running(ebs, "vm1", *CONTROLLER) as machine:
         yield machine
-
-
-@contextmanager
-def running(ebs: Ebs, name: str, *options: str, monitors: Path | None = None) -> Iterator[Machine]:
-    """Run a virtual machine that the service finds, and forgets when it is killed.
-
-    Args:
-        monitors: those of another host.
-    """
-    machine = Machine(monitors or ebs.mounted.cluster.monitors, name, *options)
-    try:
-        eventually(lambda: machine.ident in instances(ebs), f"{name} to be found")
-        yield machine
-    finally:
-        machine.end()
-    eventually(lambda: machine.ident not in instances(ebs), f"{name} to be forgotten")
-
-
-def eventually(condition: Callable[[], object], what: str) -> None:
-    """Wait for what takes seconds; to ask all the time would take most of the processor time."""
-
-    def ask() -> object:
-        time.sleep(0.3)
-        return condition()
-
-    wait_for(ask, 60, what)
-
-
-def instances(ebs: Ebs) -> dict[str, Any]:
-    found = ebs.client().describe_instances()["Reservations"]
-    return {each["InstanceId"]: each for one in found for each in one["Instances"]}
 
 
 def new_volume(ebs: Ebs) -> str:

@@ -11,9 +11,8 @@ from typing import Any
 from botocore.exceptions import ClientError, EndpointConnectionError, HTTPClientError
 
 from e2e.ebs.conftest import Ebs
-from e2e.ebs.machines import CONTROLLER, Machine
-from e2e.ebs.test_direct import BLOCK, complete, put
-from e2e.ebs.test_instances import eventually, instances
+from e2e.ebs.direct_blocks import BLOCK, complete, put
+from e2e.ebs.machines import CONTROLLER, Machine, eventually, instances
 from e2e.soak import SOAK, in_soak
 
 pytestmark = in_soak

@@ -14,8 +14,8 @@ from xxhash import xxh3_64_intdigest
 from e2e.committing import Machine
 from e2e.guest import DONE, build_guest, missing_for_guest
 from e2e.mounted_cluster import QuickCluster
+from e2e.quickstart_script import quickstart  # noqa: F401 - a fixture
 from e2e.soak import in_soak
-from e2e.test_quickstart import quickstart  # noqa: F401 - a fixture
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
