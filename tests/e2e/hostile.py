@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 
 from sheepctl.quickstart.local_cluster import LocalCluster
-from sheepfs.core.keys import Keys
 from sheepfs.core.features import FEATURES
+from sheepfs.core.keys import Keys
 from sheepfs.core.wire import VERSION, Op, encode
 from sheepfs.identity.authority import Authority
 from sheepfs.metadata.etcd import Etcd

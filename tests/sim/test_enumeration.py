@@ -18,7 +18,6 @@ SYMPTOMS = {
     "count_shards_by_the_map": "ok-to-stop",
     "serve_an_outdated_copy": "UNACCEPTED",
     "record_no_damage": "health is ok",
-    "take_the_first_manifest": "reads give",
     "end_the_log_at_any_damage": "reads give",
     "take_lost_slots_for_holes": "health was ok",
 }

@@ -51,7 +51,7 @@ class Pair:
         median_s, longest_s = median(waits), max(waits)
         print(f"{alone_s=:.4f} {median_s=:.4f} {longest_s=:.3f}, neighbour {rate / 1e6:.1f} MB/s")
         assert longest_s <= QUIET.io.seconds, "the quiet disk waited too long"
-        assert median_s <= max(8 * alone_s, good_median_s)
+        assert median_s <= max(8 * alone_s, good_median_s), "the quiet disk waited too long"
         assert rate >= least_bytes_per_s
         assert self.world.map().epoch == epoch, "a busy node was taken for a sick one"
 

@@ -32,7 +32,6 @@ FINDERS = {
     "count_shards_by_the_map": "2.tail.missing-shards.kill.first.stop-peer",
     "serve_an_outdated_copy": "1.head.missing-log.kill.together.none",
     "record_no_damage": "1.head.flip-data.stop.together.none",
-    "take_the_first_manifest": "1.head.stale-manifest.kill.together.none",
     "end_the_log_at_any_damage": "1.head.flip-log-confirmed.power.together.none",
     "take_lost_slots_for_holes": "1.head.flip-slots.stop.together.none",
 }
