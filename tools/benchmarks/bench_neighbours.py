@@ -118,7 +118,7 @@ def _measure_drive(arguments: argparse.Namespace, directory: Path, iops: int | N
         say(f"{_drive_name(iops)}: {what}")
         with ExitStack() as stack:
             stack.callback(host.destroy)
-            stack.callback(host.detach_all)
+            stack.callback(host.disconnect)
             host.start()
             return list(_cells(arguments, host, iops))
 

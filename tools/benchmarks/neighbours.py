@@ -14,10 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import sheepfs
 from benchmarks.machine_counters import read_counters
 from benchmarks.quiet_disk import Span
 from benchmarks.workloads import Testbed
-from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
+from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 
 GIB = 1 << 30
@@ -41,6 +42,7 @@ class Host(Testbed):
         self, directory: Path, drives: Sequence[Path], size_bytes: int, second_mount: bool = False
     ) -> None:
         self._drives = drives
+        self._connection: sheepfs.Connection | None = None
         super().__init__(directory, size_bytes, THIN_BYTES, node_count=len(drives))
         self.busy_mount = self.far if second_mount else self.near
 
@@ -55,20 +57,22 @@ class Host(Testbed):
         self.sheepctl("scrub", "pause")
         self.mount(self.near)
         self.mount(self.busy_mount)
+        self._connection = sheepfs.connect(self.etcd_address, self.cluster)
+
+    def disconnect(self) -> None:
+        """Release the disks and close the connection, before the cluster is destroyed."""
+        self.detach_all()
+        if self._connection:
+            self._connection.close()
 
     def busy(self, name: str = "busy") -> Path:
         """Return a full disk of the neighbour."""
         return self.full(name, mount=self.busy_mount)
 
-    def total(self, metric: str) -> float:
-        """Return the sum of a metric over all nodes."""
-        lines = []
-        for number in self.nodes:
-            url = f"http://{self.address(f'node{number}-metrics')}/metrics"
-            with direct_opener().open(url, timeout=PATIENCE_S) as reply:
-                lines += reply.read().decode().splitlines()
-        names = (f"sheepfs_node_{metric} ", f"sheepfs_node_{metric}{{")
-        return sum(float(line.split()[-1]) for line in lines if line.startswith(names))
+    def total(self, field: str) -> int:
+        """Return the sum of a field of `NodeStatus`. The metrics would be up to a second old."""
+        nodes = self._connection.nodes() if self._connection else []
+        return sum(getattr(node, field) or 0 for node in nodes)
 
     def settle(self) -> None:
         """Let the last run's backlog drain, and empty the caches, so that all runs begin alike."""
@@ -223,7 +227,7 @@ def _wait_freed(host: Host, objects_before: float) -> float:
     while host.total("objects") > left:
         if time.monotonic() > deadline:
             raise StartError(f"the nodes have not freed the space within {PATIENCE_S:.0f} s")
-        time.sleep(POLL_S)
+        time.sleep(2 * POLL_S)
     return time.monotonic()
 
 
@@ -285,12 +289,12 @@ def _rebuild(host: Host) -> Iterator[Job]:
     host.start_node(last)
 
     def job(seconds: float) -> Work:
-        pulled = partial(host.total, "pulled_bytes_total")
+        pulled = partial(host.total, "pulled_bytes")
         before = pulled()
         host.sheepctl("cluster", "recovery", "--resume")
         wait_for(lambda: pulled() > before, PATIENCE_S, "the rebuild to begin")
         began = time.monotonic()
-        while time.monotonic() - began < seconds and host.total("joining_groups"):
+        while time.monotonic() - began < seconds and host.total("joining"):
             time.sleep(2 * POLL_S)
         moved, ended = pulled() - before, time.monotonic()
         return Work(moved / 1e6 / (ended - began), [(began, ended)])
