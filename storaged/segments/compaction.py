@@ -289,7 +289,8 @@ class Compaction:
     def _finish(self) -> Task[None]:
         yield from self._checkpoints.take()
         self._space.end_vacating()
-        yield lambda: not self._space.is_punching_vacated
+        # Pieces count as gaps until they are punched, so the batch would look like a poor one.
+        yield lambda: not self._space.has_surplus
 
 
 class _Survey:

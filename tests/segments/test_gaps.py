@@ -181,6 +181,22 @@ def test_other_pieces_are_tried_after_a_batch_that_could_not_move(monkeypatch):
     assert rig.state.data.room() >= 4 * PIECE
 
 
+def test_a_batch_ends_only_when_its_pieces_are_punched(monkeypatch):
+    finish, is_punching = compaction.Compaction._finish, []
+
+    def watched(self):
+        yield from finish(self)
+        is_punching.append(rig.state.data.has_surplus)
+
+    monkeypatch.setattr(compaction.Compaction, "_finish", watched)
+    monkeypatch.setattr(space, "_MOST_CALLS", 1)
+    monkeypatch.setattr(space, "_MOST_PUNCHED", 1)
+    rig = thinned(step=2)
+    leave_only_the_reserve(rig)
+    idle(rig)
+    assert set(is_punching) == {False}
+
+
 def test_a_full_file_system_gets_the_gaps_of_nearly_full_pieces():
     rig = thinned(step=32, objects=64)
     leave_only_the_reserve(rig)
