@@ -19,6 +19,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from threading import Thread
 from time import monotonic
 from typing import TypeAlias
@@ -52,6 +53,7 @@ Answer: TypeAlias = Callable[[Served, Iterable[int]], None]
 """Gets the data of some reads by their keys, and the keys of those that need the general path."""
 _read_ranges = kernels.pick(local_blocks.read_ranges)
 _Reader = kernels.pick(local_blocks.Reader)
+_queue_length = attrgetter("waiting")
 _open_files: set[CachedFile] = set()
 
 
@@ -76,7 +78,8 @@ class LocalNode:
         self._open_at = self._sample_at = 0.0
         self._poller = poller.current()
         self._reader: Thread | None = None
-        self._waiting = 0
+        self.waiting = 0
+        """Reads that wait for its disk."""
         self._queue = _Reader(self.open, self._bell)
         self._batches: dict[int, tuple[Ranges, Answer]] = {}
         self._started = self._ended = 0
@@ -112,7 +115,7 @@ class LocalNode:
             self._reader = _start(self._queue.work)
             if self._reader:
                 self._poller.watch(self._bell, self._collect)
-        if not (self._poller and self._reader) or self._waiting >= DEPTH:
+        if not (self._poller and self._reader) or self.waiting >= DEPTH:
             return cold
         left = {}
         if (now := monotonic()) > self._sample_at:
@@ -120,7 +123,7 @@ class LocalNode:
             left = dict([cold.popitem()])
         if cold:
             self.unreported += len(cold)
-            self._waiting += len(cold)
+            self.waiting += len(cold)
             self._started += 1
             self._batches[self._started] = cold, answer
             self._queue.start(epoch, cold)
@@ -134,7 +137,7 @@ class LocalNode:
             self._ended += 1
             if batch := self._batches.pop(self._ended, None):
                 left, answer = batch
-                self._waiting -= len(served) + len(left)
+                self.waiting -= len(served) + len(left)
                 answer(served, left)
             else:
                 self.overdue -= 1
@@ -148,7 +151,7 @@ class LocalNode:
     def _give_back(self, last: int) -> None:
         for number in [each for each in self._batches if each <= last]:
             ranges, answer = self._batches.pop(number)
-            self._waiting -= len(ranges)
+            self.waiting -= len(ranges)
             self.overdue += 1
             answer({}, ranges)
 
@@ -193,7 +196,8 @@ class LocalSegments:
         `ranges` keeps all others. A node that is asked with FLAG_SHOW adds them to its view.
         """
         served: Served = {}
-        for node in self.nodes.values():
+        # If several nodes show an object, the drive with the shortest queue reads it.
+        for node in sorted(self.nodes.values(), key=_queue_length):
             if ranges and not node.overdue:
                 if cold := _read_ranges(node.open, epoch, ranges, served):
                     ranges |= node.start(epoch, cold, answer) if answer else cold

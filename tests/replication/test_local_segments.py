@@ -127,6 +127,22 @@ async def test_the_node_still_sees_that_its_disk_is_read(tmp_path):
         assert used == pytest.approx(3 * (REQUEST_COST + BLOCK))
 
 
+@polled
+async def test_of_several_local_drives_the_least_busy_one_reads(tmp_path):
+    async with holding(tmp_path) as host:
+        drives = host.mount.held.objects.segments.nodes
+        link, idle = list(drives.items())[-1]
+        for each, drive in drives.items():
+            host.cluster.nodes[each.node].replica.reads.show([(OID, 0, 8 * BLOCK)])
+            drive.waiting, drive._sample_at = int(drive is not idle), float("inf")
+        await host.here(4)
+        await wait_until(lambda: idle.open.files[1])
+        evict(host.cluster.nodes[link.node].path / "segments/0")
+        idle.unreported = 0
+        assert await host.burst(5, 3) == [A, A]
+        assert idle.unreported == 2
+
+
 async def test_cached_writes_are_not_read_past(tmp_path):
     async with holding(tmp_path) as host:
         mount, links = host.mount, host.mount.router.links.values()
