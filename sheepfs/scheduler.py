@@ -42,7 +42,10 @@ SHARED_WINDOW = 3 * NARROW_WINDOW
 FRESH_S = 0.03
 """An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
 LONGEST_PAUSE_S = 0.007
-"""Busy disks start nothing while a quiet one flushes, for at most this long."""
+"""Busy disks start nothing while a quiet one flushes, for at most this long.
+
+The limit doubles if the shared window is full, because the flush first waits for all that work.
+"""
 RUN_AFTER_PAUSE = 0.5
 """Of a pause's length: how long they then run, however many flushes come."""
 STUCK_S = 1.0
@@ -203,7 +206,7 @@ class Scheduler:
         """A lane waits for the shared window, so new requests may not take what becomes free."""
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
-        self._paused_at = self._may_pause_at = -inf
+        self._paused_until = self._may_pause_at = -inf
         self._last_pause_at, self._served_at = -inf, self.now()
         self._quiet_use = 0.0
         """A disk that has used less is quiet, and one that has used more pauses for its flushes."""
@@ -242,8 +245,8 @@ class Scheduler:
     def shared_room_at(self, party: Party, now: float) -> float:
         """Return `now` if the shared window has room, or else when to ask again."""
         is_busy_disk = party.used >= self._quiet_use and not party.is_background
-        if is_busy_disk and now < self._paused_at + LONGEST_PAUSE_S:
-            return self._paused_at + LONGEST_PAUSE_S
+        if is_busy_disk and now < self._paused_until:
+            return self._paused_until
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
         }
@@ -264,11 +267,14 @@ class Scheduler:
         if self._backlogged and self._served_at <= self._last_pause_at:
             return done  # The event loop is late, and has started nothing since the last pause.
         self._last_pause_at = began
-        self._paused_at, self._may_pause_at = began, began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
+        in_flight = sum([turn.cost for turn in self.fresh])
+        longest_s = LONGEST_PAUSE_S * (2 if in_flight >= SHARED_WINDOW else 1)
+        self._paused_until = began + longest_s
+        self._may_pause_at = began + longest_s * (1 + RUN_AFTER_PAUSE)
 
         def ended(result: _T) -> None:
-            if self._paused_at == began:
-                now, self._paused_at = self.now(), -inf
+            if self._last_pause_at == began:
+                now, self._paused_until = self.now(), -inf
                 self._may_pause_at = min(self._may_pause_at, now + (now - began) * RUN_AFTER_PAUSE)
                 self._wake_at(-inf)
             done(result)
@@ -292,7 +298,7 @@ class Scheduler:
     def _start_waiting(self, alarm: float) -> None:
         self._alarms.discard(alarm)
         now, next_at = self.now(), inf
-        if now >= self._paused_at + LONGEST_PAUSE_S:
+        if now >= self._paused_until:
             self._served_at = now
         released, self._released = self._released, []
         for lane, cost in released:

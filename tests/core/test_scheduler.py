@@ -124,6 +124,18 @@ async def test_a_busy_disk_pauses_briefly_for_a_flush(host, autojump_clock, flus
     assert flushed == [0]
 
 
+async def test_the_pause_is_longer_behind_a_full_shared_window(host, autojump_clock):
+    source, target, quiet = host.lane(), host.lane(), host.lane()
+    for lane, cost in (source, MIB), (target, MIB), (quiet, SMALL):
+        lane.submit(cost, Turn.end)
+    turns = [await source.turn(MIB), await target.turn(MIB)]
+    host.scheduler.pause_for_flush(quiet.party, lambda _: None)
+    for turn in turns:
+        turn.end()
+    await source.turn(MIB)
+    assert trio.current_time() == pytest.approx(2 * LONGEST_PAUSE_S)
+
+
 async def test_a_large_piece_of_background_work_leaves_room_for_disks(host, autojump_clock):
     disk, scrub = host.lane(), Lane(host.scheduler, Party(is_background=True))
     for lane in (disk, scrub):
