@@ -19,10 +19,10 @@ from sheepfs.identity.credentials import Identity, Peer, whose
 from sheepfs.net.transport import Transport
 
 Turn = Callable[[], AbstractAsyncContextManager[None]]
-_ACCEPTED, _MADE = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+_THREADS = trio.lowlevel.RunVar[dict[bool, trio.CapacityLimiter]]("handshake threads")
 """Threads for handshakes. A step takes a few ms of CPU and needs no authentication, so in the event
 loop it would stall connected peers. Incoming handshakes get one CPU at most, and do not block
-outgoing ones."""
+outgoing ones. Each event loop has its own limiters, because a limiter is not thread-safe."""
 _RECORD_HEADER = 5
 _LONGEST_RECORD = _RECORD_HEADER + (1 << 14) + 256
 
@@ -56,7 +56,8 @@ class TlsTransport:
             OSError: the connection broke, or the other side has no certificate of this cluster
                 (ssl.SSLError).
         """
-        at_once = _ACCEPTED if self._is_server else _MADE
+        _THREADS.set(limiters := _THREADS.get({}))
+        at_once = limiters.setdefault(self._is_server, trio.CapacityLimiter(1))
         if self._is_server:
             await self._wait_record()
         has_answered = False
