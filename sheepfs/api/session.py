@@ -203,7 +203,10 @@ async def ask_node(
 async def open_store(arguments: Where) -> AsyncIterator[tuple[Etcd, Keys]]:
     """Connect to etcd alone for as long as the block runs."""
     async with Etcd(arguments.etcd) as store:
-        yield store, Keys(arguments.cluster)
+        keys = Keys(arguments.cluster)
+        # Each connection first reads this key, so a user needs no right outside of the cluster.
+        store.trust(keys.fencing)
+        yield store, keys
 
 
 @asynccontextmanager

@@ -20,7 +20,7 @@ MOMENT_S = 0.5
 """How long unresponsive members are waited for when all are asked."""
 
 
-def identify(members: Iterable[Member], wait_s: float = MOMENT_S) -> dict[Member, Identity]:
+def identify(members: Sequence[Member], wait_s: float = MOMENT_S) -> dict[Member, Identity]:
     """Query the identity of all members concurrently, skipping slow ones."""
 
     def ask(members: Iterable[Member], send: Callable[[Any], Any]) -> dict[Member, Any]:
@@ -38,7 +38,8 @@ def identify(members: Iterable[Member], wait_s: float = MOMENT_S) -> dict[Member
                     answers[member] = None
         return answers
 
-    read, listing = etcdrpc.RangeRequest(key=b"\0"), etcdrpc.MemberListRequest()
+    key = next((member.fencing for member in members), b"\0")
+    read, listing = etcdrpc.RangeRequest(key=key), etcdrpc.MemberListRequest()
     reads = ask(members, lambda client: client.kvstub.Range.future(read, wait_s))
     latest = {member: answer.header for member, answer in reads.items() if answer is not None}
     # Only after that read is each member list sure to include all that answered it.

@@ -13,6 +13,7 @@ import trio
 
 from fakes.etcd_process import EtcdProcess
 from fakes.waiting import DEADLINE_S
+from sheepfs.api.session import open_store
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
@@ -158,6 +159,33 @@ async def test_users_have_no_password(tmp_path, monkeypatch):
                 request = etcdrpc.AuthenticateRequest(name="root", password=password)
                 with pytest.raises(grpc.RpcError, match="authentication failed"):
                     etcdrpc.AuthStub(channel).Authenticate(request, DEADLINE_S)
+    finally:
+        process.stop()
+
+
+async def test_a_tool_needs_to_read_only_the_prefix_of_its_cluster(
+    authority, tmp_path, monkeypatch
+):
+    keys, node, reader = Keys("default"), tmp_path / "node", tmp_path / "reader"
+    authority.issue(new_id(Role.NODE), "host1", node, addresses=["127.0.0.1", "localhost"])
+    authority.issue(user := new_id(Role.MONITOR), "reader", reader)
+    process = EtcdProcess(tmp_path / "etcd", identity=node)
+    process.start()
+    try:
+        async with Etcd(url := f"https://{process.endpoint}", DEADLINE_S, node) as etcd:
+            users = EtcdUsers(etcd, keys)
+            await users.make_roles()
+            await etcd.administer("RoleAdd", name="narrow")
+            await users._allow("narrow", "READ", keys.root)
+            await users._add(user, "narrow")
+            await users.require()
+        monkeypatch.setattr("sheepfs.metadata.etcd.TCP", Mock(identity=Mock(directory=reader)))
+        both = f"{url},{url.replace('127.0.0.1', 'localhost')}"
+        async with open_store(Mock(etcd=both, cluster="default")) as (store, _):
+            assert await store.get(keys.config) is None
+            assert len(await trio.to_thread.run_sync(store._identify)) == 2
+            with pytest.raises(DeniedError):
+                await store.get("\0")
     finally:
         process.stop()
 
