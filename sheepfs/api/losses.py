@@ -38,7 +38,7 @@ from sheepfs.core.errors import (
     TerminalError,
     UnreachableError,
 )
-from sheepfs.core.fence_table import FenceTable
+from sheepfs.core.fence_table import FenceTable, ids_of
 from sheepfs.core.geometry import data_object, layer_of, map_object
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.names import DIGEST, LOSS
@@ -239,9 +239,12 @@ async def _fence(session: Session, cluster: Cluster, survivors: Iterable[Survivo
         link = router.link(node_id)
         if link is None:
             raise UnreachableError(f"node {node_id} cannot be reached: nothing was given up")
-        for vdi, token in fences.tokens.items():
+        for key, token in fences.tokens.items():
+            first, last = ids_of(key)
             try:
-                await link.call(Op.FENCE, vdi=vdi, token=token, timeout_s=CALL_TIMEOUT_S)
+                await link.call(
+                    Op.FENCE, vdi=last, span=last - first, token=token, timeout_s=CALL_TIMEOUT_S
+                )
             except FencedError:
                 continue  # It knows of a newer holder.
 

@@ -19,7 +19,7 @@ from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, att
 from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.names import check_tag, check_vdi_name
-from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.core.records import FencingRecord, SnapshotRecord, VdiRecord
 from sheepfs.metadata.attach import RecordChange
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft, patiently
@@ -220,9 +220,7 @@ class Snapshots:
             )
             copy = dataclasses.replace(source, map=target)
             record = await self._new_vdi(copy, source.id, 0, layers, birth)
-            # It was never attached: any token passes.
-            token = (await self._catalog.layers.building(target)).mod_revision
-            await self._copy_map(source, target, record.id, token)
+            await self._copy_map(source, target, record.id)
 
             async def decide(draft: Draft) -> None:
                 await self._add_vdi(name, record, birth, draft)
@@ -247,9 +245,7 @@ class Snapshots:
             (target,) = await layers.make(
                 source.vdi, source.family, copies_of(source.map), size=None
             )
-            # No VDI has this id: any token passes.
-            token = (await self._catalog.layers.building(target)).mod_revision
-            await self._copy_map(source, target, ident, token)
+            await self._copy_map(source, target, ident)
             record = dataclasses.replace(
                 source, id=ident, map=target, created=time.time(), protected=False,
                 locked_since=0.0, locked_until=0.0, lock_final_from=0.0, attributes=attributes,
@@ -264,7 +260,12 @@ class Snapshots:
 
             await patiently(lambda: self._catalog.records.commit(decide))
 
-    async def _copy_map(self, source: SnapshotRecord, target: int, vdi: int, token: int) -> None:
+    async def _copy_map(self, source: SnapshotRecord, target: int, vdi: int) -> None:
+        # Nobody has attached this id, but a range of fences may cover it. No range refuses the
+        # token of a map that is being built (storaged.fence_compaction).
+        catalog = self._catalog
+        fencing = await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()
+        token = fencing.token((await catalog.layers.building(target)).mod_revision)
         async with self._reading(source):
             with plain_errors():
                 async with trio.open_nursery() as nursery:

@@ -13,8 +13,10 @@ from collections.abc import Collection
 
 CLASSES, PACKS, COLD_DELETE, STANDBY, SCALE = "classes", "packs", "cold-delete", "standby", "scale"
 """The words that programs of 64228979 expect of a daemon."""
+FENCE_RANGES = "fence-ranges"
+"""The word of level 2, whose daemons enforce fences for ranges of ids."""
 
-_LEVEL_WORDS = (SCALE,)
+_LEVEL_WORDS = (SCALE, FENCE_RANGES)
 """The word that each level from 1 on adds. To begin a new level, append a word."""
 OLDEST_LEVEL = 1
 """The lowest level that this version works with."""

@@ -106,7 +106,7 @@ async def learn_fences(
         piece = known.piece(least, FENCES_PIECE)
         answer = await link.call_json(
             Op.LIST, epoch=epoch, prev=least, span=FENCES_PIECE, version=digest(piece),
-            timeout_s=TIMEOUT_S,
+            offset=1, timeout_s=TIMEOUT_S,  # The offset says that ranges of ids are understood.
         )  # fmt: skip
         if answer is not None:
             try:

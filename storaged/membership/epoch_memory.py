@@ -39,8 +39,8 @@ class Directory(Protocol):
     def last_layer(self) -> int:
         """The highest serial of a layer that it has an object of; 0: none."""
 
-    def tokens(self) -> dict[int, int]:
-        """Return the highest token of each VDI."""
+    def highest_token(self) -> int:
+        """Return the highest token of any VDI."""
 
     def set_epoch(self, epoch: int) -> None:
         """Record an epoch. Blocks. Raises ShortageError, DiskError."""
@@ -48,7 +48,7 @@ class Directory(Protocol):
 
 def seen_by(directory: Directory, epoch: int = 0) -> HighestSeen:
     """Return the highest numbers seen by a data directory, and by its daemon at `epoch`."""
-    token = max(directory.tokens().values(), default=0)
+    token = directory.highest_token()
     return HighestSeen(max(directory.epoch, epoch), token, directory.last_layer)
 
 

@@ -6,7 +6,8 @@ import logging
 from collections.abc import Mapping
 
 from sheepfs.core.errors import Status
-from sheepfs.core.fence_table import FenceTable, digest
+from sheepfs.core.features import UPGRADE
+from sheepfs.core.fence_table import FenceTable, digest, key_of
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.monitoring.logs import fields
 from storaged.membership.hearsay import Hearsay
@@ -37,20 +38,28 @@ class Fences:
         self._hearsay = hearsay
 
     def fence(self, client: Client, header: Header, payload: Buffer) -> None:
-        """FENCE: from now on refuse every token of the VDI below this one, for good."""
-        check_write_token(header, self.tokens)
+        """FENCE: from now on refuse every token of the VDI below this one, for good.
+
+        With a `span`, the request passes on a range, which also covers so many ids below the VDI.
+        """
+        self._check(header)
         self._requests.answer(client, header, self._fence)
 
+    def _check(self, header: Header) -> None:
+        if not header.span:
+            check_write_token(header, self.tokens)
+        elif header.span >= header.vdi:
+            raise Refusal(Status.BAD_REQUEST, "a range of fences cannot begin below id 1")
+
     async def _fence(self, client: Client, header: Header) -> None:
-        if header.token > self.tokens.get(header.vdi, 0):
+        key = key_of(header.vdi - header.span, header.vdi)
+        if header.token > self.tokens[key]:
             await self._hearsay.check_token(client.peer, header.vdi, header.token)
-        check_write_token(header, self.tokens)  # A newer holder may have come meanwhile.
+        self._check(header)  # A newer holder may have come meanwhile.
         # In memory first, so that no stale write passes while the token is being synced.
-        self.table.learn({header.vdi: header.token})
-        self.holders[header.vdi] = client.name
-        await self._local.disk.write(
-            self._local.store.directory.set_token, header.vdi, header.token
-        )
+        self.table.learn({key: header.token})
+        self.holders[key] = client.name
+        await self._local.disk.write(self._local.store.directory.set_token, key, header.token)
         log.info(
             "VDI %d has a new holder: older ones are refused", header.vdi,
             extra=fields(event="fence", vdi=header.vdi, token=header.token),
@@ -65,6 +74,9 @@ class Fences:
         known_epoch = self._local.gate.map.epoch
         if header.epoch > known_epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {known_epoch}")
+        if self.table.has_ranges and not header.offset:
+            # The sender would ignore the ranges, and accept holders that they fence.
+            raise Refusal(Status.BAD_REQUEST, UPGRADE)
         piece = self.table.piece(header.prev, header.span or None)
         if header.version and header.version == digest(piece):
             client.reply(header)

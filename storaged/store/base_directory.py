@@ -65,7 +65,8 @@ class Directory(ABC):
         self.superblock = block
         self.health = DiskHealth()
         self.catalog = ObjectCatalog(self.health, _IN_USE)
-        self._tokens = TokenLog(disk, self.health)
+        self._tokens = TokenLog(disk, self.health, self._allow_fence_ranges)
+        self.highest_token = self._tokens.highest
         self.tokens = self._tokens.all
         self.set_token = self._tokens.set
         self.set_tokens = self._tokens.set_all
@@ -209,6 +210,10 @@ class Directory(ABC):
         """Like `allow_packs`, for object ids of format 2."""
         if not self.superblock.has_wide_ids:
             self._raise_format(has_wide_ids=True)
+
+    def _allow_fence_ranges(self) -> None:
+        if not self.superblock.has_fence_ranges:
+            self._raise_format(has_wide_ids=True, has_fence_ranges=True)
 
     def _raise_format(self, **changes: bool) -> None:
         self.health.check()

@@ -45,7 +45,9 @@ WITH_SEGMENTS = 8
 """The format of a directory with a segment store; fields say the rest."""
 WITH_WIDE_IDS = 9
 """The same, and its objects may have ids of format 2 (sheepfs.core.geometry)."""
-_NEWEST = WITH_WIDE_IDS
+WITH_FENCE_RANGES = 10
+"""The same, and `tokens.log` may have ranges of ids, which older versions would ignore."""
+_NEWEST = WITH_FENCE_RANGES
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -67,6 +69,7 @@ class Superblock:
         is_converting: beside the segment store there may be object files, which overrule it.
         lost: the parts of the segment store whose loss is not dealt with yet.
         has_wide_ids: its cluster may issue wide layer ids.
+        has_fence_ranges: `tokens.log` may have ranges of ids.
     """
 
     cluster: str
@@ -81,10 +84,13 @@ class Superblock:
     is_converting: bool = False
     lost: tuple[str, ...] = ()
     has_wide_ids: bool = False
+    has_fence_ranges: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.has_segments and self.has_fence_ranges:
+            return WITH_FENCE_RANGES
         if self.has_segments:
             return WITH_WIDE_IDS if self.has_wide_ids else WITH_SEGMENTS
         return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
@@ -96,7 +102,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["has_wide_ids"]
+    del fields["has_wide_ids"], fields["has_fence_ranges"]
     if not fields.pop("has_segments"):
         del fields["has_withheld"], fields["has_packs"]
     if not superblock.log:
@@ -181,7 +187,7 @@ def _decode(data: bytes) -> Superblock:
             raise WrongClusterError(
                 f"the data directory has format {found}; this version knows up to {_NEWEST}"
             )
-        if found not in (FORMAT, WITH_LOG, WITH_PACKS, WITH_SEGMENTS, WITH_WIDE_IDS):
+        if found < WITH_SEGMENTS and found not in (FORMAT, WITH_LOG, WITH_PACKS):
             raise WrongClusterError(
                 f"the data directory has format {found}, which was never released: let a daemon of"
                 " commit 483db170 convert it first"
@@ -201,7 +207,8 @@ def _decode(data: bytes) -> Superblock:
             found >= WITH_SEGMENTS,
             bool(fields.get("is_converting")),
             tuple(map(str, fields.get("lost", ()))),
-            found == WITH_WIDE_IDS,
+            found >= WITH_WIDE_IDS,
+            found >= WITH_FENCE_RANGES,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from sheepfs.core.errors import CorruptError, ShortageError
+from sheepfs.core.fence_table import ID_END, FenceTable
 from storaged.store.disk import Disk, DiskHealth, fits
 from storaged.store.recordlog import RecordLog
 
@@ -24,15 +25,22 @@ _SLACK = 4096
 
 
 class TokenLog:
-    """Highest token of each VDI, kept in `tokens.log` and a second copy. Thread-safe."""
+    """Highest token of each VDI, kept in `tokens.log` and a second copy. Thread-safe.
 
-    def __init__(self, disk: Disk, health: DiskHealth) -> None:
+    Args:
+        allow_ranges: called before a range of ids is stored (sheepfs.core.fence_table).
+    """
+
+    def __init__(
+        self, disk: Disk, health: DiskHealth, allow_ranges: Callable[[], None] = lambda: None
+    ) -> None:
         paths = ("tokens.log", SECOND)
         self._logs = [RecordLog(disk, path, b"SHEEPTOK", "<QQ") for path in paths]
         self._disk = disk
         self._health = health
         self._lock = threading.Lock()
-        self._tokens: dict[int, int] = {}
+        self._allow_ranges = allow_ranges
+        self._table = FenceTable()
 
     def create(self) -> None:
         """Make empty files (OSError)."""
@@ -58,20 +66,25 @@ class TokenLog:
                 its data directory must be recreated and resynced from the peers.
             OSError: the disk failed.
         """
-        self._tokens, damaged = self.read()
+        tokens, damaged = self.read()
+        self._table = FenceTable(tokens)
         if damaged:
             raise CorruptError("tokens.log is damaged: recreate the data directory")
         first, second = self._logs
-        first.start(self._tokens.items())
+        first.start(self._table.tokens.items())
         if SECOND.removeprefix("tmp/") in self._disk.listdir("tmp"):
-            second.start(self._tokens.items())
+            second.start(self._table.tokens.items())
         else:
-            fits(second.rewrite, self._tokens.items())
+            fits(second.rewrite, self._table.tokens.items())
 
     def all(self) -> dict[int, int]:
         """Return a copy: VDI -> highest token."""
         with self._lock:
-            return dict(self._tokens)
+            return dict(self._table.tokens)
+
+    def highest(self) -> int:
+        """Return the highest token of all, without waiting for a write."""
+        return self._table.highest
 
     def set(self, vdi: int, token: int) -> None:
         """Raise the token of a VDI durably; a lower one changes nothing. As `set_all`."""
@@ -86,17 +99,22 @@ class TokenLog:
         """
         with self._lock:
             self._health.check()
-            new = {vdi: t for vdi, t in tokens.items() if t > self._tokens.get(vdi, 0)}
+            new = {vdi: t for vdi, t in tokens.items() if t > self._table.tokens.get(vdi, 0)}
             if not new:
                 return
+            if max(new) >= ID_END:
+                self._allow_ranges()
             known = False
             try:
                 for records in self._logs:
                     if records.is_started:
                         self._health.insist(records.append, list(new.items()))
-                self._tokens.update(new)
+                self._table.learn(new)
                 known = True
-                if self._logs[0].count > len(self._tokens) + _SLACK or not self._logs[1].is_started:
+                if (
+                    self._logs[0].count > len(self._table.tokens) + _SLACK
+                    or not self._logs[1].is_started
+                ):
                     self._rewrite()
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")
@@ -128,4 +146,4 @@ class TokenLog:
 
     def _rewrite(self) -> None:
         for records in self._logs:
-            records.rewrite(self._tokens.items())
+            records.rewrite(self._table.tokens.items())

@@ -47,8 +47,8 @@ class Known:
     written: list[int] = field(default_factory=list)
     errors: list[SheepError] = field(default_factory=list)
 
-    def tokens(self) -> dict[int, int]:
-        return self.highest
+    def highest_token(self) -> int:
+        return max(self.highest.values(), default=0)
 
     def set_epoch(self, epoch: int) -> None:
         if self.errors:

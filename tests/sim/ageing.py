@@ -52,9 +52,9 @@ LIMITS = {
 }
 """What grows up to a limit gets one that it reaches in the first weeks."""
 EXEMPT = (
-    # No fence is ever forgotten (I6): an item for each disk that there ever was.
-    *("FenceTable._vdis", ".tokens", "._tokens", "Fences.holders"),
-    # Nor is a removed node.
+    # The fences of deleted disks are merged only once there are hundreds.
+    *("FenceTable._keys", ".tokens", "._tokens", "Fences.holders"),
+    # A removed node is never forgotten.
     *(".NodeWish", "EtcdState.wishes"),
     # Instances in the fake etcd, and in `lru_cache`s. Attributes that hold them still count.
     *(".KeyValue", ".Candidate"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from sheepfs.core.errors import UsageError
+from sheepfs.core.fence_table import ids_of
 from sheepfs.core.geometry import OBJECT_SIZE, layer_of, serial_of
 from sheepfs.core.metadata_export import Export, named_maps
 from storaged.cold.pack_format import pool_of_pack
@@ -42,13 +43,14 @@ def reasons_for_older(export: Export, salvage: Salvage) -> list[str]:
 def _newer(export: Export, salvage: Salvage) -> Iterator[str]:
     known = export.fencing().base + export.revision
     attached = {
-        vdi
+        ids_of(key)
         for directory in salvage.directories
-        for vdi, token in directory.tokens.items()
+        for key, token in directory.tokens.items()
         if token > known
     }
     if attached:
-        yield f"VDIs were attached later (id {', '.join(map(str, sorted(attached)))})"
+        ids = (str(low) if low == high else f"{low} to {high}" for low, high in sorted(attached))
+        yield f"VDIs were attached later (id {', '.join(ids)})"
     last = export.counter("layer")
     if any(serial_of(layer_of(oid)) > last for oid in salvage.oids()):
         yield "VDIs or snapshots were made later"
