@@ -140,11 +140,7 @@ class SegmentObjects:
         return bitmap(compress(range(BLOCKS_PER_OBJECT), self.table(oid).checksums))
 
     def layout(self, oid: int) -> Sources:
-        return layout_of(self.table(oid), self._table_if_good)
-
-    def _table_if_good(self, oid: int) -> Table | None:
-        is_good = self.has(oid) and oid not in self.suspects
-        return self.table(oid) if is_good else None
+        return layout_of(self.table(oid))
 
     def origins(self, oid: int) -> Sequence[int]:
         """Return each block's layer or pack, if `layout` has no room for them all."""

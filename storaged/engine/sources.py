@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from itertools import filterfalse
+from collections.abc import Sequence
 
 from sheepfs.core.geometry import (
     is_map_object,
@@ -16,11 +15,8 @@ from storaged.segments.rows import Table
 from storaged.store.entry import Place, base_named
 from storaged.store.format import (
     MAX_BASES,
-    UNKNOWN_SUM,
     Sources,
 )
-
-_FEW_BLOCKS = 8
 
 
 def places_of(table: Table) -> dict[int, Place]:
@@ -40,37 +36,16 @@ def origins_of(table: Table) -> Sequence[int]:
     return [name if name in uses else 0 for name in table.sources] if len(uses) > MAX_BASES else ()
 
 
-def layout_of(table: Table, table_of: Callable[[int], Table | None] = lambda _: None) -> Sources:
+def layout_of(table: Table) -> Sources:
     """Return the packs, and for other inherited blocks a layer that has or had that very block.
 
-    Of too many layers, the least used are left out: a node with files stores their blocks again.
-    `table_of` returns the table of a relative, if that is here.
+    Of too many layers, the least used are left out: `origins_of` then names them all.
     """
     names, uses = table.sources, _foreign(table)
-    # Lost pages are not cached, so the two tables might never be at hand together.
-    if len(uses) > MAX_BASES and UNKNOWN_SUM not in table.checksums:
-        layers = sorted(filterfalse(is_pack, uses), reverse=True)
-        tables = (table_of(base_named(table.stat.name % SHELF, layer)) for layer in layers)
-        if parent := next(filter(None, tables), None):
-            names = _through(parent, table, uses)
-            uses = Counter(filter(uses.__contains__, names))
     most_used = sorted(uses, key=lambda name: (not is_pack(name), -uses[name], name))[:MAX_BASES]
     kept = sorted(most_used, key=lambda name: (not is_pack(name), name))
     numbers = {name: number for number, name in enumerate(kept, 1)}
     return Sources(bytes([numbers.get(name, 0) for name in names]), tuple(kept))
-
-
-def _through(parent: Table, table: Table, uses: Counter[int]) -> tuple[int, ...]:
-    """Return the sources, with the parent's layer for those of few blocks that it shares.
-
-    Only the address shows that: after an unpacking or a merge, an origin need not be an ancestor.
-    """
-    layer = layer_of(parent.stat.name)
-    slots = zip(table.sources, table.addresses, parent.addresses, strict=True)
-    return tuple(
-        layer if ours and ours == theirs and 0 < uses[source] <= _FEW_BLOCKS else source
-        for source, ours, theirs in slots
-    )
 
 
 def _foreign(table: Table) -> Counter[int]:

@@ -13,7 +13,6 @@ from e2e import forked, pack_files
 from e2e.disk_contents import change, content, expect
 from e2e.packed_site import MIB, WAIT_S, digest, packed_site
 from e2e.soak import in_soak, only_at_full_length
-from e2e.test_upgrade import OURS, former, replace_mount  # noqa: F401
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = in_soak
@@ -89,24 +88,6 @@ def test_scrubbing_repairs_rotten_and_missing_shards(site):
     assert all(path.read_bytes() == was for path, was in good.items())
     assert not site.json("scrub status")["unrepairable"]
     expect(site, {"rotten": data})
-
-
-@only_at_full_length
-@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)  # It knows no packs.
-def test_the_former_version_s_mount_reads_and_writes(site, former):  # noqa: F811
-    data = content(7)
-    site.packed_disk("older", data)
-    replace_mount(site, former)
-    try:
-        expect(site, {"older": data})
-        data = change(site, "older", data, 8)
-        expect(site, {"older": data})
-        site.pack("older")
-        expect(site, {"older": data})
-    finally:
-        replace_mount(site, OURS)
-    expect(site, {"older": data})
-    assert_clean(site, "older")
 
 
 def test_ok_to_stop_and_drain(site):

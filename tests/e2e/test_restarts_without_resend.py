@@ -13,14 +13,19 @@ from torture import random_file
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import in_soak
 from e2e.stamped_writer import Writer, check
-from e2e.test_upgrade import OURS, former
 from fakes.old_kernel import without_resend
+from releases import LATEST, unpack
 from sheepctl.quickstart.processes import wait_for
 
-__all__ = ["former"]
 pytestmark = in_soak
 
 PATIENCE_S = 180.0
+OURS: dict[str, str] = {}
+
+
+@pytest.fixture
+def former(tmp_path: Path) -> dict[str, str]:
+    return unpack(LATEST, tmp_path / "former")
 
 
 @pytest.fixture
@@ -34,7 +39,6 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         yield mounted
 
 
-@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)  # It keeps no requests.
 def test_no_program_hangs_or_loses_a_write(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:

@@ -1,10 +1,9 @@
-"""A cluster goes from a release to this version, and back, under a program that commits (I17)."""
+"""Upgrades from each release: rolling from 64228979 on, and with all stopped before (I17)."""
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -16,11 +15,9 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import always_or_at_full_length, in_soak, only_at_full_length, slow
+from e2e.soak import in_soak, only_at_full_length, slow
 from e2e.stamped_writer import Writer, check, until_fsyncs
-from releases import FIRST, LATEST, RELEASES, unpack
-from sheepctl.quickstart.processes import wait_for
-from sheepfs import __version__
+from releases import FIRST, LATEST, STOP_ALL, unpack
 from sheepfs.core.features import UPGRADE
 
 pytestmark = slow
@@ -30,9 +27,9 @@ OURS: dict[str, str] = {}
 
 
 @pytest.fixture(scope="module")
-def former(request, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Environment of programs of a release, by default the latest."""
-    return unpack(getattr(request, "param", LATEST), tmp_path_factory.mktemp("former"))
+def former(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Environment of programs of the latest release."""
+    return unpack(LATEST, tmp_path_factory.mktemp("former"))
 
 
 @pytest.fixture
@@ -46,28 +43,12 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         yield mounted
 
 
-def replace_node(mounted: Mounted, number: int, version: dict[str, str], node_id: int = 0) -> None:
+def replace_node(mounted: Mounted, number: int, version: dict[str, str]) -> None:
     """Restart a storage daemon in another version, as soon as that stops nobody."""
     cluster = mounted.cluster
-    cluster.sheepctl("node", "ok-to-stop", str(node_id or number), "--wait")
+    cluster.sheepctl("node", "ok-to-stop", str(number), "--wait")
     cluster.nodes[number].stop()
     cluster.nodes[number].env = version
-    cluster.start_node(number)
-    mounted.wait_healthy()
-
-
-def refill_node(mounted: Mounted, number: int, former: dict[str, str]) -> None:
-    """Take a converted node back as docs/upgrade.md says: its peers fill an empty directory."""
-    cluster, node = mounted.cluster, mounted.cluster.nodes[number]
-    cluster.sheepctl("node", "ok-to-stop", str(number), "--wait")
-    node.stop()
-    node.env = former
-    cluster.start_node(number, wait=False)
-    wait_for(lambda: node.exit_code, 60, "the former daemon to refuse the directory")
-    assert "format 8" in node.last_words()
-    wait_for(lambda: mounted.state_of(number) == "down", 60, "the node to be missed")
-    cluster.sheepctl("node", "remove", str(number))
-    shutil.rmtree(cluster.node_directory(number))
     cluster.start_node(number)
     mounted.wait_healthy()
 
@@ -76,11 +57,6 @@ def replace_mount(mounted: Mounted, version: dict[str, str]) -> None:
     """Have a mount's process of another version go on with its open files."""
     mounted.cluster.env = version
     mounted.cluster.replace_mount(mounted.path)
-
-
-def version_of(mounted, number):
-    told = mounted.cluster.sheepctl("node", "info", str(number), "--json").stdout
-    return json.loads(told)["status"]["version"]
 
 
 def not_upgraded(mounted):
@@ -100,21 +76,18 @@ def go_there_and_back(
     go_on()
     replace_node(mounted, 2, OURS)
     go_on()
-    if soak:
-        replace_node(mounted, 3, OURS)
-        go_on()
     mounted.cluster.sheepctl("vdi", "snapshot", "vm", "--tag", "ours")
-    # And back: whoever regrets it loses nothing.
-    for number in (1, 3) if soak else (1,):
-        refill_node(mounted, number, former)
-        go_on()
     replace_mount(mounted, former)
     go_on()
-    refill_node(mounted, 2, former)
+    # By now this version leads, and raises the map's level under the former mount.
+    replace_node(mounted, 3, OURS)
     go_on()
+    # And back: whoever regrets it loses nothing.
+    for number in (1, 2, 3) if soak else (1,):
+        replace_node(mounted, number, former)
+        go_on()
 
 
-@pytest.mark.parametrize("former", always_or_at_full_length([LATEST], ["b71d4b1"]), indirect=True)
 def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:
@@ -127,65 +100,59 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted.assert_replicas_agree("vm")
 
 
+def refusal(cluster, version, *program):
+    """Run a program that must fail, and return what it says."""
+    line, environment = [sys.executable, "-m", *program, *cluster.options], os.environ | version
+    done = subprocess.run(line, env=environment, cwd="/", capture_output=True, timeout=120)
+    assert done.returncode
+    return done.stderr.decode()
+
+
 @in_soak
-@pytest.mark.parametrize("former", always_or_at_full_length([LATEST], ["b71d4b1"]), indirect=True)
-def test_groups_split_only_after_the_upgrade_and_then_older_programs_are_refused(
-    mounted, former, tmp_path
-):
-    cluster, path = mounted.cluster, mounted.create("vm", "32M")
-    writer = Writer(path, tmp_path / "writer", 1, 0)
-
-    def groups():
-        return mounted.status()["pools"][0]["groups"]
-
-    before = groups()
-    for number in 1, 2, 3:
-        replace_node(mounted, number, OURS)
-    cluster.sheepctl("cluster", "groups", str(2 * before))
-    blocked = "waits for the upgrade of a mount or service at 127.0.0.1"
-    wait_for(lambda: blocked in str(mounted.status()["reasons"]), 60, "health to name the mount")
-    until_fsyncs(writer, 20)
-    assert groups() == before
-    replace_mount(mounted, OURS)
-    wait_for(lambda: groups() == 2 * before, 60, "the split")
-    until_fsyncs(writer, 20)
-    (tmp_path / "other").mkdir()
-    for program in (
-        ["sheepfs.mount", tmp_path / "other", "-f"],
-        ["storaged", tmp_path / "node", "--listen", "127.0.0.1:0"],
-    ):
-        line, environment = [sys.executable, "-m", *program, *cluster.options], os.environ | former
-        done = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, timeout=120)
-        assert done.returncode
-        assert UPGRADE in done.stderr.decode()
-    written, _ = writer.end()
-    assert not writer.errors()
-    check(path, written)
-    mounted.assert_replicas_agree("vm")
-
-
-@only_at_full_length
-@pytest.mark.parametrize("former", [FIRST], indirect=True)
-def test_the_daemons_of_the_first_release_are_replaced(former, tmp_path):
-    """Its mount cannot hand over open files, so the mount is ours throughout."""
+@pytest.mark.parametrize("release", STOP_ALL)
+def test_an_earlier_release_is_upgraded_only_with_all_stopped(release, tmp_path):
     if reason := missing_for_mount():
         pytest.skip(reason)
     cluster = QuickCluster(tmp_path / "data")
-    with running(cluster, tmp_path / "mnt") as mounted:
-        path = mounted.create("vm", "32M")
+    mounted = Mounted(cluster, tmp_path / "mnt")
+    earlier = unpack(release, tmp_path / "earlier")
+    # The mount of the first release lacks flags that the tests give.
+    earlier_mount = unpack("b71d4b1", tmp_path / "mount") if release == FIRST else earlier
+    (tmp_path / "other").mkdir()
+    mount = "sheepfs.mount", tmp_path / "other", "-f"
+    daemon = "storaged", "--listen", "127.0.0.1:0"
+    try:
+        cluster.env = earlier
+        cluster.start()
+        cluster.env = earlier_mount
+        cluster.mount(mounted.path)
+        (path := mounted.path / "vm.raw").touch()
+        os.truncate(path, 32 << 20)
         writer = Writer(path, tmp_path / "writer", 1, 0)
-        for number in 1, 2, 3:
-            refill_node(mounted, number, former)
-            assert version_of(mounted, 3 + number) == RELEASES[FIRST]
-            until_fsyncs(writer, 20)
-        for number in 1, 2, 3:
-            replace_node(mounted, number, OURS, node_id=3 + number)
-            assert version_of(mounted, 3 + number) == __version__
-            until_fsyncs(writer, 20)
+        until_fsyncs(writer, 20)
         written, _ = writer.end()
-        assert not writer.errors()
+        cluster.unmount(mounted.path)
+
+        cluster.nodes[1].stop()
+        superblock = cluster.node_directory(1) / "sheepfs.json"
+        before, cause = superblock.read_bytes(), "older than 64228979 (node 2, node 3). Stop all"
+        assert cause in refusal(cluster, OURS, *daemon, superblock.parent)
+        assert superblock.read_bytes() == before
+        assert cause in refusal(cluster, OURS, *mount)
+        assert cause in cluster.sheepctl("cluster", "upgrade", check=False).stderr
+
+        for node in cluster.nodes.values():
+            node.stop()
+            node.env = OURS
+        cluster.env = OURS
+        mounted.start()
         check(path, written)
         mounted.assert_replicas_agree("vm")
+        assert not not_upgraded(mounted)
+        assert UPGRADE in refusal(cluster, earlier_mount, *mount)
+        assert UPGRADE in refusal(cluster, earlier, *daemon, tmp_path / "node")
+    finally:
+        cluster.destroy()
 
 
 @only_at_full_length

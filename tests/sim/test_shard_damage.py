@@ -25,7 +25,6 @@ from storaged.cold.shard_quarantine import PREFIX
 from storaged.cold.shard_recovery import OFFER_AFTER_S, ShardRecovery
 from storaged.cold.shard_repair import ShardRepair
 from storaged.cold.shard_search import up_nodes
-from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
 from storaged.store.disk import make_directory, read_if_good
@@ -290,29 +289,6 @@ async def test_a_dead_node_is_needed_if_another_lacks_shards(world, cold):
             await nodes.remove(session, dead)
         await nodes.remove(session, dead, accept_loss=True)
         await until_health(cold, lambda said: "1 packs of cold data are lost" in said)
-
-
-@pytest.mark.parametrize("is_moving", [False, True])
-def test_an_upgrade_does_not_wait_for_a_repair_that_waits_for_it(is_moving):
-    async def story(world, cold):
-        shards, session = await packed_and_paused(cold), await session_of(cold)
-        shards.rot(0, 1)
-        shards.rot(1, 2)
-        await checked(cold, deep=True)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(ShardServer, "salvage", ShardServer.read)
-            cold.set_recovery()
-            if is_moving:
-                await nodes.drain(session, [cold.slots[0].node])
-            await until_health(cold, lambda said: "upgrade it" in said)
-            for slot in cold.slots[1:]:
-                with within(60, "waiting to stop a node"):
-                    while (after := await nodes.look_without(session, [slot.node])).may_change:
-                        await trio.sleep(1)
-                assert after.stopped
-        await shards.until_whole()
-
-    with_packs(story, nodes=4)
 
 
 @told()

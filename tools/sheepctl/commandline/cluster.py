@@ -211,8 +211,8 @@ AREA = Area(
 
         Install the new version here first. This command names the next host as soon
         as the cluster can spare it, and continues once its storage daemons are back
-        with the new version. Ctrl-C is safe at any time. Versions work side by side,
-        so there is no hurry, and you can downgrade.
+        with the new version. Ctrl-C is safe at any time. Versions from 64228979 on work
+        side by side, so there is no hurry. For earlier ones, see docs/upgrade.md.
         """,
         module="cluster_upgrade",
     ),

@@ -13,6 +13,7 @@ from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.metadata.identities import Identities
+from sheepfs.metadata.older_programs import refuse_older_daemons, refuse_older_mounts
 from sheepfs.version import age_key
 
 POLL_S = 1.0
@@ -31,6 +32,8 @@ async def cluster_upgrade(arguments: Namespace) -> int:
         left = await _behind(session)
         if arguments.json:
             return answer(arguments, {"version": __version__, "left": left})
+        await refuse_older_daemons(session.store, session.keys)
+        await refuse_older_mounts(session.store, session.keys)
         await Identities(session.store, session.keys).follow_version()
         if left:
             say(CONVERSION)
