@@ -16,7 +16,8 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from xxhash import xxh3_64_intdigest
 
@@ -52,6 +53,13 @@ class Tokens(dict[int, int]):
     def get(self, key: int, default: int = 0) -> int:  # type: ignore[override]
         """Like `dict.get`, which would overlook the ranges."""
         return self[key] or default
+
+    def ids_in_ranges(self, least: int) -> Iterator[int]:
+        """Yield the ids from `least` on that a range covers, in order."""
+        starts = self._starts
+        for step in range(bisect_right(starts, least) - 1, len(starts) - 1):
+            if self._floors[step]:
+                yield from range(max(least, starts[step]), starts[step + 1])
 
     def raise_floor(self, first: int, last: int, token: int) -> None:
         """Give at least this token to the ids from `first` to `last` that have no entry."""
@@ -143,6 +151,12 @@ class FenceTable:
         first = bisect_left(self._keys, least)
         end = None if most is None else first + most
         return {key: self.tokens[key] for key in self._keys[first:end]}
+
+    def piece_without_ranges(self, least: int, most: int) -> dict[int, int]:
+        """Like `piece`, but with an entry for each id of a range."""
+        ids = {key for key in self.piece(least, most) if key < ID_END}
+        ids.update(islice(self.tokens.ids_in_ranges(least), most))
+        return {vdi: self.tokens[vdi] for vdi in sorted(ids)[:most]}
 
 
 def digest(piece: Mapping[int, int]) -> int:

@@ -10,6 +10,7 @@ from sheepfs.core.features import UPGRADE
 from sheepfs.core.fence_table import FenceTable, digest, key_of
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.monitoring.logs import fields
+from sheepfs.net.object_lists import FENCES_PIECE
 from storaged.membership.hearsay import Hearsay
 from storaged.replica.gate import Refusal, check_write_token
 from storaged.replica.local import Local
@@ -74,10 +75,14 @@ class Fences:
         known_epoch = self._local.gate.map.epoch
         if header.epoch > known_epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {known_epoch}")
-        if self.table.has_ranges and not header.offset:
-            # The sender would ignore the ranges, and accept holders that they fence.
+        if header.offset or not self.table.has_ranges:
+            piece = self.table.piece(header.prev, header.span or None)
+        elif 0 < header.span <= FENCES_PIECE:
+            # A daemon of 64228979 would ignore ranges. It must get an answer all the same,
+            # because writes to the groups that it joins wait until it knows the fences.
+            piece = self.table.piece_without_ranges(header.prev, header.span)
+        else:
             raise Refusal(Status.BAD_REQUEST, UPGRADE)
-        piece = self.table.piece(header.prev, header.span or None)
         if header.version and header.version == digest(piece):
             client.reply(header)
         else:

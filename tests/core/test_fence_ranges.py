@@ -29,6 +29,8 @@ def test_a_table_refuses_what_one_that_forgets_nothing_does(seed):
             assert value <= token
             naive |= {vdi: max(naive[vdi], value) for vdi in range(low, high + 1)}
         assert {vdi: table.tokens.get(vdi, 0) for vdi in IDS} == naive
+        fenced = [(vdi, value) for vdi, value in naive.items() if value and vdi >= first]
+        assert list(table.piece_without_ranges(first, 5).items()) == fenced[:5]
         # A peer reads one page after each change.
         peer.learn(page := table.piece(least, 2))
         least = max(page) + 1 if len(page) == 2 else 0

@@ -20,7 +20,9 @@ from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.wire import Op
 from sheepfs.metadata.restore_hold import release
 from sheepfs.metadata.transfer import export_metadata, import_metadata
+from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
+from sim.sick_nodes import until
 from sim.stories import MIB, change, tell, write
 from sim.world import CLUSTER, down
 from storaged import fence_compaction
@@ -164,5 +166,33 @@ def test_a_daemon_that_would_ignore_ranges_never_gets_one(monkeypatch):
         monkeypatch.setattr(superblock, "_NEWEST", 9)
         with pytest.raises(WrongClusterError, match="format 10"):
             superblock.read(world.nodes[0].disk)
+
+    tell(story, groups=2, as_it_is=True)
+
+
+def test_a_daemon_that_would_ignore_ranges_joins_and_learns_each_id(monkeypatch):
+    call_json = Link.call_json
+
+    async def as_in_64228979(link, op, *arguments, **fields):
+        if op is Op.LIST:
+            fields.pop("offset", None)
+        return await call_json(link, op, *arguments, **fields)
+
+    async def story(world, cluster):
+        await used(cluster, "live")
+        with down(older := world.nodes[2]):
+            await older.kill(power=True)
+            record, token = await used(cluster, "old")
+            await cluster.catalog.vdis.delete("old")
+            await churn(cluster)
+            monkeypatch.setattr(fence_compaction, "SLACK", 1000)
+            monkeypatch.setattr(Link, "call_json", as_in_64228979)
+        await until(lambda: world.state_of(older.name) is not NodeState.DOWN, 20)
+        await change(cluster, "live", 0, b"b")
+        await world.wait_whole()
+        assert not superblock.read(older.disk).has_fence_ranges
+        await cluster.router.wait_links(10)
+        for node in cluster.router.map.nodes:
+            assert dict((await table_of(cluster, node)).tokens)[record.id] > token
 
     tell(story, groups=2, as_it_is=True)
