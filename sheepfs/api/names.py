@@ -12,7 +12,7 @@ from contextlib import suppress
 from sheepfs.api.text import printable
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError, VdiNotFoundError
-from sheepfs.core.names import DELETED, full_name, snapshot_file, split_name
+from sheepfs.core.names import DELETED, TEMPORARY, full_name, snapshot_file, split_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
@@ -124,7 +124,12 @@ async def find_id(catalog: Catalog, text: str) -> int:
     )
 
 
-def is_incoming(name: str) -> bool:
+def is_temporary(name: str, record: VdiRecord) -> bool:
     """Return whether an import or a restore is still filling this disk, or died doing so."""
+    return record.attributes.get(TEMPORARY) == name.rpartition("/")[2]
+
+
+def is_incoming(name: str) -> bool:
+    """Return whether a name has the form of a temporary disk's. A user's disk may have it too."""
     pattern = r"incoming-(update-\d+\.raw|[0-9a-f]{8}(-.+|\.raw))"
     return re.fullmatch(pattern, name.rpartition("/")[2]) is not None

@@ -130,6 +130,11 @@ class Cluster:
         """Invalidate the cached listing after a change that bypassed this object."""
         self._listing.forget()
 
+    def snapshot_deleted(self, item: int) -> None:
+        """Like `names_changed`, and free what the caches hold of that snapshot."""
+        self._listing.forget_item(item)
+        self.catalog.snapshots.forget(item)
+
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         """Make an empty VDI with the default copies. Raises VdiExistsError, UsageError."""
         record = await self.catalog.vdis.create(name, 0, None, mode, uid, gid)
@@ -386,9 +391,9 @@ class Cluster:
         record, _ = await self.catalog.vdis.get(name)
         return self._attributes(ListedFile(name, record, name))
 
-    async def create_relative(self, vdi: int, name: str) -> None:
+    async def create_relative(self, vdi: int, name: str, birth: Birth = AS_USUAL) -> None:
         """Create an empty VDI in the family of another, with as many copies."""
-        await self._snapshots.create_relative((await self.catalog.vdis.find(vdi))[1], name)
+        await self._snapshots.create_relative((await self.catalog.vdis.find(vdi))[1], name, birth)
         self._listing.forget()
 
     async def rollback(

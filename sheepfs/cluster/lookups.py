@@ -57,6 +57,12 @@ class Lookups(NameCache):
         super().forget()
         self._recent_at = -inf
 
+    def forget_item(self, item: int) -> None:
+        """Invalidate the cache, and drop the note of where a deleted item was."""
+        self._seen.pop(item, None)
+        self._noted.pop(item, None)
+        self.forget()
+
     async def get(self, name: str) -> Item | None:
         """Find a file, folder or link."""
         with suppress(_NeedsListingError):

@@ -289,15 +289,15 @@ class Snapshots:
 
     # -- the new VDI --------------------------------------------------------------------------
 
-    async def create_relative(self, vdi: VdiRecord, name: str) -> None:
+    async def create_relative(self, vdi: VdiRecord, name: str, birth: Birth = AS_USUAL) -> None:
         """Make an empty VDI in the family of another. Raises VdiExistsError."""
         check_vdi_name(name)
         await self._catalog.names.check_free(name)
         async with self._transactions.new_layers() as layers:
             (target,) = await layers.make(vdi.id, vdi.family, vdi.copies, size=None)
             empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
-            record = await self._new_vdi(empty, vdi.parent, 0, layers, AS_USUAL)
-            decide = partial(self._add_vdi, name, record, AS_USUAL)
+            record = await self._new_vdi(empty, vdi.parent, 0, layers, birth)
+            decide = partial(self._add_vdi, name, record, birth)
             await patiently(lambda: self._catalog.records.commit(decide))
 
     async def _new_vdi(

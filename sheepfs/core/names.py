@@ -24,6 +24,8 @@ INTERNAL = "sheepfs."
 """Prefix of internal attributes, which a copy of a VDI or snapshot does not inherit."""
 PARTIAL = INTERNAL + "partial"
 """Attribute of the temporary VDI of a restore that can be resumed: its checkpoint."""
+TEMPORARY = INTERNAL + "temporary"
+"""Attribute of the VDI that an import or a restore fills: its temporary name, without folders."""
 _INTERNAL_BYTES = 4 << 10
 """Room for internal attributes that users cannot use up: backups and restores need it."""
 DIGEST = INTERNAL + "digest"

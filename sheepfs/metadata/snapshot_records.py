@@ -106,6 +106,10 @@ class SnapshotRecords:
                 self._vdi_of.clear()
             self._vdi_of[record.id] = record.vdi
 
+    def forget(self, item: int) -> None:
+        """Undo `remember` for a snapshot that was deleted."""
+        self._vdi_of.pop(item, None)
+
     def _parse(self, kv: KeyValue) -> Snapshot:
         """Return a snapshot whose VDI's name is not known yet."""
         owner, _, tag = kv.key.removeprefix(self._keys.snapshots).partition("/")

@@ -121,7 +121,7 @@ async def test_a_disk_that_drops_out_is_missed_unless_deleted_or_released(client
 @simulated
 async def test_a_fresh_disk_hides_no_stale_one_on_a_standby(client, two):
     async def points():
-        return [engine.point, SimpleNamespace(name="v2.raw", cluster="x", created=time.time())]
+        return [engine.point, replace(engine.point, name="v2.raw", vdi=9, created=time.time())]
 
     with target() as engine:
         engine.points = points
@@ -134,7 +134,7 @@ async def test_a_fresh_disk_hides_no_stale_one_on_a_standby(client, two):
         assert await overdue(client, HOUR / 2) == await manage.release(client, ["*"]) == ["v1.raw"]
         await running.run_now(client, "s")
         assert await overdue(client, HOUR / 2) == []
-        engine.point.created += 1
+        engine.point = replace(engine.point, created=engine.point.created + 1)
         await running.run_now(client, "s")
         assert await overdue(client) == ["v1.raw"]
         await manage.remove(client, "out")

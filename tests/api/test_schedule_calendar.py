@@ -14,7 +14,6 @@ from sheepfs.api.schedules.calendar import parse_days
 from sheepfs.api.schedules.manage import define
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.api.schedules.status import Status, problems_of
-from sheepfs.api.transfer.access import incoming_name
 
 HOUR, DAY = 3600, 86400
 NIGHTLY = define(["*"], at="02:30", time_zone="Europe/Berlin")
@@ -119,16 +118,12 @@ def test_retries_slow_down_to_one_an_hour():
         ("images/", "images/100/a.raw", True),
         ("*", "images/a", True),
         ("*", "incoming-mail.raw", True),
-        ("*", "incoming-update-17.raw", False),
+        ("*", "incoming-update-17.raw", True),
         ("images/*", "other/images/a.raw", False),
     ],
 )
 def test_patterns(pattern, disk, matches):
     assert define(["none", pattern], every_s=60).matches(disk) == matches
-
-
-def test_a_disk_that_is_being_imported_matches_no_pattern():
-    assert not OFTEN.matches(incoming_name("images/a.raw"))
 
 
 def snapshot(number, *, vdi=1, protected=False, backed_up=False):

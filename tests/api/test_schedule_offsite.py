@@ -2,7 +2,6 @@
 
 import time
 from contextlib import asynccontextmanager, contextmanager
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,7 +9,8 @@ from backups.in_memory import MemoryStore
 
 from api.scheduling import add, ended, keys_of_problems, serving, tags, until
 from api.simulated import simulated
-from sheepfs.api.backups import following, pruning, restoring, sending, targets
+from sheepfs.api.backups import catalogue, pruning, restoring, sending, targets
+from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
@@ -26,7 +26,9 @@ class Engine(Repository):
         super().__init__(MemoryStore(), Key.generate())
         self.is_up = True
         self.calls = []
-        self.point = SimpleNamespace(name="v1.raw", cluster="another", created=time.time() - 7200)
+        self.point = Point(
+            "1", "v1.raw", "t", time.time() - 7200, 1, 1, "another", 2, 3, "another/2/3"
+        )
         self.may_end = trio.Event()
 
     async def get(self, client, name):
@@ -41,8 +43,8 @@ class Engine(Repository):
     async def points(self):
         return [self.point]
 
-    async def newest_points(self, repository):
-        return {point.name: point for point in await self.points()}
+    async def read(self, repository):
+        return catalogue.Catalogue([], {point.name: point for point in await self.points()}, [], [])
 
     async def back_up(self, client, repository, snapshot, schedule, inventory):
         self.calls.append(snapshot)
@@ -63,7 +65,7 @@ def fake_engine():
         targets: "get opened",
         sending: "back_up",
         pruning: "prune",
-        following: "newest_points",
+        catalogue: "read",
         restoring: "update",
     }
     with pytest.MonkeyPatch.context() as patch:

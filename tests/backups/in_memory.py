@@ -82,8 +82,8 @@ async def back_up(repository: Repository, image: Blocks, base: Base | None = Non
     number = int(backup[:8])
     known = {"name": "vm.raw", "tag": "t", "created": float(number), "vdi": 2, "cluster": "c"}
     draft = Point(
-        id=backup, size=image.size, copies=3, snapshot=number, identity=f"c/2/{backup[:8]}",
-        **known | facts,
+        id=backup, size=image.size, snapshot=number, identity=f"c/2/{backup[:8]}",
+        **{"copies": 3} | known | facts,
     )  # fmt: skip
     return Base(await write_point(repository, draft, image, base), image)
 

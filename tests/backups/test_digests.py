@@ -80,7 +80,8 @@ def hundred(first: int, data: bytes = A) -> dict[int, bytes]:
 async def test_golden_digests(disk) -> None:
     point = await disk.back_up({0: A, 1025: A, PAGE: B}, GIB + 700)
     assert point.encode().partition(b'"digests": ')[2] == (
-        b'{"0": 1591697487213707335, "1": 13024229471089116925}, "born": 0.0, "is_latest": false}'
+        b'{"0": 1591697487213707335, "1": 13024229471089116925}, "born": 0.0, "is_latest": false,'
+        b' "continues": ""}'
     )
 
 

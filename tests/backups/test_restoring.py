@@ -20,7 +20,6 @@ from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.backups import checkpoints, pins, pruning, reading, restoring, sending
 from sheepfs.api.backups.checkpoints import Checkpoint
 from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.following import newest_points
 from sheepfs.api.backups.index import SEGMENT_BYTES
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
@@ -408,13 +407,3 @@ async def test_a_disk_full_of_attributes_is_backed_up_and_restored(line):
             ((_, _, made, _),) = await second.mount.catalog.snapshots.all()
             assert (made.mode, made.uid) == (0o440, 77)
             assert made.attributes[digests.DIGEST] == point.digest
-
-
-async def test_a_standby_reads_older_manifests_once(line):
-    *_, before, last = [(await back_up(line, Blocks(1))).point for _ in range(5)]
-    for reads in (5, 1):
-        line.store.read.clear()
-        assert (await newest_points(line), len(line.store.read)) == ({VM: last}, reads)
-    name = line.manifest_name(last.id, last.identity)
-    line.store.objects[name] = line.store.objects[name][::-1]
-    assert await newest_points(line) == {VM: before}

@@ -18,7 +18,9 @@ from sheepfs.api.backups.reading import Reader
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import without_zeros
-from sheepfs.feedback import note, progress
+from sheepfs.api.transfer.partial_disks import PartialDisk
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, split
+from sheepfs.feedback import Moved, note, progress
 from sheepfs.units import format_size
 
 _SHORT_S = 30.0
@@ -104,6 +106,68 @@ async def fill(
             # This also names the damage that an earlier attempt has skipped.
             reader = Reader(repository, _only(point, wrong), may_skip)
             return data + await reader.read(write), reader.skipped
+
+
+async def fill_by_content(
+    repository: Repository, point: Point, partial: PartialDisk, start: Checkpoint
+) -> int:
+    """Bring a disk with any contents to a point that has digests; return the bytes fetched.
+
+    A page that differs gets its newest blocks first, until it has its digest. So an earlier state
+    of the same disk costs what has changed since, and needs no point of its own. The caller checks
+    the result.
+
+    Raises: see `read_point`.
+    """
+    assert point.digests is not None
+    if start.stages:
+        await partial.save(start.advanced(point, 0).encode())
+    await partial.resize(point.size, point.size)
+    reader, total = Reader(repository, point, may_skip=False), 0
+    async with (
+        pins.pinned(repository, [point.id], partial.place, 0.0 if start.stages else _SHORT_S),
+        checkpoints.keeping(start, point, partial.save, str) as reached,
+    ):
+        with progress(str(point), None) as moved:
+            for number in sorted(digests.unequal(await partial.scan(), point.digests)):
+                wanted = point.digests.get(number, 0)
+                page = _ComparedPage(partial, await partial.tables(number), wanted, moved)
+                total += await reader.read_newest(number, page.write, page.punch, page.is_complete)
+                await reached(min((number + 1) * PAGE_BYTES, point.size), total)
+    return total
+
+
+class _ComparedPage:
+    """Writes to one page of a disk, and keeps its checksums up to date without asking the nodes."""
+
+    def __init__(
+        self, partial: Partial, tables: dict[int, bytes], wanted: int, moved: Moved
+    ) -> None:
+        self._partial = partial
+        self._tables = tables
+        self._wanted = wanted
+        self._moved = moved
+
+    def is_complete(self) -> bool:
+        return digests.of_tables(self._tables) == self._wanted
+
+    async def write(self, offset: int, data: bytes) -> None:
+        self._set_sums(offset, digests.sums_of(data))
+        await self._partial.write(offset, data)
+        self._moved(len(data))
+
+    async def punch(self, offset: int, length: int) -> None:
+        for number, within, size in split(offset, length):
+            at = number * OBJECT_SIZE + within
+            if self._set_sums(at, bytes(-(-size // BLOCK_SIZE) * digests.SUM_BYTES)):
+                await self._partial.punch(at, size)
+
+    def _set_sums(self, offset: int, sums: bytes) -> bool:
+        """Replace some checksums of one object; return whether they were different."""
+        number, within = divmod(offset, OBJECT_SIZE)
+        old, at = self._tables[number], within // BLOCK_SIZE * digests.SUM_BYTES
+        self._tables[number] = old[:at] + sums + old[at + len(sums) :]
+        return self._tables[number] != old
 
 
 def _combined(earlier: str, hasher: digests.Hasher) -> str:

@@ -1,46 +1,211 @@
-"""Each disk's newest point, for a standby that asks every few minutes.
+"""Giving a standby's disks the names of a catalogue, and deleting those that it reports deleted.
 
-Always holds: a point that is returned was read just now. Of the others, a process remembers what
-orders them while the listing shows their manifests unchanged.
+Always holds:
+- A disk is recognized by what it is a copy of, not by its name. So a run that is killed between
+  two renames leaves nothing that the next one cannot finish.
+- A disk that is in use, or has changes that no backup has, is neither renamed nor deleted.
+- A deleted disk stays in the trash for a week, since the catalogue may be forged.
+Source: docs/internals/backup-targets.md.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from typing import Protocol
 
-from sheepfs.api.backups.points import Point, newest, oldest_first
+from sheepfs.api import vdis
+from sheepfs.api.backups import catalogue
+from sheepfs.api.backups.catalogue import Catalogue
+from sheepfs.api.backups.lineage import Lineage, original_of
+from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.store import Listed
-from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.api.client import Client
+from sheepfs.api.names import is_temporary
+from sheepfs.api.transfer import switching
+from sheepfs.api.transfer.access import Access, ImageInfo, free_name, with_suffix
+from sheepfs.core.errors import ConflictError, VdiNotFoundError
 from sheepfs.feedback import note
 
-_SEEN: dict[str, dict[Listed, Point]] = {}
-"""By target and manifest: its point, less all that is large."""
+DELETED_KEEP_S = 7 * 86400
+
+
+class Steps(Protocol):
+    """How a run keeps the disks apart (`sheepfs.api.schedules.outcome.Outcome`)."""
+
+    def may_start(self, work: Hashable) -> bool:
+        """Return False if an earlier run is still at work on this."""
+
+    def step(self, what: str) -> AbstractContextManager[None]:
+        """Record an error of the block instead of raising it."""
 
 
 async def newest_points(repository: Repository) -> dict[str, Point]:
-    """Return what `newest` does for all points; those with a damaged manifest get a note."""
-    target, listing = repository.key.fingerprint(repository.store.url), await repository.listing()
-    objects, seen = {each.name: each for each in listing.objects}, _SEEN.get(target, {})
-    manifests = {backup: objects[name] for backup, name in listing.finished.items()}
-    known = {backup: seen[each] for backup, each in manifests.items() if each in seen}
-    unread, read = manifests.keys() - known.keys(), set[str]()
-    while True:
-        points, damaged = await repository.read_points(listing, unread)
-        for backup, error in sorted(damaged.items()):
-            note(f"point {backup} of {repository.name} is left out: {error}")
-        known = {backup: point for backup, point in known.items() if backup not in unread}
-        known |= {point.id: point for point in points}
-        read |= unread
-        found = newest(oldest_first(known.values()))
-        if not (unread := {point.id for point in found.values()} - read):
-            break
-    _SEEN[target] = {
-        manifests[backup]: _slim(point) if backup in read else point
-        for backup, point in known.items()
-    }
-    return found
+    """Return the newest point of each disk that exists, by its present name."""
+    return (await catalogue.read(repository)).current
 
 
-def _slim(point: Point) -> Point:
-    return replace(point, settings=DiskSettings(), versions={}, pages={}, digests=None)
+class Follower:
+    """Arranges the disks of a standby once, before they are updated.
+
+    Args:
+        matches: whether the standby covers a name.
+    """
+
+    def __init__(
+        self, access: Access, repository: Repository, matches: Callable[[str], bool], steps: Steps
+    ) -> None:
+        self._access, self._repository = access, repository
+        self._client = Client.over(access.connection)
+        self._matches, self._steps = matches, steps
+        self._named: dict[str, ImageInfo] = {}
+        self._originals: dict[int, str] = {}
+        self._copies: dict[str, list[ImageInfo]] = defaultdict(list)
+        """The local disks, under their own `cluster/vdi` and under that of their original."""
+        self._paired: dict[int, Point] = {}
+        """The point that each local disk follows."""
+
+    async def arrange(self, found: Catalogue, members: Collection[int]) -> dict[str, Point]:
+        """Delete and rename disks. Return the points that can now be applied, by name.
+
+        Args:
+            members: disks that the standby has updated, even if their names no longer match.
+        """
+        await self._load(members)
+        continues = {disk.point.disk: disk.point.continues for disk in found.disks}
+        self._pair(found, continues)
+        kept = {point.disk for point in (*found.current.values(), *found.displaced)}
+        for point, deleted_by, _ in reversed(found.deleted):
+            # Its own report may be outdated: the disk may have left the trash since.
+            if deleted_by - {self._access.cluster}:
+                for disk in self._unpaired(_ancestry(point, continues, kept)):
+                    await self._delete(disk, point)
+        wanted = {
+            name: point
+            for name, point in found.current.items()
+            if point.cluster != self._access.cluster
+        }
+        await self._rename_all(wanted)
+        for name, disk in self._named.items():
+            if (followed := self._paired.get(disk.vdi)) and followed.name != name:
+                # It could not be renamed. Neither fetch it again, nor write another disk over it.
+                wanted.pop(followed.name, None)
+                wanted.pop(name, None)
+        return {name: point for name, point in wanted.items() if self._matches(name)}
+
+    async def _load(self, members: Collection[int]) -> None:
+        access = self._access
+        # Of several copies of one disk, the standby's own comes first.
+        for each in sorted(await vdis.list_all(self._client), key=lambda d: d.id not in members):
+            if (self._matches(each.name) or each.id in members) and not is_temporary(
+                each.name, each.record
+            ):
+                with suppress(VdiNotFoundError):
+                    disk = self._named[each.name] = await access.find(each.name)
+                    self._copies[f"{access.cluster}/{disk.vdi}"].append(disk)
+                    if original := original_of(access, await access.snapshots(disk)):
+                        self._originals[disk.vdi] = original
+                        self._copies[original].append(disk)
+
+    def _pair(self, found: Catalogue, continues: dict[str, str]) -> None:
+        """Find the local disk for each current one: its copy, or else a copy of an ancestor."""
+        waiting = list(found.current.values())
+        alive = {point.disk for point in (*waiting, *found.displaced)}
+        rules: list[Callable[[Point], list[ImageInfo]]] = [
+            lambda p: [d for d in self._unpaired([p.disk]) if d.name == p.name],
+            lambda p: self._unpaired([p.disk]),
+            lambda p: self._unpaired(_ancestry(p, continues, alive)),
+        ]
+        for rule in rules:
+            points, waiting = waiting, []
+            for point in points:
+                if disks := rule(point):
+                    self._paired[disks[0].vdi] = point
+                else:
+                    waiting.append(point)
+
+    def _unpaired(self, originals: Iterable[str]) -> list[ImageInfo]:
+        disks = {d.vdi: d for original in originals for d in self._copies.get(original, ())}
+        return [d for d in disks.values() if d.vdi not in self._paired and d.name in self._named]
+
+    async def _check_unchanged(self, disk: ImageInfo, point: Point, event: str) -> None:
+        """Raise ConflictError if a disk has changes of its own, or HeldElsewhereError."""
+        await switching.settle(self._access, disk)
+        await self._client.catalog.claims.check_not_open(disk.name, disk.vdi)
+        lineage = Lineage(self._access, self._repository, point)
+        async with self._access.open(disk.name) as volume:
+            await volume.attach()
+            if not (await lineage.is_as_restored(disk) or await lineage.is_behind(disk)):
+                raise ConflictError(
+                    f"{disk.name} was changed at both sites: here it was written to, and at the"
+                    f" other site {event}"
+                )
+
+    async def _delete(self, disk: ImageInfo, point: Point) -> None:
+        if not (self._matches(disk.name) and self._steps.may_start(disk.name)):
+            return
+        with self._steps.step(disk.name):
+            await self._check_unchanged(disk, point, "deleted. Clone it if need be, and delete it")
+            taken = await self._access.snapshots(disk)
+            own = [each for each in taken if each.is_marked(switching.UPDATED)]
+            await vdis.delete(
+                self._client, disk.vdi, keep_s=DELETED_KEEP_S, with_snapshots=own == taken
+            )
+            del self._named[disk.name]
+            for each in own:
+                await self._access.delete_snapshot(each, DELETED_KEEP_S)
+            note(f"{disk.name} was deleted at the other site, and is now in the trash")
+
+    async def _rename_all(self, wanted: dict[str, Point]) -> None:
+        moves: dict[int, str] = {}
+        for name, disk in self._named.items():
+            point = self._paired.get(disk.vdi)
+            if point is None or point.name == name or point.name not in wanted:
+                continue
+            if self._steps.may_start(name) and self._steps.may_start(point.name):
+                with self._steps.step(name):
+                    event = f"renamed. Rename it to {point.name} here too"
+                    await self._check_unchanged(disk, point, event)
+                    moves[disk.vdi] = point.name
+        # First clear the names, because renames may form a circle.
+        for name, point in wanted.items():
+            other = self._named.get(name)
+            if not other or not (other.vdi in moves or self._is_displaced(other, point)):
+                continue
+            if self._steps.may_start(name):
+                with self._steps.step(name):
+                    if other.vdi not in moves:
+                        await self._check_unchanged(other, point, "replaced. Rename it here")
+                    await self._rename(other, with_suffix(name, f"replaced-{other.vdi}"))
+        for disk in [each for each in self._named.values() if each.vdi in moves]:
+            with self._steps.step(moves[disk.vdi]):
+                await self._rename(disk, moves[disk.vdi])
+
+    def _is_displaced(self, disk: ImageInfo, point: Point) -> bool:
+        """Return whether a disk is a copy of another disk of the point's cluster, of unknown fate.
+
+        The catalogue of the run that has reused the name may be yet to come.
+        """
+        original = self._originals.get(disk.vdi, "")
+        # Earlier versions did not record what a disk continues.
+        own = f"{self._access.cluster}/{disk.vdi}"
+        is_ancestor = not point.continues and {original, own} & point.versions.keys()
+        is_of_cluster = original.startswith(f"{point.cluster}/")
+        return is_of_cluster and not is_ancestor and disk.vdi not in self._paired
+
+    async def _rename(self, disk: ImageInfo, name: str) -> None:
+        await free_name(self._access, name)
+        await vdis.rename(self._client, disk.vdi, name)
+        self._named[name] = replace(self._named.pop(disk.name), name=name)
+        note(f"{disk.name} is now {name}")
+
+
+def _ancestry(point: Point, continues: dict[str, str], alive: Collection[str]) -> Iterator[str]:
+    """Yield a point's disk and those that it continues, up to one that still exists itself."""
+    disk, seen = point.disk, {""}
+    while disk not in seen and (disk == point.disk or disk not in alive):
+        yield disk
+        seen.add(disk)
+        disk = continues.get(disk, "")

@@ -42,6 +42,12 @@ async def all_last(client: Client) -> list[LastBackup]:
     return await followed(client, client.catalog.keys.backups, LastBackup)
 
 
+async def last_point(client: Client, target: str, vdi: int) -> str:
+    """Return the id of a disk's last good backup; empty if none is recorded."""
+    last = await client.catalog.records.get(_key(client, target, vdi), LastBackup)
+    return last.point if last else ""
+
+
 async def followed(client: Client, prefix: str, kind: type[_R]) -> list[_R]:
     """Return the records below a prefix; a client that keeps asking fetches only changes."""
     caches = _FOLLOWED.setdefault(client.catalog, {})

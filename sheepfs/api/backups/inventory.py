@@ -17,6 +17,7 @@ from sheepfs.api.backups.repository import (
     BACKUPS,
     DATA,
     IN_FLIGHT,
+    MARK_FLAG,
     Listing,
     Repository,
     pack_name,
@@ -30,7 +31,6 @@ from sheepfs.tasks import for_each
 IDLE_CHECK_S = 7 * 86400
 """How often a large target is searched for missing objects while nothing changes."""
 _MARK = "/damaged-"
-_FLAG = ".damaged-"
 _CONTENTS = b"No backup builds on the object of this name.\n"
 
 
@@ -41,18 +41,18 @@ def mark_name(name: str) -> str:
 
 def mark_names(name: str) -> tuple[str, str]:
     """Return that, and the name of its copy among the points, which every backup lists."""
-    return mark_name(name), BACKUPS + name.removeprefix(DATA).replace("/", _FLAG)
+    return mark_name(name), BACKUPS + name.removeprefix(DATA).replace("/", MARK_FLAG)
 
 
 def shows_marks(listing: Listing) -> bool:
     """Return whether any object of the target is marked as damaged."""
-    return any(_FLAG in each.name for each in listing.objects)
+    return listing.has_marks
 
 
 def marked_by(name: str) -> str:
     """Return the object that a mark names; any other name as it is."""
-    if _FLAG in name:
-        return DATA + name.removeprefix(BACKUPS).replace(_FLAG, "/")
+    if MARK_FLAG in name:
+        return DATA + name.removeprefix(BACKUPS).replace(MARK_FLAG, "/")
     return name.replace(_MARK, "/")
 
 
@@ -132,6 +132,8 @@ class Inventory:
         return found
 
     async def _check_page(self, point: Point, number: int, name: str) -> dict[str, str]:
+        if name in self._repository.archived:
+            return {name: f"{name} is in an archive class"}
         try:
             page = await self._repository.page(point, number)
         except DamagedError as error:
@@ -143,6 +145,8 @@ class Inventory:
             pack = pack_name(piece.backup, piece.pack)
             if not await self._has(pack, piece):
                 bad[pack] = f"{pack} is missing or cut off"
+            elif pack in self._repository.archived:
+                bad[pack] = f"{pack} is in an archive class"
             elif pack in self._marked:
                 bad[pack] = f"{pack} was found damaged"
         return bad

@@ -6,13 +6,31 @@ the order of the target's points do not contradict them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from sheepfs.api.backups import catalogue
 from sheepfs.api.backups.points import Point, includes, oldest_first, versions_of
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import Access, ImageInfo
-from sheepfs.api.transfer.switching import is_same
+from sheepfs.api.transfer.switching import UPDATED, is_same
+from sheepfs.core.names import INTERNAL
+
+COPY_OF = INTERNAL + "copy-of"
+"""Attribute of a restored snapshot: the `Point.disk` that its disk stands for. It is empty after a
+restore under another name, which makes an independent disk."""
+
+
+def original_of(access: Access, snapshots: Sequence[ImageInfo]) -> str:
+    """Return the other disk that the one with these snapshots stands for; empty: none."""
+    for each in sorted(snapshots, key=_id, reverse=True):
+        # The standbys of earlier versions left only the snapshot's identity.
+        implied = access.identity(each).rpartition("/")[0] if UPDATED in each.attributes else ""
+        original = each.attributes.get(COPY_OF, implied)
+        if each.is_restored and original != f"{access.cluster}/{each.vdi}":
+            return original
+    return ""
 
 
 async def holds(access: Access, snapshot: ImageInfo, point: Point) -> bool:
@@ -53,22 +71,26 @@ class Lineage:
             return False
         return await is_same(self.access, disk, last)
 
+    async def is_as_restored(self, disk: ImageInfo) -> bool:
+        """Return whether the disk is unchanged since its last restore, of whichever point."""
+        restored = [each for each in await self.access.snapshots(disk) if each.is_restored]
+        return bool(restored) and await is_same(self.access, disk, max(restored, key=_id))
+
     async def was_replaced(self, disk: ImageInfo) -> bool:
-        """Return whether the disk is an unchanged copy of one that had the point's name before."""
-        point = self.point
+        """Return whether the disk is an unchanged copy of one whose name the point's disk has."""
+        point, repository = self.point, self.repository
         restored = [each for each in await self.access.snapshots(disk) if each.is_restored]
         if not restored:
             return False
         identity = self.access.identity(last := max(restored, key=_id))
-        cluster, vdi, snapshot = identity.rsplit("/", 2)
+        cluster, vdi, _ = identity.rsplit("/", 2)
         if cluster != point.cluster or int(vdi) == point.vdi:
             return False
-        if held := await self.repository.points_of(await self.repository.listing(), identity):
-            is_heir = held[0].name == point.name and held[0].id < point.id
-        else:
-            is_later = point.snapshot > int(snapshot) or point.created > last.created
-            is_heir = disk.name == point.name and is_later
-        return is_heir and await is_same(self.access, disk, last)
+        held = await repository.points_of(await repository.recent_listing(), identity)
+        if point.name not in (disk.name, *(each.name for each in held)):
+            return False
+        heir = (await catalogue.read(repository)).current.get(point.name)
+        return bool(heir and heir.disk == point.disk) and await is_same(self.access, disk, last)
 
     def _includes(self, snapshot: ImageInfo) -> bool:
         return includes(versions_of([self.access.identity(snapshot)], {}), self.point.identity)
@@ -78,7 +100,9 @@ class Lineage:
         point, identity = self.point, self.access.identity(snapshot)
         if identity == point.identity:
             return not await holds(self.access, snapshot, point)
-        namesakes = await self.repository.points_of(await self.repository.listing(), identity)
+        namesakes = await self.repository.points_of(
+            await self.repository.recent_listing(), identity
+        )
         if point.follows(identity):
             before = [each for each in namesakes if each.id < point.id]
             return bool(before) and not await holds(self.access, snapshot, before[-1])

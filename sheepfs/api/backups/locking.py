@@ -23,13 +23,21 @@ from sheepfs.api.backups.store import Bucket, DamagedError, Lock, MissingError, 
 from sheepfs.feedback import progress
 from sheepfs.tasks import for_each
 
+LONGEST_S = 3000 * 86400
+"""Backblaze B2 refuses a lock that ends later than this from now."""
+_CAP_STEP_S = 30 * 86400
+
 
 def lock_end(period_s: float) -> float:
     """Return until when to lock: at least a period from now.
 
     It moves twice a period, not with each prune: every move takes two requests for each object.
+    Near `LONGEST_S` it moves monthly, and may fall short of the period by up to 31 days.
     """
     step_s = period_s / 2
+    if period_s <= LONGEST_S <= period_s + step_s + 86400:
+        # A day less, because the server's clock may be behind.
+        return (time.time() + LONGEST_S - 86400) // _CAP_STEP_S * _CAP_STEP_S
     return math.ceil((time.time() + period_s) / step_s) * step_s
 
 

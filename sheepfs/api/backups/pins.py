@@ -47,7 +47,8 @@ async def pinned(
         nonlocal has_pins
         try:
             for backup in backups:
-                await repository.put(f"{PINS}{backup}.{ours}.{secrets.token_hex(4)}", b"\n")
+                repository.pins.add(name := f"{PINS}{backup}.{ours}.{secrets.token_hex(4)}")
+                await repository.put(name, b"\n")
                 has_pins = True
         except SheepError as error:
             note(f"a prune will not know that point {backups[0]} is being read: {error}")
@@ -60,8 +61,11 @@ async def pinned(
 
     async def release() -> None:
         with trio.move_on_after(_RELEASE_S), suppress(SheepError):
-            found = await _all(repository) if has_pins else []
-            await repository.delete([each.name for each in found if f".{ours}." in each.name])
+            listed = (await repository.recent_listing()).others if has_pins else []
+            known = repository.pins.union(each.name for each in listed)
+            names = {name for name in known if name.startswith(PINS) and f".{ours}." in name}
+            repository.pins -= names
+            await repository.delete(sorted(names))
 
     if not after_s:
         await put()

@@ -57,6 +57,18 @@ class Point:
     """When the disk was created, which tells disks with one id apart; 0: unknown."""
     is_latest: bool = False
     """The disk had no later snapshot when the backup began."""
+    continues: str = ""
+    """The `disk` whose place this one took, by a restore under its name; empty if there is none."""
+
+    @property
+    def disk(self) -> str:
+        """`cluster/vdi`, which names its disk across clusters and renames."""
+        return f"{self.cluster}/{self.vdi}"
+
+    @property
+    def took_over(self) -> str:
+        """`continues` if that is a disk of another cluster, as after a failover; else empty."""
+        return "" if self.continues.startswith(f"{self.cluster}/") else self.continues
 
     @property
     def digest(self) -> str:

@@ -7,6 +7,8 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 - Nothing is swept while the index of a listed point cannot be read.
 - A disk's points are not forgotten while one that would stay lacks an object, or the newest needs
   one that is marked as damaged.
+- A disk's newest point is forgotten only if its cluster's last catalogue reports the disk deleted,
+  and the target's own clock shows that this was first reported long enough ago.
 - Retention forgets no point that a restore has pinned.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
 - Locks are renewed also if damage, or a lack of rights, stops the deleting.
@@ -21,7 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from sheepfs.api.backups import locking, pins, retention
+from sheepfs.api.backups import catalogue, locking, pins, retention
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point, by_disk
@@ -52,6 +54,8 @@ ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""
 RESUMABLE_S = 7 * 86400.0
 """Attempts that get no more data through keep what was sent for this long."""
+DELETED_S = 30 * 86400.0
+"""The least time for which a schedule's points outlive their disk."""
 _PACK = re.compile(r"/pack-\d+$")
 _DELETE_AT_ONCE = 1000
 
@@ -83,21 +87,31 @@ async def prune(
     dry_run: bool = False,
     within_s: float = 0.0,
     patient: bool = False,
+    interval_s: float = 0.0,
+    deleted_s: float | None = None,
 ) -> Pruned:
-    """Forget each disk's points that `keep` does not keep, never its newest; then free space.
+    """Forget each disk's points that `keep` does not keep; then free space.
+
+    A disk keeps its newest point until it has been deleted for as long as `keep` reaches back, and
+    for `DELETED_S`. Then the points that schedules made of it expire.
 
     Args:
         schedule, cluster, names: only points of this schedule, this cluster id, these disks.
         period: see `retention.surplus`.
         within_s: also keep each point that the target got in this time before now.
         patient: spare a backup that can be resumed for `RESUMABLE_S`, even if it is silent.
+        interval_s: the time between two points, which says how far `keep.last` reaches back.
+        deleted_s: instead, all points of a disk expire this long after its deletion.
 
     Raises:
         DamagedError: a point that should stay is damaged; the disk's older ones are kept.
         DeniedError: the credentials cannot delete, and no damage was found.
     """
     keep = keep or Keep(last=1 if within_s else 0)
-    arrivals = await _arrivals(repository, schedule, cluster, names) if keep else {}
+    has_rule = keep or deleted_s is not None
+    arrivals = await _arrivals(repository, schedule, cluster, names) if has_rule else {}
+    grace_s = max(DELETED_S, keep.reach_s(interval_s)) if deleted_s is None else deleted_s
+    expired = await _expired(repository, max(grace_s, within_s)) if arrivals else {}
     data = await repository.objects(DATA)
     sizes = {each.name: each.size_bytes for each in data}
     forgotten: list[Point] = []
@@ -107,6 +121,10 @@ async def prune(
         old = retention.surplus_despite_false_dates(
             group, keep, lambda point: point.created, arrivals.__getitem__, period
         )
+        if (spared := expired.get((group[-1].disk, group[-1].born))) is not None:
+            # A backup that was made by hand may be the archive of a disk that was then deleted.
+            due = {e for e in group if (e.schedule or deleted_s is not None) and e.id != spared}
+            old = [each for each in group if each in due or each in old]
         old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
         try:
             kept = [each for each in group if each not in old]
@@ -130,6 +148,27 @@ async def prune(
     if failure is not None:
         raise failure
     return done
+
+
+async def _expired(repository: Repository, grace_s: float) -> dict[tuple[str, float], str]:
+    """Return `disk` and `born` of the disks that were deleted more than `grace_s` ago.
+
+    Each comes with the id of a point that must stay all the same, or an empty text.
+    """
+    before = time.time() - grace_s
+    old = {
+        each.name.removeprefix(catalogue.TOMBSTONES)
+        for each in (await repository.listing()).others
+        if each.name.startswith(catalogue.TOMBSTONES) and each.modified <= before
+    }
+    disks = (await catalogue.read(repository)).disks if old else ()
+    existing = {disk.point.disk for disk in disks if not disk.deleted_by}
+    # Without that point, the disk of the other site that this one took over would seem to exist.
+    return {
+        (point.disk, point.born): point.id if point.took_over in existing else ""
+        for point, deleted_by, last in disks
+        if last in old and point.cluster in deleted_by
+    }
 
 
 async def _arrivals(
@@ -277,6 +316,7 @@ async def _delete_unneeded(
         known |= names
     garbage = [each for each in (*data, *listing.objects) if not marks.needs(each)]
     garbage += pins.expired(listing, abandoned_after_s)
+    garbage += await catalogue.outdated(repository, listing)
     with progress(f"pruning {repository.name}", len(garbage), things=True) as moved:
         for start in range(0, len(garbage), _DELETE_AT_ONCE):
             batch = garbage[start : start + _DELETE_AT_ONCE]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from typing import NamedTuple, TypeAlias
 
@@ -119,6 +120,41 @@ class Reader:
             follows = merged and merged[-1][1] == first
             merged.append((merged.pop()[0] if follows else first, end))
         self.skipped = merged
+        return total
+
+    async def read_newest(
+        self, number: int, write: Write, punch: Punch, is_complete: Callable[[], bool]
+    ) -> int:
+        """Punch a page's holes, then read its blocks from the newest backup backwards.
+
+        Args:
+            is_complete: ends the reading early.
+
+        Returns: how many bytes were read. Raises: see `read_point`.
+        """
+        point, total = self._point, 0
+
+        async def jobs(backups: Collection[str]) -> AsyncGenerator[_Job]:
+            for at, segment in sorted(page.items()):
+                table = bytes(n * (p.backup in backups) for n, p in enumerate(segment.pieces, 1))
+                if any(table):
+                    owners = bytes(segment.owners.translate((b"\0" + table).ljust(256, b"\0")))
+                    for job in _jobs(at, segment.pieces, owners, []):
+                        yield job
+
+        try:
+            page = await self._page(number)
+            for at in range(number * index.PAGE_SEGMENTS, (number + 1) * index.PAGE_SEGMENTS):
+                holes = index.runs_of((page.get(at) or Segment()).owners.translate(_only(0)))
+                for start, end in _places(at, holes, point.size):
+                    await punch(start, end - start)
+            for backups in _rounds(page):
+                if is_complete():
+                    break
+                total += await self._run(jobs(backups), write, None, None, None)
+        except DamagedError as error:
+            await self._report()
+            raise DamagedError(f"point {point.id} ({point}) cannot be restored: {error}") from error
         return total
 
     async def _report(self) -> None:
@@ -271,6 +307,25 @@ def _lacking(number: int, segment: Segment, owners: bytes, start: Checkpoint) ->
         table = bytes((0, *(n * (each.backup > held) for n, each in enumerate(segment.pieces, 1))))
         parts.append(some.translate(table.ljust(256, b"\0")))
     return b"".join(parts)
+
+
+def _rounds(page: Page) -> Iterator[set[str]]:
+    """Group the backups that a page has pieces of, newest first.
+
+    Small backups are read together, or latency would set the pace. Beyond its first backup, a round
+    has at most an eighth of all blocks before, which bounds what is read in vain.
+    """
+    blocks = Counter[str]()
+    for piece in (piece for segment in page.values() for piece in segment.pieces):
+        blocks[piece.backup] += piece.blocks
+    waiting, total = sorted(blocks), 0
+    while waiting:
+        total += blocks[waiting[-1]]
+        group, limit = {waiting.pop()}, total + total // 8
+        while waiting and total + blocks[waiting[-1]] <= limit:
+            total += blocks[waiting[-1]]
+            group.add(waiting.pop())
+        yield group
 
 
 def _jobs(segment: int, pieces: list[Piece], owners: bytes, zeroed: list[Run]) -> Iterator[_Job]:

@@ -17,11 +17,15 @@ import json
 import re
 import secrets
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import islice, pairwise
-from typing import NamedTuple
+from functools import cached_property
+from itertools import count, islice, pairwise
+from typing import NamedTuple, TypeVar
+
+import trio
 
 from sheepfs.api.backups.index import Page, Piece, backup_id, decode_page
 from sheepfs.api.backups.points import Point, oldest_first
@@ -35,7 +39,13 @@ from sheepfs.api.backups.store import (
     Store,
     in_thread,
 )
-from sheepfs.core.errors import MALFORMED, SheepError, UsageError, VdiNotFoundError
+from sheepfs.core.errors import (
+    MALFORMED,
+    SheepError,
+    UnreachableError,
+    UsageError,
+    VdiNotFoundError,
+)
 from sheepfs.feedback import note
 from sheepfs.tasks import for_each
 
@@ -48,6 +58,11 @@ IN_FLIGHT = 8
 
 ID = r"[0-9]{8}-[0-9a-f]{8}"
 _NAME = re.compile(rf"{BACKUPS}({ID})\.(?:start|([0-9a-f]{{16}})\.point)")
+MARK_FLAG = ".damaged-"
+"""In the name of a mark of damage that is listed with the points."""
+SHARED_LISTING_S = 60.0
+"""How long a run uses one listing; longer if listing would take over 5 % of the run's time."""
+_T = TypeVar("_T")
 _FEW = 1000
 _NUMBERS = 10**8
 _ROOM = 1 << 20
@@ -86,7 +101,7 @@ class Marker(NamedTuple):
     """The interrupted backups whose packs it may take over."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, eq=False)
 class Listing:
     """The backups of a target, as its names show them."""
 
@@ -100,15 +115,36 @@ class Listing:
     reached: int = 0
     """The number of a real point that `next_id` would otherwise take for a stray."""
 
-    @property
+    @cached_property
     def unfinished(self) -> set[str]:
         """The backups that run, or were interrupted."""
         return self.started.keys() - self.finished.keys()
 
+    @cached_property
+    def others(self) -> list[Listed]:
+        """The objects that are neither markers nor manifests."""
+        return [each for each in self.objects if not each.name.endswith((".start", ".point"))]
+
+    @cached_property
+    def has_marks(self) -> bool:
+        """Whether any object of the target is marked as damaged."""
+        return any(MARK_FLAG in each.name for each in self.others)
+
+    @cached_property
+    def by_fingerprint(self) -> dict[str, list[str]]:
+        """The ids of the points, by the fingerprint of their snapshot's identity."""
+        found = defaultdict(list)
+        for backup, name in self.finished.items():
+            found[name.split(".")[1]].append(backup)
+        return dict(found)
+
+    @cached_property
+    def _numbers(self) -> Iterator[int]:
+        return count(max(_last_with_room(self.started), self.reached) + 1)
+
     def next_id(self) -> str:
         """Return an id that sorts after all others, except strays that leave no room for more."""
-        last = _last_with_room(self.started)
-        return backup_id(max(last, self.reached) + 1, secrets.token_bytes(4))
+        return backup_id(next(self._numbers), secrets.token_bytes(4))
 
 
 class Repository:
@@ -116,6 +152,8 @@ class Repository:
 
     Attributes:
         name: the target's name in the cluster, or its URL.
+        shares_listing: set by a run over many disks, which then use one listing for a while.
+        pins: the names of those that were put through this object, and not deleted yet.
     """
 
     def __init__(self, store: Store, key: Key, name: str = "") -> None:
@@ -123,6 +161,14 @@ class Repository:
         self.key = key
         self.name = name or store.url
         self._markers: dict[str, Marker] = {}
+        self.shares_listing = False
+        self.pins: set[str] = set()
+        self._shared: Listing | None = None
+        self._shared_until = 0.0
+        self._shared_by: set[int] = set()
+        self._listing = trio.Lock()
+        self._requests = 0
+        self._silent_since: float | None = None
 
     # -- the target itself ----------------------------------------------------------------------
 
@@ -141,7 +187,7 @@ class Repository:
         """
         problem: SheepError
         try:
-            config = json.loads(await in_thread(self.store.get, CONFIG))
+            config = json.loads(await self._ask(self.store.get, CONFIG))
             if int(config["format"]) > FORMAT:
                 raise UsageError(
                     f"{self.store.url} was made by a newer version (format {config['format']});"
@@ -168,11 +214,46 @@ class Repository:
         by_age = sorted(started, key=lambda backup: started[backup].modified)
         return by_age[:3] + by_age[3:][-3:]
 
+    @property
+    def archived(self) -> Collection[str]:
+        """The objects that listings have shown in a storage class that cannot be read."""
+        return self.store.archived if isinstance(self.store, Bucket) else ()
+
+    def check_not_archived(self) -> None:
+        """Raise SheepError if a listing has shown such an object."""
+        if names := sorted(self.archived):
+            more = f" and {len(names) - 1} more" if names[1:] else ""
+            raise SheepError(
+                f"{self.name} has objects in an archive class, which no restore can read"
+                f" ({names[0]}{more}): remove the bucket's lifecycle rule that moves them, and"
+                " copy them back to a readable class"
+            )
+
+    @property
+    def silent_s(self) -> float:
+        """For how long requests have waited, or failed to get through, without any answer."""
+        return 0.0 if self._silent_since is None else trio.current_time() - self._silent_since
+
+    async def _ask(self, request: Callable[..., _T], *arguments: object) -> _T:
+        if self._silent_since is None:
+            self._silent_since = trio.current_time()
+        self._requests += 1
+        is_answered = True
+        try:
+            return await in_thread(request, *arguments)
+        except (UnreachableError, trio.Cancelled):
+            is_answered = False
+            raise
+        finally:
+            self._requests -= 1
+            if is_answered:
+                self._silent_since = trio.current_time() if self._requests else None
+
     # -- objects --------------------------------------------------------------------------------
 
     async def put(self, name: str, data: bytes) -> None:
         """Write an object as it is."""
-        await in_thread(self.store.put, name, data)
+        await self._ask(self.store.put, name, data)
 
     async def put_sealed(self, name: str, data: bytes) -> int:
         """Seal and write an object; return its size."""
@@ -183,26 +264,26 @@ class Repository:
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects."""
         if names:
-            await in_thread(self.store.delete, names)
+            await self._ask(self.store.delete, names)
 
     async def objects(self, folder: str) -> list[Listed]:
         """Return all objects below a folder."""
-        return await in_thread(lambda: list(self.store.list(folder)))
+        return await self._ask(lambda: list(self.store.list(folder)))
 
     async def few_objects(self, folder: str) -> Sequence[Listed] | None:
         """Like `objects`, at the cost of one request; None if there are too many for that."""
         if isinstance(self.store, Bucket):
-            return await in_thread(self.store.list_few, folder)
-        found = await in_thread(lambda: list(islice(self.store.list(folder), _FEW + 1)))
+            return await self._ask(self.store.list_few, folder)
+        found = await self._ask(lambda: list(islice(self.store.list(folder), _FEW + 1)))
         return found if len(found) <= _FEW else None
 
     async def is_empty(self) -> bool:
         """Return whether the store has no object at all."""
-        return await in_thread(lambda: next(self.store.list(""), None) is None)
+        return await self._ask(lambda: next(self.store.list(""), None) is None)
 
     async def unsealed(self, name: str) -> bytes:
         """Read what `put_sealed` has written."""
-        return await in_thread(lambda: self.key.unseal(name, self.store.get(name), name))
+        return await self._ask(lambda: self.key.unseal(name, self.store.get(name), name))
 
     async def page(self, point: Point, number: int) -> Page:
         """Read a page of a point's index; it is empty where the disk has no data."""
@@ -217,7 +298,7 @@ class Repository:
         """Read a piece."""
         name = pack_name(piece.backup, piece.pack)
         label = piece_label(piece.backup, segment, piece.first)
-        return await in_thread(
+        return await self._ask(
             lambda: self.key.unseal(label, self.store.get(name, piece.offset, piece.length), name)
         )
 
@@ -238,6 +319,27 @@ class Repository:
             rivals += [each.name for each in some if each.name != finished[backup]]
         listing = Listing(objects, started, finished, rivals)
         return replace(listing, reached=await self._reached(listing))
+
+    async def recent_listing(self, vdi: int = 0, last_point: str = "") -> Listing:
+        """Return the run's listing if `shares_listing` is set, or else a new one.
+
+        Args:
+            vdi: the disk to back up. Its second attempt gets a listing that shows the first.
+            last_point: of that disk, which another run may have stored since the listing.
+        """
+        if not self.shares_listing:
+            return await self.listing()
+        async with self._listing:
+            shared, began = self._shared, trio.current_time()
+            is_old = began > self._shared_until or vdi in self._shared_by
+            if shared is None or is_old or (last_point and last_point not in shared.finished):
+                shared = self._shared = await self.listing()
+                now = trio.current_time()
+                self._shared_until = now + max(SHARED_LISTING_S, 20 * (now - began))
+                self._shared_by.clear()
+            if vdi:
+                self._shared_by.add(vdi)
+            return shared
 
     async def _reached(self, listing: Listing) -> int:
         """Return `Listing.reached`. Without strays, this reads nothing."""
@@ -273,7 +375,7 @@ class Repository:
     async def is_listed(self, backup: str) -> bool:
         """Return whether a backup still has its marker."""
         try:
-            await in_thread(self.store.get, marker_name(backup))
+            await self._ask(self.store.get, marker_name(backup))
         except MissingError:
             return False
         return True
@@ -311,8 +413,7 @@ class Repository:
 
     async def points_of(self, listing: Listing, identity: str) -> list[Point]:
         """Return the intact points of one snapshot, oldest first, without reading any other."""
-        ending = f".{self.key.fingerprint(identity)}.point"
-        fitting = [backup for backup, name in listing.finished.items() if name.endswith(ending)]
+        fitting = listing.by_fingerprint.get(self.key.fingerprint(identity), ())
         points, _ = await self.read_points(listing, fitting)
         return [point for point in points if point.identity == identity]
 
@@ -377,7 +478,7 @@ def _parsing(name: str) -> Iterator[None]:
 
 def _is_valid(point: Point) -> bool:
     """Return whether a point can be sorted, grouped and shown."""
-    texts = point.name, point.tag, point.cluster, point.identity, point.schedule
+    texts = point.name, point.tag, point.cluster, point.identity, point.schedule, point.continues
     numbers = point.size, point.copies, point.vdi, point.snapshot, point.allocated, point.stored
     # These raise one of MALFORMED.
     hash((point, point.digest))

@@ -22,19 +22,21 @@ import trio
 
 from sheepfs.api import audit, snapshots
 from sheepfs.api.backups.checkpoints import Checkpoint
-from sheepfs.api.backups.filling import fill
+from sheepfs.api.backups.filling import fill, fill_by_content
 from sheepfs.api.backups.index import SEGMENT_BYTES
-from sheepfs.api.backups.lineage import Lineage, holds
+from sheepfs.api.backups.lineage import COPY_OF, Lineage, holds, original_of
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.points import newest as newest
-from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
 from sheepfs.api.transfer import digests, partial_disks, partial_files, switching
 from sheepfs.api.transfer.access import (
+    OWN_TAG,
     Access,
     ImageInfo,
+    as_temporary,
     check_new,
     free_name,
     incoming_name,
@@ -42,7 +44,6 @@ from sheepfs.api.transfer.access import (
 from sheepfs.api.transfer.switching import free_tag, is_same
 from sheepfs.core.errors import (
     ConflictError,
-    SnapshotProtectedError,
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -83,7 +84,8 @@ class _Base(NamedTuple):
     """A snapshot that a restore builds on, its point, and its segments that are damaged."""
 
     snapshot: ImageInfo
-    point: Point
+    point: Point | None
+    """None if it is pruned: the snapshot is then compared by content."""
     damaged: Collection[int]
 
 
@@ -182,11 +184,12 @@ async def update(
             change = audit_events.rolled_back(disk.name, disk.vdi, f"the backup of {point}")
             await audit.record(client, change)
         if is_replaced:
-            await access.annotate(await access.find(disk.name, keep_as), {_REPLACED: "1"})
+            kept = await access.find(disk.name, keep_as)
+            await access.annotate(kept, {_REPLACED: "1", OWN_TAG: keep_as})
         for old in () if overwrite else local:
-            if UPDATED in old.attributes or (is_replaced and _REPLACED in old.attributes):
-                with suppress(SnapshotProtectedError), audit.unrecorded():
-                    await snapshots.delete(client, old.snapshot, missing_ok=True)
+            if old.is_marked(UPDATED) or (is_replaced and old.is_marked(_REPLACED)):
+                await access.delete_snapshot(old)
+        client.on_change()
     return Restored(point, name, data)
 
 
@@ -214,7 +217,8 @@ async def _create(
     await partial_disks.wait_until_free(access, temporary)
     await check_new(access, name, frees_name=True)
     find = partial(Checkpoint.find, point=point, terms=str(copies))
-    make = partial(access.create, temporary, point.size, copies)
+    make = partial(access.create, temporary, point.size, copies, as_temporary(temporary))
+    marks = marks | {COPY_OF: point.disk if name == point.name else ""}
     # Attached until it has its name, so that no other restore takes it for abandoned.
     async with partial_disks.building(access, temporary, make, _fits(find)) as built:
         start = find(built.checkpoint)
@@ -260,7 +264,10 @@ async def _switch(
 ) -> int:
     """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
     check_tag(point.tag)
-    new = switching.NewState(point.tag, point.identity, point.settings)
+    known_as = {f"{access.cluster}/{disk.vdi}", original_of(access, await access.snapshots(disk))}
+    is_copy = disk.name == point.name or (known_as - {""}) & {point.disk, point.continues}
+    marks = {COPY_OF: point.disk if is_copy else ""}
+    new = switching.NewState(point.tag, point.identity, point.settings, marks=marks)
 
     async def build_on(base: _Base | None) -> int:
         start = base.snapshot if base else None
@@ -273,6 +280,8 @@ async def _switch(
             for segment in () if built.checkpoint else sorted(damaged):
                 await built.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
             done = find(built.checkpoint)
+            if base and not since:
+                return await fill_by_content(repository, point, built, done)
             return (await fill(repository, point, built, done, base=since, emptied=damaged))[0]
 
     # Trying a base again that has proved wrong would throw away what was fetched since.
@@ -283,7 +292,7 @@ async def _switch(
     if not is_begun and (base := await _find_base(access, repository, disk, point)):
         with suppress(digests.MismatchError):
             return await build_on(base)
-        note(f"{base.snapshot} is not what point {base.point.id} holds, so all is fetched")
+        note(f"{base.snapshot} does not hold what its backup did, so all is fetched")
     return await build_on(None)
 
 
@@ -296,25 +305,43 @@ def _terms(disk: ImageInfo, base: _Base | None) -> str:
 async def _find_base(
     access: Access, repository: Repository, disk: ImageInfo, point: Point
 ) -> _Base | None:
-    """Return the disk's last snapshot that the target has, and whose map can be read."""
-    listing = await repository.listing()
-    for snapshot in sorted(await access.snapshots(disk), key=lambda each: -each.snapshot):
-        # The disk gets the copies of what it is rolled to.
-        if (snapshot.family, snapshot.copies) != (disk.family, disk.copies):
-            continue
-        for base in await repository.points_of(listing, access.identity(snapshot)):
-            if not await holds(access, snapshot, base):
-                continue
-            with suppress(DamagedError):
-                for number, _ in base.pages.items() - point.pages.items():
-                    await repository.page(base, number)
-                if lost := await access.unreadable(snapshot):
-                    note(
-                        f"{snapshot} is damaged, so more is fetched. Snapshots are not repaired:"
-                        " sheepctl cluster damage lists those to delete"
-                    )
-                if lost.is_map_hit:
-                    break
-                segments = {index * OBJECT_SIZE // SEGMENT_BYTES for index in lost.indexes}
-                return _Base(snapshot, base, segments)
+    """Return the best snapshot to build on, of those whose maps can be read.
+
+    That is the last one that the target has or that the point follows, or else any restored one.
+    """
+    listing = await repository.recent_listing()
+    local = sorted(await access.snapshots(disk), key=lambda each: -each.snapshot)
+    # The disk gets the copies of what it is rolled to.
+    local = [each for each in local if (each.family, each.copies) == (disk.family, disk.copies)]
+    for snapshot in local:
+        since = await _point_of(access, repository, listing, snapshot, point)
+        is_comparable = point.digests is not None and point.follows(access.identity(snapshot))
+        if (since or is_comparable) and (base := await _as_base(access, snapshot, since)):
+            return base
+    for snapshot in local if point.digests is not None else ():
+        if snapshot.is_restored and (base := await _as_base(access, snapshot, None)):
+            return base
     return None
+
+
+async def _point_of(
+    access: Access, repository: Repository, listing: Listing, snapshot: ImageInfo, wanted: Point
+) -> Point | None:
+    """Return a snapshot's point, if its index can be read where it differs from `wanted`."""
+    for point in await repository.points_of(listing, access.identity(snapshot)):
+        if await holds(access, snapshot, point):
+            with suppress(DamagedError):
+                for number, _ in point.pages.items() - wanted.pages.items():
+                    await repository.page(point, number)
+                return point
+    return None
+
+
+async def _as_base(access: Access, snapshot: ImageInfo, point: Point | None) -> _Base | None:
+    if lost := await access.unreadable(snapshot):
+        note(
+            f"{snapshot} is damaged, so more is fetched. Snapshots are not repaired:"
+            " sheepctl cluster damage lists those to delete"
+        )
+    segments = {index * OBJECT_SIZE // SEGMENT_BYTES for index in lost.indexes}
+    return None if lost.is_map_hit else _Base(snapshot, point, segments)

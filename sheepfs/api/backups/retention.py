@@ -13,6 +13,7 @@ _Item = TypeVar("_Item")
 CLOCK_SKEW_S = 900.0
 """By how much honest clocks differ at most: S3 refuses a host whose clock is further off."""
 _LATE_S = 86400.0
+_PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 _PERIODS = {
     "hourly": "%Y-%m-%d %H %z",
     "daily": "%Y-%m-%d",
@@ -42,6 +43,13 @@ class Keep:
 
     def __bool__(self) -> bool:
         return any(astuple(self))
+
+    def reach_s(self, interval_s: float = 0.0) -> float:
+        """Return how far back the rules keep anything, with an item every `interval_s`."""
+        return max(
+            int(getattr(self, rule)) * max(3600 * hours, interval_s)
+            for rule, hours in _PERIOD_HOURS.items()
+        )
 
     def __str__(self) -> str:
         counts = ((each.name, getattr(self, each.name)) for each in fields(self))

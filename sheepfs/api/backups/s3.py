@@ -61,6 +61,8 @@ _DELETE_BATCH = 250
 """S3 takes 1,000, but a server on hard disks may not answer that many within the timeout."""
 _ASK_FIRST_BYTES = 1 << 20
 _NOT_LOCKED = ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError")
+_ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
+"""Not GLACIER_IR, whose objects can be read at once."""
 _URL = re.compile(r"s3://([\w.-]{1,255})(?:/(.*))?", re.ASCII)
 _ENDPOINT = re.compile(r"https?://[^/@?#\s]+(/[^@?#\s]*)?")
 
@@ -188,6 +190,7 @@ class S3Store(Bucket):
         self.url = url
         self._bucket, self._prefix = match[1], prefix and f"{prefix}/"
         self._retry_s = retry_s
+        self.archived: set[str] = set()
         self._deletes_batches = True
         self._closed = threading.Event()
         self._waiting: set[SimpleQueue[outcome.Outcome[Any]]] = set()
@@ -301,6 +304,8 @@ class S3Store(Bucket):
             # Consoles and some servers make empty objects that stand for folders.
             if not entry["Key"].endswith("/"):
                 name = entry["Key"].removeprefix(self._prefix)
+                if entry.get("StorageClass") in _ARCHIVE_CLASSES:
+                    self.archived.add(name)
                 yield Listed(name, entry["Size"], _seconds(entry["LastModified"]))
 
     def _list_page(self, wanted: dict[str, str]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -9,9 +10,10 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from sheepfs.api import audit, snapshots
+from sheepfs.api import snapshots
 from sheepfs.api.backups import history, in_use, targets
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
+from sheepfs.api.backups.lineage import original_of
 from sheepfs.api.backups.points import Point, versions_of
 from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.source import Source
@@ -19,13 +21,12 @@ from sheepfs.api.backups.writing import Base, BaseLostError, write_point
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.transfer import digests
-from sheepfs.api.transfer.access import Access, ImageInfo
+from sheepfs.api.transfer.access import OWN_TAG, Access, ImageInfo, image_info
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
-    SnapshotProtectedError,
     VdiNotFoundError,
 )
 from sheepfs.core.names import INTERNAL, LOSS
@@ -34,6 +35,8 @@ from sheepfs.units import format_size
 
 TAKEN_FOR = INTERNAL + "backup"
 """Attribute of a snapshot that `run` took: the name of the target."""
+_TAG = re.compile(r"backup-\d{4}-\d\d-\d\d-\d{6}(-[0-9a-f]{4})?")
+"""Tells whether such a snapshot of an earlier version, which lacks `OWN_TAG`, was renamed."""
 _CLEAN_UP_S = 10.0
 
 
@@ -81,27 +84,32 @@ async def run(
     if isinstance(found, SnapshotInfo):
         return await back_up(client, repository, found.id, full=full, inventory=inventory)
     tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
-    birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name})
-    async with client.connected() as client:
+    birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name, OWN_TAG: tag})
+    async with client.connected() as client, client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
         async with _noting_failure(client, repository.name, found.id):
             taken = await snapshots.create(client, found.id, tag, birth=birth)
         try:
             done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
         except BaseException:
-            with (
-                trio.move_on_after(_CLEAN_UP_S, shield=True),
-                suppress(SheepError),
-                audit.unrecorded(),
-            ):
-                await snapshots.delete(client, taken.id, keep_s=0)
+            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+                for own in await _taken_for(access, taken, repository.name):
+                    if own.snapshot == taken.id:
+                        await access.delete_snapshot(own, keep_s=0)
             raise
-        for old in await snapshots.list_all(client, found.id):
-            if old.id < taken.id and old.record.attributes.get(TAKEN_FOR) == repository.name:
-                if await in_use.is_marked(client.catalog, old.id):
-                    continue
-                with suppress(SnapshotProtectedError), audit.unrecorded():
-                    await snapshots.delete(client, old.id, missing_ok=True)
+        for old in await _taken_for(access, taken, repository.name):
+            if old.snapshot < taken.id and not await in_use.is_marked(client.catalog, old.snapshot):
+                await access.delete_snapshot(old)
+        client.on_change()
     return done
+
+
+async def _taken_for(access: Access, sibling: SnapshotInfo, target: str) -> list[ImageInfo]:
+    """Return the snapshots of a disk that `run` took for a target, and nobody has renamed."""
+    own = [
+        each for each in await access.snapshots(image_info(sibling)) if each.is_marked(TAKEN_FOR)
+    ]
+    return [e for e in own if e.attributes[TAKEN_FOR] == target and _TAG.fullmatch(e.tag)]
 
 
 async def back_up(
@@ -181,7 +189,9 @@ class _Backup:
         self._data = 0
 
     async def run(self, client: Client, full: bool) -> BackedUp:
-        found, listing = self._found, await self._repository.listing()
+        found = self._found
+        last = await history.last_point(client, self._repository.name, found.vdi)
+        listing = await self._repository.recent_listing(found.vdi, last)
         siblings = await self._access.snapshots(found)
         # The snapshot itself, those before it, then those after it; the nearest first.
         nearest = sorted(
@@ -191,7 +201,8 @@ class _Backup:
             points = await self._repository.points_of(listing, self._access.identity(other))
             points = _fitting(points, other)
             for point in points[::-1]:
-                if self._is_of_this(point) and not await self._inventory.damage(point):
+                is_there = self._is_of_this(point) and await self._repository.is_listed(point.id)
+                if is_there and not await self._inventory.damage(point):
                     return BackedUp(point, False, "", 0)
             if points:
                 try:
@@ -241,6 +252,9 @@ class _Backup:
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
             await access.settings(found), found.allocated, versions=versions_of(earlier, known),
         )  # fmt: skip
+        # The snapshot that the restore left may be deleted by now.
+        inherited = on[1].continues if on and on[1].disk == draft.disk else ""
+        draft = replace(draft, continues=original_of(access, siblings) or inherited)
         with suppress(VdiNotFoundError):
             disk = await access.find_again(found)
             is_latest = found.snapshot == disk.parent and len(earlier) == len(siblings)

@@ -10,7 +10,7 @@ Always holds, for every kind of store:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -119,6 +119,8 @@ class Bucket(ABC):
 
     keeps_deleted = False
     """Whether a `delete` has only hidden an object, and so freed nothing."""
+    archived: Collection[str] = ()
+    """The objects that listings have shown in an archive class, where they cannot be read."""
 
     @abstractmethod
     def list_few(self, folder: str) -> Sequence[Listed] | None:

@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from sheepfs.api.backups import history
 from sheepfs.api.client import Client
+from sheepfs.api.names import is_temporary
 from sheepfs.api.schedules import members
 from sheepfs.api.schedules.calendar import SKEW_S
 from sheepfs.api.schedules.members import Member
@@ -45,7 +46,7 @@ async def read(client: Client, schedules: Mapping[str, ScheduleRecord]) -> list[
     if not enrolled and not any(each.backup for each in schedules.values()):
         return []
     disks = await client.catalog.vdis.all()
-    names = {disk.id: name for name, disk, _ in disks}
+    names = {disk.id: name for name, disk, _ in disks if not is_temporary(name, disk)}
     born = {disk.id: disk.created for _, disk, _ in disks}
     taken = {(last.target, last.vdi): last.created for last in await history.all_last(client)}
     enrolled = [each for each in enrolled if each.vdi in names]

@@ -33,7 +33,9 @@ class LeaseLostError(UnreachableError):
     """The work was stopped, because another host may have taken it over."""
 
     def __init__(self) -> None:
-        super().__init__("stopped: its lease in etcd has ended, or the schedule was removed")
+        super().__init__(
+            "stopped: its lease in etcd has ended, or the schedule was promoted or removed"
+        )
 
 
 def no_schedule(name: str) -> VdiNotFoundError:

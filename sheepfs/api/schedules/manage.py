@@ -36,6 +36,8 @@ from sheepfs.metadata.transactions import Draft
 
 MIN_EVERY_S, MAX_EVERY_S = 60, 366 * 86400
 WAIT_POLL_S = 0.5
+RUN_PATIENCE_S = 10.0
+"""How long a standby's run may go on before it is stopped. Its transfers can be resumed."""
 
 
 def host_zone() -> str:
@@ -170,7 +172,10 @@ async def get(client: Client, name: str) -> Status:
 
 async def remove(client: Client, name: str) -> None:
     """Remove a schedule, and stop its run. Its snapshots and backups stay."""
-    keys = ScheduleKeys(client.session.keys)
+    keys, records = ScheduleKeys(client.session.keys), client.catalog.records
+    last = await records.get(keys.runs + name, RunRecord)
+    if last and last.is_open and (await get(client, name)).schedule.standby:
+        await _stop_standby(client, name)
 
     async def decide(draft: Draft) -> int:
         found = await draft.read(keys.schedules + name)
@@ -179,9 +184,7 @@ async def remove(client: Client, name: str) -> None:
         claim = await draft.read(keys.claims + name)
         run = await draft.get(keys.runs + name, RunRecord)
         if run and run.is_open and ScheduleRecord.decode(found.value).standby:
-            raise leases.ClaimedError(
-                f"{name} has not finished its run: first sheepctl schedule promote {name}"
-            )
+            raise leases.ClaimedError(f"{name} has just started a run: try again")
         for prefix in (keys.schedules, keys.runs, keys.claims):
             draft.delete(prefix + name)
         return claim.lease if claim else 0
@@ -193,6 +196,18 @@ async def remove(client: Client, name: str) -> None:
             await members.change(client, (), [each for each in enrolled if each.vdi in own])
     if lease := await client.catalog.records.commit(decide):
         await client.session.store.revoke(lease)
+
+
+async def _stop_standby(client: Client, name: str) -> None:
+    """End a standby's run, and clear up the updates that it leaves. This needs no target."""
+    await pause(client, name)
+    async with leases.leased(client.session.store) as lease:
+        held, outcome = await _seize(client, name, lease, patience_s=0), Outcome()
+        async with client.connected() as connected:
+            await offsite.settle(connected, held.schedule, outcome)
+        for disk, why in outcome.errors.items():
+            note(f"{disk} has an unfinished update: {why}")
+        await leases.release(client, held, replace(held.run, is_open=False))
 
 
 async def release(client: Client, patterns: Sequence[str]) -> list[str]:
@@ -272,18 +287,20 @@ class Promoted:
 async def promote(client: Client, name: str) -> Promoted:
     """Stop a standby for good, with every disk at a whole backup. It can be repeated.
 
-    Waits for a running update, then applies what is newer, if the target answers.
+    Stops a run that does not end soon, then applies what is newer, if the target answers.
     """
     if not (await get(client, name)).schedule.standby:
         raise UsageError(f"{name} is no standby: it was added without --standby")
     await pause(client, name)
     async with leases.leased(client.session.store) as lease:
-        held = await _claim_when_free(client, name, lease)
+        give_up = trio.current_time() + offsite.LIST_S
+        held = await _seize(client, name, lease, RUN_PATIENCE_S)
         schedule, outcome = held.schedule, Outcome()
         async with client.connected() as connected:
             # Once promoted, its guests may be running: nothing more is applied.
             if not schedule.promoted:
-                await offsite.apply(connected, schedule, outcome, offsite.LIST_S, name)
+                left_s = max(give_up - trio.current_time(), offsite.LIST_S / 2)
+                await offsite.apply(connected, schedule, outcome, left_s, name)
             behind, outcome.errors = outcome.errors, {}
             disks = await offsite.settle(connected, schedule, outcome)
         await _change(client, name, paused=True, promoted=True)
@@ -298,16 +315,25 @@ async def promote(client: Client, name: str) -> Promoted:
     return Promoted(ready, behind, outcome.errors, target_error)
 
 
-async def _claim_when_free(client: Client, name: str, lease: int) -> leases.Claim:
-    is_told = False
+async def _seize(client: Client, name: str, lease: int, patience_s: float) -> leases.Claim:
+    """Claim a schedule. A run that still has it after `patience_s` loses its lease."""
+    store, key = client.session.store, ScheduleKeys(client.session.keys).claims + name
+    stopped_at = trio.current_time()
+    revoke_at, is_told = stopped_at + patience_s, False
     while True:
         try:
             held = await leases.claim(client, name, lease, lambda _, run: opened(run))
         except leases.ClaimedError as error:
-            if not is_told:
+            if trio.current_time() >= revoke_at and (claim := await store.get(key)):
+                note(f"{error}: stopping it")
+                await store.revoke(claim.lease)
+                # A runner that cannot reach etcd works on until its lease would have expired.
+                stopped_at = trio.current_time() + leases.LEASE_S
+            elif not is_told:
                 note(f"{error}: waiting for it")
             is_told = True
             await trio.sleep(WAIT_POLL_S)
         else:
             assert held is not None
+            await trio.sleep_until(stopped_at)
             return held

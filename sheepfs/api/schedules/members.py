@@ -2,17 +2,22 @@
 
 Always holds:
 - A record outlives its schedule and its disk's name. It goes with the disk, or when released.
+- That of a promoted standby outlives the disk too, so that the other site learns of the deletion.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from sheepfs.api import vdis
 from sheepfs.api.backups.history import followed
 from sheepfs.api.client import Client
+from sheepfs.api.names import is_temporary
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.record_format import Record
+from sheepfs.core.record_format import LATER, Record
 
 _AT_ONCE = 100
 """etcd takes 128 changes in a transaction."""
@@ -29,6 +34,33 @@ class Member(Record):
     """On a standby: when the snapshot of the last applied backup was taken."""
     is_released: bool = False
     """On a standby: no later backup is expected."""
+    point: str = field(default="", metadata=LATER)
+    """On a standby: the id of the last applied backup."""
+
+
+async def covered(client: Client, schedule: ScheduleRecord) -> list[VdiInfo]:
+    """Return the disks that a schedule matches, without those of unfinished transfers."""
+    matching = (disk for disk in await vdis.list_all(client) if schedule.matches(disk.name))
+    return [disk for disk in matching if not is_temporary(disk.name, disk.record)]
+
+
+async def given_up(client: Client) -> set[str]:
+    """Return the last applied points of the disks that were deleted after a promotion."""
+    received = [each for each in await list_all(client) if each.point]
+    existing = {disk.id for _, disk, _ in await client.catalog.vdis.all()} if received else set()
+    gone = [each for each in received if each.vdi not in existing]
+    promoted = await _promoted(client, gone)
+    return {each.point for each in gone if each.schedule in promoted}
+
+
+async def _promoted(client: Client, some: Iterable[Member]) -> set[str]:
+    """Return the names of the promoted standbys among the schedules of some members."""
+    catalog, found = client.catalog, set()
+    for name in {each.schedule for each in some if each.point}:
+        schedule = await catalog.records.get(catalog.keys.schedules + name, ScheduleRecord)
+        if schedule and schedule.promoted:
+            found.add(name)
+    return found
 
 
 async def list_all(client: Client) -> list[Member]:
@@ -47,6 +79,8 @@ async def enrol(client: Client, wanted: Iterable[Member]) -> None:
         or (old.target, old.received) != (each.target, each.received)
     ]
     gone = [each for each in known.values() if each.vdi not in names]
+    promoted = await _promoted(client, gone)
+    gone = [each for each in gone if each.schedule not in promoted]
     await change(client, [each for each in new if each.vdi in names], gone)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -10,8 +11,9 @@ from dataclasses import replace
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import following, history, restoring, sending, targets
+from sheepfs.api.backups import catalogue, following, history, restoring, sending, targets
 from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Repository
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import members
@@ -19,12 +21,13 @@ from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.taking import BACKED_UP
 from sheepfs.api.schedules.upkeep import Upkeep
+from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import UnreachableError
 from sheepfs.tasks import plain_errors
 
 LIST_S = 120.0
 """A promotion must not wait long for a target that was lost with the other site."""
-_OPENING, _PRUNING = object(), object()
+_OPENING, _PUBLISHING, _PRUNING = object(), object(), object()
 """Work that one run does at a time, so that runs do not pile up at a target that hangs."""
 _Reserved = tuple[SnapshotInfo, Callable[..., None]]
 
@@ -44,7 +47,7 @@ async def back_up(
     expected: Collection[int] = (),
     more: Callable[[], Awaitable[Sequence[SnapshotInfo]]] | None = None,
 ) -> None:
-    """Verify a share of the schedule's backups, back up a run's snapshots, then prune.
+    """Verify a share of the schedule's backups, back up snapshots, store a catalogue, and prune.
 
     Args:
         expected: the ids of disks whose snapshots may still come.
@@ -79,6 +82,7 @@ async def back_up(
             if repository is None:
                 return
             opened, disks = repository, {*expected, *(each.vdi_id for each in taken)}
+            opened.shares_listing = True
             upkeep = Upkeep(client, opened, name, schedule, run or RunRecord(), outcome, disks)
             # First, so that this run's points do not build on what it finds.
             with outcome.step(step):
@@ -89,10 +93,21 @@ async def back_up(
                 with outcome.step("cluster"):
                     while more and (late := await more()):
                         nursery.start_soon(outcome.transfers.each, send, reserve(late))
+        opened.shares_listing = False
+        if outcome.may_start(_PUBLISHING):
+            with outcome.reserve(_PUBLISHING), outcome.step(step):
+                await finish_run(client, opened)
         # Also after failures: the target may be full.
         if outcome.may_start(_PRUNING):
             with outcome.reserve(_PRUNING), outcome.step(step):
                 await upkeep.after(step)
+                opened.check_not_archived()
+
+
+async def finish_run(client: Client, repository: Repository) -> None:
+    """Store the catalogue of a run of backups. Raises SheepError, also for archived objects."""
+    await catalogue.publish(client, repository, await members.given_up(client))
+    repository.check_not_archived()
 
 
 def _free_if_failed(outcome: Outcome, disk: str) -> None:
@@ -123,53 +138,82 @@ async def apply(
     list_s: float = float("inf"),
     name: str = "",
 ) -> None:
-    """Bring each matching disk up to its newest backup, unless this cluster made that.
+    """Follow the renames, deletions and newest backups of other clusters' matching disks.
 
     Args:
+        list_s: how long opening the target may take. With such a limit, the updates also end once
+            the target has been silent for `LIST_S`.
         name: of the schedule, to record what each disk has received.
     """
     target, step = schedule.standby, target_step(schedule.standby)
-    known = {m.vdi: m.received for m in await members.list_all(client) if m.schedule == name}
-    based = set((await client.catalog.names.all()).values())
+    known = {m.vdi: m for m in await members.list_all(client) if m.schedule == name}
     points: dict[str, Point] = {}
     current: dict[str, float] = {}
     if not outcome.may_start(step):
         return
 
     async def update(disk: str) -> None:
+        point = points[disk]
         with outcome.step(disk):
             # Reading every disk every few minutes would cost too much: scrubs do it.
-            await restoring.update(client, repository, points[disk], deep=False)
-            current[disk] = taken = points[disk].created
+            await restoring.update(client, repository, point, deep=False)
+            current[disk] = point.created
             vdi = (await vdis.get(client, disk)).id
-            if name and known.get(vdi) != taken:
-                await members.change(client, [members.Member(name, vdi, target, taken)])
-        release(disk)
+            new = members.Member(name, vdi, target, point.created, point=point.id)
+            if (old := known.get(vdi)) and old.received == new.received:
+                new = replace(new, is_released=old.is_released)
+            if name and old != new:
+                await members.change(client, [new])
+        release(disk, ("original", point.disk))
         _free_if_failed(outcome, disk)
 
     async with AsyncExitStack() as stack:
+        stack.enter_context(plain_errors())
+        nursery = await stack.enter_async_context(trio.open_nursery())
+        based: set[str] = set()
         with outcome.step(step):
-            with trio.move_on_after(list_s) as listing:
+            with trio.move_on_after(list_s) as opening:
                 repository = await stack.enter_async_context(targets.opened(client, target))
-                points = await following.newest_points(repository)
-            if listing.cancelled_caught:
-                raise UnreachableError(f"no answer within {list_s:g} s")
-        cluster = client.session.config.cluster
-        theirs = [d for d in sorted(points) if schedule.matches(d) and points[d].cluster != cluster]
-        due = sorted(filter(outcome.may_start, theirs), key=lambda disk: disk not in based)
-        with outcome.reserve(*due) as release:
-            await outcome.transfers.each(update, due)
+            if opening.cancelled_caught:
+                raise UnreachableError(f"no answer within {list_s:.0f} s")
+            if list_s < math.inf:
+                nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
+            repository.shares_listing = True
+            found = await catalogue.read(repository)
+            async with client.connect() as cluster:
+                access = Access(cluster, exact_names=True, deep=False)
+                follower = following.Follower(access, repository, schedule.matches, outcome)
+                points = await follower.arrange(found, known)
+            based = set((await client.catalog.names.all()).values())
+            repository.check_not_archived()
+        # Also by its original: an earlier run may be fetching it under its former name.
+        work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
+        due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
+        with outcome.reserve(*(each for disk in due for each in work[disk])) as release:
+            await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
+        nursery.cancel_scope.cancel()
     await members.enrol(client, ())
     outcome.disks = len(current)
     if not outcome.errors:
         outcome.as_of = max([outcome.as_of, *current.values()])
-        if not theirs:
+        if not (points or outcome.has_skipped):
             outcome.notes.append(f"{schedule.standby} has no matching backup of another cluster")
+
+
+async def _cancel_if_lost(
+    repository: Repository, outcome: Outcome, step: str, scope: trio.CancelScope
+) -> None:
+    """End the updates once the target has been silent for `LIST_S`, and record that."""
+    while repository.silent_s < LIST_S:
+        left_s = LIST_S - repository.silent_s
+        await trio.sleep(max(left_s, LIST_S / 100))
+    outcome.errors[step] = f"no answer within {LIST_S:g} s"
+    scope.cancel()
 
 
 async def settle(client: Client, schedule: ScheduleRecord, outcome: Outcome) -> list[str]:
     """Clear up after updates that were cut short; return the matching disks."""
-    names = [disk.name for disk in await vdis.list_all(client) if schedule.matches(disk.name)]
+    names = [disk.name for disk in await members.covered(client, schedule)]
     for name in names:
         with outcome.step(name):
             await restoring.settle(client, name)

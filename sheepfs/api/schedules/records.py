@@ -8,7 +8,6 @@ from fnmatch import fnmatchcase
 from functools import cache
 
 from sheepfs.api.backups.retention import Keep
-from sheepfs.api.names import is_incoming
 from sheepfs.api.schedules.calendar import Calendar, parse_days, parse_times, parse_zone
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
@@ -85,8 +84,6 @@ class ScheduleRecord(Record):
 
     def matches(self, disk: str) -> bool:
         """Return whether it covers a disk; `.raw` is optional, and `*` also matches `/`."""
-        if is_incoming(disk):
-            return False
         names = (disk, disk.removesuffix(".raw"))
         return any(fnmatchcase(name, each) for each in self.patterns.split("\n") for name in names)
 

@@ -194,7 +194,7 @@ class _Runs:
 
 async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     name, schedule = held.name, held.schedule
-    disks = [disk for disk in await vdis.list_all(client) if schedule.matches(disk.name)]
+    disks = await members.covered(client, schedule)
     if not disks:
         outcome.errors["patterns"] = "no disk matches " + schedule.patterns.replace("\n", " ")
     if schedule.backup:

@@ -38,7 +38,6 @@ GROUP_S = 60.0
 APART = "not at one instant with the other disks of its host"
 MIN_SHARE = 0.02
 """A schedule with less than this share of all disks reads their snapshots disk by disk."""
-_PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,10 +176,7 @@ def outlived(
     # Only those before all that stay: a disk's last state goes last.
     old = set(takewhile(old.__contains__, runs))
     # Without another disk, the runs since have left no snapshots to count.
-    reach_s = max(
-        getattr(keep, rule) * max(3600 * hours, calendar.interval_s)
-        for rule, hours in _PERIOD_HOURS.items()
-    )
+    reach_s = keep.reach_s(calendar.interval_s)
     deleted = [each for each in made if each.vdi_deleted and not each.protected]
     return [each for each in deleted if each.tag in old or each.created < now - reach_s]
 

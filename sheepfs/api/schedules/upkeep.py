@@ -141,7 +141,7 @@ class Upkeep:
             if keep or listing.unfinished:
                 done = await pruning.prune(
                     self._repository, keep, schedule=self._name, cluster=self._cluster,
-                    period=period, patient=True,
+                    period=period, patient=True, interval_s=self._schedule.calendar().interval_s,
                 )  # fmt: skip
                 if done.locked_until:
                     return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)

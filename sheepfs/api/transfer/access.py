@@ -25,13 +25,15 @@ from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.api.transfer.verification import Unreadable, Verifier
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
-from sheepfs.cluster.birth import Birth
+from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     HeldElsewhereError,
     NoSpaceError,
     SheepError,
+    SnapshotNotFoundError,
+    SnapshotProtectedError,
     UsageError,
     VdiExistsError,
     VdiNotFoundError,
@@ -40,6 +42,7 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import (
     LOSS,
     MAX_NAME_BYTES,
+    TEMPORARY,
     check_vdi_name,
     full_name,
     size_of,
@@ -47,8 +50,9 @@ from sheepfs.core.names import (
     split_name,
     user_attributes,
 )
-from sheepfs.core.records import RetiredRecord, SnapshotRecord
+from sheepfs.core.records import RetiredRecord, SnapshotRecord, VdiRecord
 from sheepfs.feedback import note
+from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
 from sheepfs.volume.volume import Volume
@@ -62,6 +66,8 @@ On a VDI the same key is `sheepfs.cluster.birth.ORIGIN`, which its snapshots do 
 """
 _RESTORED = "sheepfs.restored"
 """The id of that snapshot's VDI. In 0.1.0, clones and their snapshots inherit all attributes."""
+OWN_TAG = "sheepfs.own-tag"
+"""Attribute of a snapshot that a backup or a restore took: the tag that it got then."""
 _MIN_HOLE = 64 << 10
 """Shorter runs of zeros between data are written, to save a request."""
 _ZEROS = bytes(CHUNK)
@@ -89,6 +95,10 @@ class ImageInfo:
     def is_restored(self) -> bool:
         """Whether it is a snapshot with the contents that its attribute `ORIGIN` names."""
         return self.attributes.get(_RESTORED) == str(self.vdi)
+
+    def is_marked(self, attribute: str) -> bool:
+        """Return whether a snapshot has a mark for deletion. Renaming it cancels the mark."""
+        return attribute in self.attributes and self.attributes.get(OWN_TAG, self.tag) == self.tag
 
     def __str__(self) -> str:
         return f"{self.name}@{self.tag}" if self.tag else self.name
@@ -121,13 +131,13 @@ class Access:
     async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
         if tag and self.exact_names:
-            return _found(SnapshotInfo.of(await self._catalog.snapshots.get(name, tag)))
+            return image_info(SnapshotInfo.of(await self._catalog.snapshots.get(name, tag)))
         if tag:
-            return _found(await snapshots.resolve(self._client, f"{name}@{tag}"))
+            return image_info(await snapshots.resolve(self._client, f"{name}@{tag}"))
         if not self.exact_names:
-            return _found(await vdis.resolve(self._client, name))
+            return image_info(await vdis.resolve(self._client, name))
         try:
-            return _found(await vdis.get(self._client, name))
+            return image_info(await vdis.get(self._client, name))
         except UsageError as error:  # Callers rely on this class, and on its exit status.
             raise VdiNotFoundError(str(error)) from error
 
@@ -135,17 +145,17 @@ class Access:
         """Find a VDI or a snapshot by any of its names. Raises VdiNotFoundError."""
         if self.exact_names or "@" in text:
             return await self.find(*split_name(text))
-        return _found(await snapshots.resolve_either(self._client, text))
+        return image_info(await snapshots.resolve_either(self._client, text))
 
     async def find_again(self, found: ImageInfo) -> ImageInfo:
         """Return a VDI as it is now, under whatever name. Raises VdiNotFoundError."""
-        return _found(await vdis.get(self._client, found.vdi))
+        return image_info(await vdis.get(self._client, found.vdi))
 
     async def snapshots(self, found: ImageInfo) -> Sequence[ImageInfo]:
         """All snapshots of a VDI."""
         # `snapshots.list_all` goes through all VDIs, and a standby asks this for each of them.
         taken = await self._catalog.snapshots.of(found.vdi)
-        return [_found(SnapshotInfo.of(each)) for each in taken]
+        return [image_info(SnapshotInfo.of(each)) for each in taken]
 
     async def _frozen(self, name: str, tag: str) -> SnapshotRecord:
         return (await snapshots.get(self._client, snapshot_file(name, tag))).record
@@ -200,7 +210,9 @@ class Access:
     ) -> None:
         """Snapshot a VDI whose contents are those of another snapshot, and record which."""
         vdi = str((await self.find(name)).vdi)
-        await self.snapshot(name, tag, {**(more or {}), ORIGIN: identity, _RESTORED: vdi})
+        await self.snapshot(
+            name, tag, {**(more or {}), ORIGIN: identity, _RESTORED: vdi, OWN_TAG: tag}
+        )
 
     async def annotate(self, found: ImageInfo, attributes: Mapping[str, str]) -> None:
         """Add internal attributes to a snapshot, unless it is another by now, or has changed."""
@@ -226,13 +238,13 @@ class Access:
         """Replace the settings of a VDI that no mount holds."""
         await self._catalog.vdis.update((await self.find(name)).vdi, settings.applied_to)
 
-    async def clone(self, source: ImageInfo, name: str) -> None:
+    async def clone(self, source: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
-        await snapshots.clone(self._client, source.snapshot or source.vdi, name)
+        await snapshots.clone(self._client, source.snapshot or source.vdi, name, birth=birth)
 
-    async def create_relative(self, found: ImageInfo, name: str) -> None:
+    async def create_relative(self, found: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make an empty VDI in another's family, without reading that. Raises VdiExistsError."""
-        await self._cluster.create_relative(found.vdi, name)
+        await self._cluster.create_relative(found.vdi, name, birth)
 
     async def assign_writes(self, name: str, owner: ImageInfo) -> None:
         """Count what a new VDI will write as another's, whose cold policy it then follows."""
@@ -255,19 +267,37 @@ class Access:
             raise UsageError(f"{name}@{tag} is not related to {found.name}")
         await self._cluster.rollback(found.vdi, record, keep_as)
 
-    async def create(self, name: str, size: int, copies: int | None) -> None:
+    async def create(
+        self, name: str, size: int, copies: int | None, birth: Birth = AS_USUAL
+    ) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
-        await vdis.create(self._client, name, size, copies=copies)
+        await vdis.create(self._client, name, size, copies=copies, birth=birth)
 
     async def rename(self, old: str, new: str) -> None:
         """Rename. Raises VdiExistsError."""
-        await vdis.rename(self._client, old, new)
+        renamed = await vdis.rename(self._client, old, new)
+
+        def unmarked(record: VdiRecord) -> VdiRecord:
+            kept = {key: text for key, text in record.attributes.items() if key != TEMPORARY}
+            return replace(record, attributes=kept)
+
+        with suppress(SheepError):  # The mark has no effect under another name.
+            await self._catalog.vdis.update(renamed.id, unmarked)
+
+    async def delete_snapshot(self, found: ImageInfo, keep_s: float = TRASH_KEEP_S) -> None:
+        """Put a snapshot into the trash, unless it is protected or was renamed meanwhile."""
+        with suppress(SnapshotNotFoundError, SnapshotProtectedError):
+            await self._catalog.snapshots.delete(found.name, found.tag, keep_s, item=found.snapshot)
+            self._cluster.snapshot_deleted(found.snapshot)
 
     async def delete(self, name: str) -> None:
         """Delete a VDI and all its snapshots at once: nothing goes to the trash."""
         found = await self.find(name)
+        taken = await self.snapshots(found)
         with audit.unrecorded():
             await vdis.delete(self._client, found.vdi, keep_s=0, with_snapshots=True)
+        for each in taken:
+            self._cluster.snapshot_deleted(each.snapshot)
 
     @asynccontextmanager
     async def unlinked(self, name: str, volume: OpenVolume) -> AsyncIterator[None]:
@@ -321,7 +351,8 @@ class Access:
             yield volume
 
 
-def _found(info: VdiInfo | SnapshotInfo) -> ImageInfo:
+def image_info(info: VdiInfo | SnapshotInfo) -> ImageInfo:
+    """Describe a VDI or a snapshot as transfers do."""
     if isinstance(info, SnapshotInfo):
         which = info.vdi_name, info.tag, info.vdi_id, info.id
     else:
@@ -362,14 +393,24 @@ async def free_name(access: Access, name: str) -> None:
     retired = await catalog.records.get(catalog.keys.retired_name(name), RetiredRecord)
     if retired is None:
         return
-    folder, slash, last = name.rpartition("/")
-    stem = last.removesuffix(".raw").encode()[: MAX_NAME_BYTES - 40].decode(errors="ignore")
     for number in count(retired.vdi):
-        new = f"{folder}{slash}{stem}-deleted-{number}.raw"
+        new = with_suffix(name, f"deleted-{number}")
         with suppress(VdiExistsError):
             await catalog.names.rename_retired(name, new)
             note(f"the snapshots of the deleted {name} are now those of {new}")
             return
+
+
+def with_suffix(name: str, suffix: str) -> str:
+    """Return `vm1-SUFFIX.raw` for `vm1.raw`, shortened to leave room for 35 bytes of suffix."""
+    folder, slash, last = name.rpartition("/")
+    stem = last.removesuffix(".raw").encode()[: MAX_NAME_BYTES - 40].decode(errors="ignore")
+    return f"{folder}{slash}{stem}-{suffix}.raw"
+
+
+def as_temporary(name: str) -> Birth:
+    """Return the mark that keeps a new VDI out of backups and schedules until it is renamed."""
+    return Birth(attributes={TEMPORARY: name.rpartition("/")[2]})
 
 
 def incoming_name(name: str, token: str = "") -> str:

@@ -17,6 +17,7 @@ from sheepfs.api.transfer.access import (
     OpenImage,
     Readable,
     VolumeWriter,
+    as_temporary,
     check_new,
     chunks,
     incoming_name,
@@ -135,7 +136,7 @@ async def incoming(access: Access, name: str, size: int, copies: int | None) -> 
     check_vdi_size(size)
     temporary = incoming_name(name)
     try:
-        await access.create(temporary, size, copies)
+        await access.create(temporary, size, copies, as_temporary(temporary))
         yield temporary
         with trio.CancelScope(shield=True):
             await access.rename(temporary, name)

@@ -83,6 +83,11 @@ class PartialDisk:
         await self._writer.flush()
         return await digests.scan(self._access.flushed(self.volume))
 
+    async def tables(self, page: int) -> dict[int, bytes]:
+        """Return the checksums of a page's blocks, by object."""
+        await self._writer.flush()
+        return await digests.tables_of(self._access.flushed(self.volume), page)
+
     async def link(self) -> None:
         """Make all writes durable, and give it its temporary name back."""
         await self._writer.flush()

@@ -9,14 +9,14 @@ Source: docs/internals/backup-targets.md.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
 
 from sheepfs.api.transfer import partial_disks
-from sheepfs.api.transfer.access import Access, ImageInfo
+from sheepfs.api.transfer.access import Access, ImageInfo, as_temporary
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.partial_disks import PartialDisk
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
@@ -37,12 +37,14 @@ class NewState(NamedTuple):
         identity: of those contents (`Access.identity`).
         settings: None: the disk keeps its own.
         stays: no later update removes that snapshot.
+        marks: further internal attributes of that snapshot.
     """
 
     tag: str
     identity: str
     settings: DiskSettings | None
     stays: bool = False
+    marks: Mapping[str, str] = {}
 
 
 @asynccontextmanager
@@ -72,9 +74,9 @@ async def replacement(
 
     async def make() -> None:
         if base:
-            await access.clone(base, temporary)
+            await access.clone(base, temporary, as_temporary(temporary))
         else:
-            await access.create_relative(disk, temporary)
+            await access.create_relative(disk, temporary, as_temporary(temporary))
         await access.assign_writes(temporary, disk)
 
     try:
@@ -82,7 +84,7 @@ async def replacement(
             yield partial
             await partial.link()
         await access.apply(temporary, new.settings or await access.settings(disk))
-        marks = {_STAYS: "1"} if new.stays else {}
+        marks = {**new.marks, _STAYS: "1"} if new.stays else new.marks
         await access.snapshot_restored(temporary, new.tag, new.identity, marks)
         if check:
             await check(await access.find(temporary, new.tag))

@@ -152,7 +152,8 @@ AREA = Area(
             help="a disk's newest point, the one of a snapshot, or a point's id",
             completer=VDIS,
         ),
-        flag("--all", "every disk that the target has"),
+        flag("--all", "every disk that existed at the last backup run"),
+        flag("--include-deleted", "with --all, also the disks that were deleted", generation=2),
         Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
         Argument("--name", metavar="NAME", help="another name for the disk"),
         Argument("--copies", metavar="N", type=int, help="of a new disk (default: as it had)"),
@@ -184,7 +185,8 @@ AREA = Area(
           sheepctl backup prune offsite --keep-daily 7 --keep-weekly 4
           sheepctl backup prune offsite           keep all points; only free space
 
-        Each disk keeps its newest point. Backups may run meanwhile. This needs
+        Each disk keeps its newest point, but a deleted disk's scheduled points expire
+        after 30 days or more. Backups may run meanwhile. This needs
         credentials that can delete: give the location and --key-file to use others.
         In a bucket with Object Lock, it extends the locks of all that stays.
         """,
@@ -198,6 +200,13 @@ AREA = Area(
             type=duration_in("d"),
             default=0.0,
             help="all points that the target got in the last days, whatever their dates",
+        ),
+        Argument(
+            "--keep-deleted",
+            generation=2,
+            metavar="TIME",
+            type=duration_in("d"),
+            help="forget all points of a disk this long after its deletion",
         ),
         flag(
             "--require-lock",

@@ -7,21 +7,32 @@ from argparse import Namespace
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
+from functools import partial
 from typing import Any, TypeVar
 
 from sheepctl.commandline.backup import KEEP_RULES
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import last_points, points, pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups import (
+    catalogue,
+    last_points,
+    points,
+    pruning,
+    restoring,
+    sending,
+    targets,
+    verifying,
+)
 from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.names import is_incoming, mount_name
+from sheepfs.api.names import is_temporary, mount_name
 from sheepfs.api.records import SnapshotInfo
+from sheepfs.api.schedules import offsite
 from sheepfs.api.text import command, moment, printable
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
 from sheepfs.service import keep_freed_memory, share_one_heap
@@ -58,22 +69,32 @@ async def _each(
     arguments: Namespace,
     items: Mapping[str, _Item],
     work: Callable[[_Item], Awaitable[tuple[str, dict[str, Any]]]],
+    finish: Callable[[], Awaitable[None]] | None = None,
 ) -> int:
     """Do `work` for named items and print each outcome. One of several may fail by itself."""
     done, failed = [], []
+
+    def report(name: str, error: SheepError) -> None:
+        complain(f"{name}: {error}")
+        failed.append({"name": name, "code": error.code, "message": str(error)})
+
     for name, item in items.items():
         try:
             line, facts = await work(item)
         except SheepError as error:
             if len(items) == 1:
                 raise
-            complain(f"{name}: {error}")
-            failed.append({"name": name, "code": error.code, "message": str(error)})
+            report(name, error)
             gc.collect()  # Earlier errors hold their packs in cycles.
             continue
         done.append(facts)
         if not arguments.json:
             print(printable(line), flush=True)
+    try:
+        if finish:
+            await finish()
+    except SheepError as error:
+        report(offsite.target_step(arguments.target), error)
     if arguments.json:
         print_json({"done": done, "failed": failed})
     return 1 if failed or any(facts.get("damaged") for facts in done) else 0
@@ -107,12 +128,12 @@ async def backup_run(arguments: Namespace) -> int:
     _tune_malloc()
     async with open_client(arguments) as client, client.connected() as client:
         found = [await snapshots.resolve_either(client, text) for text in arguments.names] or [
-            disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)
+            disk for disk in await vdis.list_all(client) if not is_temporary(disk.name, disk.record)
         ]
         disks = [each.vdi_id if isinstance(each, SnapshotInfo) else each.id for each in found]
         opening = _opened(arguments, client)
         async with sending.opened_for(client, arguments.target, disks, opening) as repository:
-            inventory = Inventory(repository)
+            inventory, repository.shares_listing = Inventory(repository), True
 
             async def work(item: int) -> tuple[str, dict[str, Any]]:
                 done = await sending.run(
@@ -121,7 +142,8 @@ async def backup_run(arguments: Namespace) -> int:
                 more = {"is_new": done.is_new, "since": done.since, "data": done.data}
                 return str(done), _facts(done.point) | more
 
-            return await _each(arguments, {each.name: each.id for each in found}, work)
+            finish = partial(offsite.finish_run, client, repository)
+            return await _each(arguments, {each.name: each.id for each in found}, work, finish)
 
 
 async def backup_list(arguments: Namespace) -> int:
@@ -151,11 +173,15 @@ async def backup_restore(arguments: Namespace) -> int:
             client = await stack.enter_async_context(open_client(arguments))
             client = await stack.enter_async_context(client.connected())
         repository = await stack.enter_async_context(_opened(arguments, client))
-        known = await repository.points()
+        repository.shares_listing = True
         if arguments.at:
-            chosen = points.choose_at(known, arguments.names, arguments.at)
+            chosen = points.choose_at(await repository.points(), arguments.names, arguments.at)
+        elif arguments.all:
+            chosen = await catalogue.choose_all(
+                repository, getattr(arguments, "include_deleted", False)
+            )
         else:
-            chosen = points.choose(known, arguments.names, None)
+            chosen = points.choose(await repository.points(), arguments.names, None)
 
         async def work(point: Point) -> tuple[str, dict[str, Any]]:
             try:
@@ -245,6 +271,7 @@ async def backup_verify(arguments: Namespace) -> int:
 
 async def backup_prune(arguments: Namespace) -> int:
     keep = Keep(*(getattr(arguments, f"keep_{rule}") for rule in KEEP_RULES))
+    deleted_days = getattr(arguments, "keep_deleted", None)
     async with _opened(arguments) as repository:
         done = await pruning.prune(
             repository,
@@ -254,6 +281,7 @@ async def backup_prune(arguments: Namespace) -> int:
             abandoned_after_s=arguments.abandoned_after,
             dry_run=arguments.dry_run,
             within_s=arguments.keep_within * 86400,
+            deleted_s=None if deleted_days is None else deleted_days * 86400,
         )
     verb = "Would forget" if arguments.dry_run else "Forgot"
     lines = [f"{verb} {point.id} ({point}, {moment(point.created)})" for point in done.forgotten]

@@ -1,0 +1,363 @@
+"""The catalogue of a target: which disks exist, under which names, and with which points.
+
+Each run of a cluster stores one. A reader joins the newest catalogue of each cluster with one
+listing, and then needs only the newest manifest of each disk.
+
+Always holds, whatever a host with the key has added:
+- The listing decides which points exist. A catalogue's word on which disk a point belongs to is
+  checked against the name of the manifest, and every point that it leaves out is read.
+- A catalogue names or deletes a disk only if it knows the disk's newest point.
+- A run takes the names and deletions of its cluster's disks from etcd, so it undoes a forgery.
+- A disk that has vanished in a rollback of the cluster is not reported as deleted (I4).
+Source: docs/internals/backup-targets.md.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sheepfs.api import vdis
+from sheepfs.api.backups.index import backup_id
+from sheepfs.api.backups.points import Point, by_disk, oldest_first
+from sheepfs.api.backups.repository import BACKUPS, ID, IN_FLIGHT, Listing, Repository
+from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
+from sheepfs.api.client import Client
+from sheepfs.core.errors import MALFORMED, UsageError, VdiNotFoundError
+from sheepfs.core.names import check_vdi_name
+from sheepfs.core.records import FencingRecord
+from sheepfs.feedback import note
+from sheepfs.tasks import for_each
+from sheepfs.turns import Turn
+
+FORMAT = 1
+CATALOGUES = f"{BACKUPS}catalogue."
+TOMBSTONES = f"{BACKUPS}deleted."
+"""Followed by the id of a deleted disk's last point. The object's age dates the deletion."""
+_NAME = re.compile(rf"{re.escape(CATALOGUES)}([0-9a-f]{{16}})\.{ID}")
+_ROLLED_BACK = -1
+
+_DiskId = tuple[str, int, float]
+"""A point's `cluster`, `vdi` and `born`."""
+
+
+class Entry(NamedTuple):
+    """What a stored catalogue says of a disk."""
+
+    cluster: str
+    vdi: int
+    born: float
+    points: dict[str, int]
+    """The id of each point, with the id of its snapshot."""
+    name: str = ""
+    """Empty unless the disk exists in the cluster that wrote the catalogue."""
+    is_deleted: bool = False
+    era: int = 0
+    """The base of the cluster's tokens when the disk last existed; a restore of etcd changes it."""
+
+
+class Disk(NamedTuple):
+    """A disk of one cluster, as its points and the catalogues show it."""
+
+    point: Point
+    """Its newest point, with the name that the disk has now."""
+    deleted_by: frozenset[str]
+    """The clusters that report it deleted: its own, or one that had taken it over."""
+    last: str
+    """The highest id of its points. A late backup of an old snapshot is not its newest point."""
+
+
+@dataclass(frozen=True, slots=True)
+class Catalogue:
+    """All disks of a target. One that another cluster has taken over is only in `disks`."""
+
+    disks: Sequence[Disk]
+    current: dict[str, Point]
+    """The newest point of each disk that exists, by name. Of namesakes, the later one counts."""
+    displaced: Sequence[Point]
+    """The earlier namesakes."""
+    deleted: Sequence[Disk]
+
+    @classmethod
+    def of(cls, disks: Sequence[Disk]) -> Catalogue:
+        """Sort out disks, which are in the order of their newest points."""
+        last: list[Disk] = []
+        continued: set[str] = set()
+        for disk in reversed(disks):
+            if disk.point.disk not in continued:
+                last.append(disk)
+            continued.add(disk.point.took_over)
+        existing = [disk.point for disk in reversed(last) if not disk.deleted_by]
+        current = {point.name: point for point in existing}
+        displaced = [point for point in existing if current[point.name] is not point]
+        return cls(disks, current, displaced, [disk for disk in reversed(last) if disk.deleted_by])
+
+
+_OF_LISTING: WeakKeyDictionary[Listing, Catalogue] = WeakKeyDictionary()
+
+
+async def read(repository: Repository) -> Catalogue:
+    """Return the disks of a target. Damaged manifests and catalogues get a note."""
+    listing = await repository.recent_listing()
+    if listing not in _OF_LISTING:
+        index = await _Index.load(repository, listing)
+        _OF_LISTING[listing] = Catalogue.of(await index.disks())
+    return _OF_LISTING[listing]
+
+
+async def choose_all(repository: Repository, include_deleted: bool = False) -> list[Point]:
+    """Return the points that restore a whole site, and note each disk that is left out.
+
+    Raises:
+        VdiNotFoundError: there is none.
+    """
+    found = await read(repository)
+    chosen = dict(found.current)
+    for point in found.displaced:
+        taken = chosen[point.name]
+        if not taken.follows(point.identity):
+            whose = "an earlier" if point.cluster == taken.cluster else "another cluster's"
+            note(f"{whose} {point.name} is point {point.id}; taking {taken.id}")
+    for point, _, _ in reversed(found.deleted):
+        if point.name in chosen:
+            note(f"a deleted {point.name} is point {point.id}; taking {chosen[point.name].id}")
+        elif include_deleted:
+            chosen[point.name] = point
+        else:
+            note(f"{point.name} was deleted, and is left out: --include-deleted restores it")
+    heirs = {disk.point.took_over: disk.point for disk in found.disks}
+    for point, _, _ in found.disks:
+        heir = heirs.get(point.disk, point)
+        if heir.id > point.id and heir.name != point.name:
+            note(f"{point.name} (point {point.id}) became {heir.name} at another site")
+    if not chosen:
+        raise VdiNotFoundError("there is no backup" + " of an existing disk" * bool(found.deleted))
+    return list(chosen.values())
+
+
+async def publish(client: Client, repository: Repository, given_up: Collection[str] = ()) -> None:
+    """Store this cluster's catalogue. Only manifests that are new since the last one are read.
+
+    Args:
+        given_up: ids of other clusters' points whose disks were taken over, and then deleted here.
+    """
+    # The target first: a disk that has a point, and is missing in etcd afterwards, is gone.
+    index = await _Index.load(repository, await repository.listing())
+    cluster = client.session.config.cluster
+    own = await _own_entries(client, index)
+    content = {
+        "format": FORMAT,
+        "cluster": cluster,
+        "disks": [each._asdict() for each in (*own, *_other_entries(index, cluster, given_up))],
+    }
+    stored = _by_arrival(index.listing)
+    number = (_number(stored[-1]) + 1) % 10**8 if stored else 1
+    prefix = f"{CATALOGUES}{repository.key.fingerprint(cluster)}."
+    name = prefix + backup_id(number, secrets.token_bytes(4))
+    await repository.put_sealed(name, json.dumps(content).encode())
+    tombstones = {TOMBSTONES + max(each.points) for each in own if each.is_deleted}
+    revived = {TOMBSTONES + max(each.points) for each in own if not each.is_deleted}
+    listed = {each.name for each in index.listing.objects}
+    await for_each(lambda new: repository.put(new, b"\n"), tombstones - listed, IN_FLIGHT)
+    # The previous catalogue stays, for a reader that has just listed it.
+    old = {each.name for each in stored if each.name.startswith(prefix)} - index.sources.keys()
+    with suppress(DeniedError):  # Then a prune with other credentials deletes them.
+        await repository.delete(sorted(old | (revived & listed)))
+
+
+async def _own_entries(client: Client, index: _Index) -> list[Entry]:
+    catalog, entries = client.catalog, []
+    era = (await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()).base
+    counter = await catalog.store.get(catalog.keys.counter("vdi"))
+    existing = {record.id: (name, record.created) for name, record, _ in await catalog.vdis.all()}
+    for (cluster, vdi, born), points in index.points.items():
+        if cluster != client.session.config.cluster:
+            continue
+        before = index.of_owner.get((cluster, vdi, born)) or Entry(cluster, vdi, born, {})
+        entry = before._replace(points=points, name="")
+        if vdi in existing and born in (0, existing[vdi][1]):
+            entry = entry._replace(name=existing[vdi][0], is_deleted=False, era=era)
+        elif vdi in existing or counter is None or vdi > int(counter.value):
+            entry = entry._replace(era=_ROLLED_BACK)  # The id is given out a second time.
+        elif entry.era == era and not entry.is_deleted:
+            try:
+                await vdis.get(client, vdi)  # A listing leaves out records that it cannot read.
+            except VdiNotFoundError:
+                entry = entry._replace(is_deleted=True)
+        entries.append(entry)
+    return entries
+
+
+def _other_entries(index: _Index, cluster: str, given_up: Collection[str]) -> Iterator[Entry]:
+    """Yield other clusters' disks that were deleted here, or that their own catalogues lack."""
+    for disk, points in index.points.items():
+        last = max(points)
+        is_deleted = last in given_up or cluster in index.deleted_by.get(last, ())
+        if disk[0] != cluster and (is_deleted or disk not in index.of_owner):
+            yield Entry(*disk, points, is_deleted=is_deleted)
+
+
+async def outdated(repository: Repository, listing: Listing) -> list[Listed]:
+    """Return the catalogues and tombstones that no reader needs."""
+    index, found = _Index(repository, listing), []
+    try:
+        await index.read_catalogues()
+    except MissingError:
+        return []  # A run is just clearing up.
+    for stored in _by_cluster(listing):
+        used = next((n for n, each in enumerate(stored) if each.name in index.sources), 0)
+        found += stored[: max(used - 1, 0)]
+    for each in listing.objects:
+        backup = each.name.removeprefix(TOMBSTONES)
+        if backup != each.name and not (backup in listing.finished and backup in index.deleted_by):
+            found.append(each)
+    return found
+
+
+def _number(stored: Listed) -> int:
+    return int(stored.name.rpartition(".")[2].partition("-")[0])
+
+
+def _by_arrival(listing: Listing) -> list[Listed]:
+    """Order the catalogues by the target's clock, so that no chosen number stays ahead."""
+    found = (each for each in listing.objects if _NAME.fullmatch(each.name))
+    return sorted(found, key=lambda each: (each.modified, _number(each)))
+
+
+def _by_cluster(listing: Listing) -> list[list[Listed]]:
+    groups = defaultdict(list)
+    for each in _by_arrival(listing):
+        groups[each.name.rpartition(".")[0]].append(each)
+    return list(groups.values())
+
+
+class _Index:
+    """The stored catalogues, checked against a listing and completed from manifests.
+
+    Attributes:
+        sources: the names of the catalogues that were used, with their clusters and entries.
+        points: for each disk, its listed points with the ids of their snapshots.
+        of_owner: what each disk's own cluster has said of it.
+        deleted_by: by point, the clusters that report its disk deleted.
+    """
+
+    def __init__(self, repository: Repository, listing: Listing) -> None:
+        self.listing = listing
+        self.sources: dict[str, tuple[str, list[Entry]]] = {}
+        self.points: dict[_DiskId, dict[str, int]] = defaultdict(dict)
+        self.of_owner: dict[_DiskId, Entry] = {}
+        self.deleted_by: dict[str, set[str]] = {}
+        self._repository = repository
+        self._names: dict[tuple[str, str], str] = {}
+        self._manifests: dict[str, Point] = {}
+
+    @classmethod
+    async def load(cls, repository: Repository, listing: Listing) -> _Index:
+        """Read the catalogues, and the manifests that they do not account for."""
+        index = cls(repository, listing)
+        try:
+            await index.read_catalogues()
+        except MissingError:
+            # Later runs have replaced it. Without it, deleted disks would seem to exist.
+            index = cls(repository, await repository.listing())
+            await index.read_catalogues()
+        await index._assign_points()
+        return index
+
+    async def read_catalogues(self) -> None:
+        """Take each cluster's newest readable catalogue. Raises MissingError."""
+        for stored in _by_cluster(self.listing):
+            for each in reversed(stored):
+                if content := await self._decoded(each.name):
+                    self.sources[each.name] = content
+                    break
+        for each in _by_arrival(self.listing):
+            cluster, entries = self.sources.get(each.name, ("", []))
+            for entry in entries:
+                self._apply(cluster, entry)
+
+    async def _decoded(self, name: str) -> tuple[str, list[Entry]] | None:
+        if name in self._repository.archived:
+            return None
+        try:
+            raw = json.loads(await self._repository.unsealed(name))
+            if raw["format"] != FORMAT:
+                raise ValueError("it is of another format")
+            if self._repository.key.fingerprint(raw["cluster"]) != name.split(".")[1]:
+                raise ValueError("it is of another cluster")
+            return raw["cluster"], [*map(_entry, raw["disks"])]
+        except MissingError:
+            raise
+        except (DamagedError, UsageError, *MALFORMED) as error:
+            note(f"{name} of {self._repository.name} is left out: {error}")
+            return None
+
+    def _apply(self, cluster: str, entry: Entry) -> None:
+        """Take what a cluster says of a disk, on top of what earlier catalogues said."""
+        if is_owner := entry.cluster == cluster:
+            self.of_owner[entry.cluster, entry.vdi, entry.born] = entry
+        for backup in entry.points:
+            if entry.is_deleted:
+                self.deleted_by.setdefault(backup, set()).add(cluster)
+            elif is_owner:
+                self.deleted_by.pop(backup, None)
+                self._names[cluster, backup] = entry.name
+
+    async def _assign_points(self) -> None:
+        left, turn = dict(self.listing.finished), Turn()
+        for entry in (entry for _, entries in self.sources.values() for entry in entries):
+            await turn.give_way()
+            for backup, snapshot in entry.points.items():
+                identity = f"{entry.cluster}/{entry.vdi}/{snapshot}"
+                if left.get(backup) == self._repository.manifest_name(backup, identity):
+                    self.points[entry.cluster, entry.vdi, entry.born][backup] = snapshot
+                    del left[backup]
+        await self._read(left)
+        for point in self._manifests.values():
+            self.points[point.cluster, point.vdi, point.born][point.id] = point.snapshot
+
+    async def _read(self, backups: Collection[str]) -> None:
+        unread = [backup for backup in backups if backup not in self._manifests]
+        points, damaged = await self._repository.read_points(self.listing, unread)
+        self._manifests |= {point.id: point for point in points}
+        for backup, error in sorted(damaged.items()):
+            note(f"point {backup} of {self._repository.name} is left out: {error}")
+
+    async def disks(self) -> list[Disk]:
+        """Read the newest manifest of each disk; return the disks in the order of those."""
+        await self._read([max(points) for points in self.points.values()])
+        for points in self.points.values():
+            last = max(points)
+            # The last backup is damaged, or may be one of an older snapshot.
+            if last not in self._manifests or points[last] < max(points.values()):
+                await self._read(points.keys() - {last})
+        ordered = oldest_first(self._manifests.values())
+        newest = {group[-1].id: max(each.id for each in group) for group in by_disk(ordered)}
+        return [
+            Disk(
+                replace(point, name=self._names.get((point.cluster, point.id)) or point.name),
+                frozenset(self.deleted_by.get(point.id, ())),
+                newest[point.id],
+            )
+            for point in ordered
+            if point.id in newest
+        ]
+
+
+def _entry(raw: dict[str, Any]) -> Entry:
+    """Check what JSON gave, and skip a newer version's fields. Raises MALFORMED, UsageError."""
+    entry = Entry(*(raw[name] for name in Entry._fields))
+    kinds = str, int, int | float, dict, str, bool, int
+    numbers = all(type(snapshot) is int for snapshot in entry.points.values())
+    if not (numbers and all(map(isinstance, entry, kinds)) and entry.cluster.isprintable()):
+        raise ValueError("an entry is not valid")
+    if entry.name:
+        check_vdi_name(entry.name)
+    return entry

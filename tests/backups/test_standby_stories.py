@@ -1,0 +1,125 @@
+"""A standby on simulated daemons: when its target hangs, and after many updates."""
+
+import time
+from collections import Counter
+
+import pytest
+import trio
+from api.scheduling import add
+
+from backups.in_memory import BLOCK, Blocks, back_up
+from backups.two_sites import target_in_memory
+from e2e.soak import always_or_at_full_length, in_soak, slow
+from sheepfs.api.backups.pruning import prune
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.client import Client
+from sheepfs.api.schedules import leases, manage, offsite, running, status
+from sheepfs.cluster.connecting import join
+from sim import meters
+from sim.ageing import LIMITS
+from sim.machine import HOST
+from sim.network import SimClock
+from sim.stories import tell
+from sim.world import CLUSTER, World, determined
+from storaged import fence_compaction
+from storaged.space import ledger
+
+pytestmark = slow
+
+
+async def send(target, number, base=None):
+    """Back up a disk of one block, which holds a number."""
+    image = Blocks(BLOCK, {0: (b"%d" % number).ljust(BLOCK)})
+    return await back_up(
+        target.open(), image, base, versions={"c/2": number}, tag=f"t{number}", copies=1
+    )
+
+
+@pytest.mark.parametrize("lost", ["before promote", "during promote", "before remove"])
+def test_a_lost_target_holds_up_neither_promotion_nor_removal(lost):
+    async def hung_run(client):
+        with pytest.raises(leases.LeaseLostError):
+            await running.run_now(client, "s")
+
+    async def story(world, cluster):
+        client = Client.over(cluster)
+        await add(client, every_s=300 * 86400, standby="nas")
+        base = await send(target, 1)
+        assert not (await running.run_now(client, "s")).errors
+        await send(target, 2, base)
+        target.hangs, target.lost_at = True, "/pack-"
+        async with trio.open_nursery() as nursery:
+            if lost != "during promote":
+                nursery.start_soon(hung_run, client)
+                await trio.sleep(5)
+            with trio.fail_after(offsite.LIST_S + 5):
+                if lost == "before remove":
+                    await manage.remove(client, "s")
+                    assert not await status.list_all(client)
+                else:
+                    done = await manage.promote(client, "s")
+                    assert (done.disks, done.errors) == ({"vm.raw": "t1"}, {})
+                    assert "no answer" in done.target_error
+        assert [name for name, _, _ in await client.catalog.vdis.all_alive()] == ["vm.raw"]
+        assert not await client.catalog.vdis.locks()
+
+    with target_in_memory() as target:
+        tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
+@pytest.mark.parametrize("updates", always_or_at_full_length([300], [10_000]))
+def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
+    world, requests, seen = World(0, nodes=1, harsh=False), Counter(), []
+    world.pg_count, world.scrub_every_s = 1, 0.0
+    # What grows up to a limit gets one that it reaches within the first 100 updates.
+    world.knobs = LIMITS | {(fence_compaction, "SLACK"): 8, (fence_compaction, "LOOK_EVERY_S"): 2}
+    world.knobs[ledger, "ROUTINE_S"] = 30
+    world.sizes = world.sizes._replace(cache=32)
+    meters.count_requests(monkeypatch.setattr, requests)
+
+    async def age(client):
+        base = None
+        await add(client, every_s=300 * 86400, standby="nas")
+        for number in range(1, updates + 1):
+            if number % 20 == 1:
+                requests.clear()
+                target.read.clear()
+                world.nodes[0].disk.calls.clear()
+                began = time.process_time()
+            base = await send(target, number, base)
+            assert not (await running.run_now(client, "s")).errors
+            if number % 20 == 0:
+                await prune(target.open(), Keep(last=1))
+                await client.catalog.trash.purge_all()  # In place of waiting for an hour.
+            if number in (100, updates):
+                print(f"{number}: {(time.process_time() - began) * 50:.0f} ms for each update")
+                cost = requests + Counter({"reads of the target": len(target.read)})
+                await trio.sleep(70)
+                seen.append(cost + holdings())
+
+    def holdings():
+        rings = (world.keys.events, world.keys.curves)
+        world.etcd.history.clear()
+        found = meters.items_in_memory()
+        found["keys"] = sum(not key.startswith(rings) for key in world.etcd.keys)
+        return found
+
+    async def main():
+        async with world.running():
+            await world.wait_nodes()
+            HOST.set(host := world.network.host("standby"))
+            async with join(world.etcd_client(host), CLUSTER, "standby", network=host) as cluster:
+                await age(Client.over(cluster))
+                await cluster.close()
+
+    with target_in_memory() as target, determined(world, 0):
+        trio.run(main, clock=SimClock(world.network))
+    early, late = seen
+    print(
+        {n: (early[n], late[n]) for n in late if "." not in n or "Fence" in n},
+        early.total(),
+        late.total(),
+    )
+    grown = {n: (early[n], late[n]) for n in late if late[n] > 1.2 * early[n] + 32}
+    assert not grown, str(grown)
