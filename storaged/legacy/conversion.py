@@ -241,20 +241,8 @@ class _Converter:
         # An interrupted run may have left records of these files, and 64228979 their notes.
         own = {kind + file.name for file in family if file.name for kind in (0, NOTED)}
         self._store.delete(sorted(records & own))
-
-        bases = set()
-        for file in family if len(family) > 1 else ():
-            meta = self._old.meta(file)
-            bases |= meta.bases if meta.sources else {each.layer for each in family}
-            yield self._end_step()
-        for file in family:
-            if file.layer in bases and not file.is_quarantined:
-                if file.layer not in staged:
-                    meta, blocks = self._old.meta(file), self._read_blocks(file)
-                    self._store.apply([staged_record(STAGED + file.oid, meta, blocks)])
-                    staged.add(file.layer)
-                self._to_punch.add(file)
-                yield self._end_step()
+        if len(family) > 1:
+            yield from self._stage_bases(family, staged)
         for previous, file in zip([None, *family], family, strict=False):
             if file.name:
                 self._convert_file(file, file.name, previous, staged)
@@ -263,6 +251,24 @@ class _Converter:
             yield self._end_step()
         self._to_unstage += [STAGED + sibling(oid, layer) for layer in sorted(staged)]
         self._staged_table.cache_clear()
+
+    def _stage_bases(self, family: list[OldFile], staged: set[int]) -> Iterator[Progress]:
+        """Stage the files that others inherit from, and add their layers to `staged`."""
+        bases: set[int] = set()
+        for file in family:
+            meta = self._old.meta(file)
+            # A file whose sources are lost may inherit from any relative.
+            bases |= meta.bases if meta.sources else {each.layer for each in family}
+            yield self._end_step()
+        for file in family:
+            if file.is_quarantined or file.layer not in bases:
+                continue
+            if file.layer not in staged:
+                meta, blocks = self._old.meta(file), self._read_blocks(file)
+                self._store.apply([staged_record(STAGED + file.oid, meta, blocks)])
+                staged.add(file.layer)
+            self._to_punch.add(file)
+            yield self._end_step()
 
     def _convert_file(
         self, file: OldFile, name: int, previous: OldFile | None, staged: set[int]

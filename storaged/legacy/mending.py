@@ -7,7 +7,7 @@ and resyncs the copies whose version or lineage differs. These rules make that e
 Always holds:
 - Only a dirty file gets new checksums. Elsewhere, a block that fails its checksum is damaged (I11).
 - A dirty file's lineage is a hash of its content, so unequal copies never look equal (I2).
-- A copy with new checksums gets a lower version, so it loses to a peer's copy that needed none.
+- A dirty file that is not intact gets a lower version, so it loses to a peer's intact copy.
   That loses no flush, because every member has every flushed write (I1).
 - A block that nothing vouches for is damaged, never zeros (I3).
 """

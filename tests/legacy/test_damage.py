@@ -30,12 +30,16 @@ def disk(monkeypatch):
     return disk
 
 
-def converted(disk):
-    """Convert, with a restart after the base's file is punched."""
+def convert_until_punched(disk):
     disk.kill()
     for _ in (steps := converting(disk)):
         if not disk.exists(PATH) or 0 not in disk.blocks_of(PATH):
             steps.close()
+
+
+def converted(disk):
+    """Convert, with a restart after the base's file is punched."""
+    convert_until_punched(disk)
     return Converted(disk)
 
 
@@ -212,3 +216,13 @@ def test_any_mix_of_the_sectors_of_an_overlay_that_became_plain_keeps_its_data(d
     for at in (META_OFFSET + 512 * n for n in range(4) if not new >> n & 1):
         disk.pwrite(disk.open(HEIR_PATH), before[at : at + 512], at)
     assert converted(disk).content(HEIR) == HEIRS
+
+
+@pytest.mark.parametrize("path", ["log", "segments/0"])
+def test_a_file_of_the_store_that_is_lost_halfway_is_a_loss_and_not_zeros(disk, path):
+    open_store(disk).mark([BASE])
+    convert_until_punched(disk)
+    disk.unlink(path)
+    rig = Converted(disk)
+    assert rig.superblock.lost
+    assert rig.content(HEIR) == dict.fromkeys(DATA, CorruptError) | {1: NEW}

@@ -11,7 +11,8 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, object_path, pool_of
 from sim.directories import put_file
 from sim.lost_logs import BLOCK, content_after_start, told
-from sim.outages import LATER, NEW, OLD, ZEROS, end, health, oldest
+from sim.outages import LATER, NEW, OLD, ZEROS, end, health, oldest, start
+from storaged import daemon
 from storaged.store import superblock
 from storaged.store.disk import read_file, replace_file
 
@@ -65,6 +66,24 @@ def test_replicas_agree_after_a_power_cut_among_unflushed_writes(seed):
     told(story, 3 - seed % 3)
 
 
+def test_dirty_copies_of_one_version_end_up_equal_without_being_used():
+    async def story(world, cluster):
+        await end(world.nodes)
+        oid = oldest(world.nodes[0])
+        for node, data in zip(world.nodes, (NEW, LATER), strict=True):
+            downgrade(node).mark([oid])
+            node.disk.kill()
+            node.disk.replace_block(object_path(oid, 2, 0), 0, data)
+        await start(world.nodes)
+        await world.wait_whole()
+        with Drive(world.nodes[0].disk).view() as view:
+            (winner,) = view.blocks(oid, [0])
+        assert winner in (NEW, LATER)
+        await assert_all_have(world, oid, [winner])
+
+    told(story, 2)
+
+
 @pytest.mark.parametrize("hit", always_or_in_soak([0], [1]))
 @pytest.mark.parametrize("is_dirty", [False, True])
 @pytest.mark.parametrize("harm", ["rot", "emptied"])
@@ -82,3 +101,27 @@ def test_a_good_copy_wins_over_a_damaged_file(harm, is_dirty, hit):
             await assert_all_have(world, oid, FLUSHED)
 
     told(story, 2)
+
+
+def test_a_daemon_reports_its_progress_and_a_stop_ends_it_between_two_files(monkeypatch):
+    reports, convert = [], daemon.Daemon._convert
+
+    async def convert_until_stopped(self, disk):
+        def notify(report):
+            reports.append(report)
+            if "converting object files: 1 of 2" in report:
+                self.stop()
+
+        monkeypatch.setattr(daemon, "notify", notify)
+        await convert(self, disk)
+
+    async def story(world, cluster):
+        await end(world.nodes)
+        downgrade(world.nodes[0]).close()
+        assert await content_after_start(world, cluster) == FLUSHED
+        assert "STATUS=converting object files: 1 of 1 files" in reports[-1], "the second start"
+        assert all("EXTEND_TIMEOUT_USEC" in report for report in reports)
+
+    monkeypatch.setattr("storaged.legacy.room.BATCH_FILES", 1)
+    monkeypatch.setattr(daemon.Daemon, "_convert", convert_until_stopped)
+    told(story, 1)
