@@ -47,8 +47,9 @@ class Growth(NamedTuple):
 
 def fixed_bytes(sizes: Sizes) -> int:
     """Return the room for an empty store's log and pools, and for a batch that is stored twice."""
-    batch = BATCH_BYTES + OBJECT_SIZE + BATCH_FILES * _LARGEST_RECORD_BYTES
-    return (sizes.log + sizes.pool) * BLOCK_SIZE + sizes.pool * _PAGE_BYTES + batch
+    data = max(sizes.pool * BLOCK_SIZE, BATCH_BYTES + OBJECT_SIZE)  # A batch uses the pool.
+    pages = sizes.pool * _PAGE_BYTES + BATCH_FILES * _LARGEST_RECORD_BYTES
+    return sizes.log * BLOCK_SIZE + data + pages
 
 
 def worst_growth(family: list[OldFile]) -> Growth:
