@@ -2,7 +2,8 @@
 
 Start: learn the cluster from etcd, open the data directory (converting it if it has an old format),
 listen, announce, follow the map.
-Clean stop: withdraw (the leader votes this node out, so nobody waits for it), flush, close.
+Clean stop: withdraw (the leader votes this node out, so nobody waits for it), flush, close,
+and record the log position.
 A disk error ends the daemon at once and uncleanly: its peers have the data (I5).
 A full disk never does (I14). If it fails a sync, the node starts anew, as after a crash.
 """
@@ -45,6 +46,7 @@ from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored, seen_by
 from storaged.membership.etcd_witness import saved_memory
+from storaged.membership.log_positions import LogPositions
 from storaged.membership.membership import (
     ALIVE_TTL_S,
     REMOVED,
@@ -72,6 +74,7 @@ from storaged.wiring import Services
 log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 2.0
+RECORD_S = 1.0
 LONGEST_RESTART_S = 30.0
 START_RETRY_S = 1.0
 CAPACITY_EVERY_S = 60.0
@@ -161,14 +164,18 @@ class Daemon:
     def _was_short(self) -> bool:
         return self._objects is not None and self._objects.health.was_short
 
-    async def _open(self, config: ClusterConfig, is_new: bool) -> SegmentObjects | None:
+    async def _open(
+        self, config: ClusterConfig, recorded: int, is_new: bool
+    ) -> SegmentObjects | None:
         """Open the data directory, and wait for room if that needs some; None if stopped."""
         path, disk = self._options.data_dir, self._machine.disk
         complaint = Complaint()
         while not self._is_stopping:
             try:
                 with suppress(OldFormatError):
-                    return open_store(path, config.cluster, config.pg_count, disk=disk)
+                    return open_store(
+                        path, config.cluster, config.pg_count, disk=disk, recorded=recorded
+                    )
                 await self._convert(disk or FileDisk(path))
             except NoSpaceError as error:
                 if is_new:
@@ -207,13 +214,16 @@ class Daemon:
         store = self._machine.etcd(options.etcd)
         store.trust(keys.fencing)
         try:
-            known = Directory.cluster_of(options.data_dir, self._machine.disk)
+            found = Directory.superblock_of(options.data_dir, self._machine.disk)
+            known = found.cluster if found else ""
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
                 await refuse_unmounted(store, keys, options.data_dir)
             # Before the directory is opened, because older versions cannot use a converted one.
             await refuse_older_daemons(store, keys, patience_s=4 * ALIVE_TTL_S)
-            objects = self._objects = await self._open(config, is_new=not known)
+            positions = LogPositions(store, keys)
+            recorded = await positions.recorded(found.node) if found and found.node else 0
+            objects = self._objects = await self._open(config, recorded, is_new=not known)
             if objects is None:
                 return
             try:
@@ -233,6 +243,10 @@ class Daemon:
             finally:
                 objects.close(clean=self._disk_error is None)
             if self._disk_error is None:
+                if self._twin is None:
+                    # etcd may be stopping too. The leader's last poll has to do then.
+                    with trio.move_on_after(RECORD_S), suppress(SheepError):
+                        await positions.record_own(node, objects.directory.log_position)
                 log.info("stopped: all that this node acknowledged is on its disk")
         finally:
             with trio.CancelScope(shield=True):
@@ -286,6 +300,7 @@ class Daemon:
         announcer = Announcer(
             *(store, keys, config.cluster, node, address, zone, weight),
             ended=objects.directory.ended,
+            is_behind=objects.directory.is_behind,
             device_class=self._device_class(),
         )
         announcer.claim = lambda: self._claim(alone(announcer.incarnation))
@@ -298,7 +313,6 @@ class Daemon:
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
-            parts.replica.local.engine.start(nursery)
             nursery.start_soon(parts.epochs.run)
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)
@@ -355,8 +369,6 @@ class Daemon:
         with trio.move_on_after(STOP_GRACE_S):
             while parts.is_serving() and len(parts.replica.gate.map.nodes) > 1:
                 await parts.replica.local.map_changed.wait()
-        with suppress(SheepError):  # A failed disk shows when the directory is closed.
-            await parts.notes.save()
 
     def _fail(self, error: SheepError) -> None:
         if self._disk_error is not None:

@@ -15,7 +15,7 @@ from math import inf
 
 import trio
 
-from sheepfs.api.analysis.node_groups import groups_of, waits
+from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.api.client import with_session
 from sheepfs.api.cold_pools import MAP_PATIENCE_S, POLL_S, get_status, pool_named, pool_records
 from sheepfs.api.cold_survey import ask_running
@@ -155,8 +155,8 @@ async def _remains(session: Session, pool: ColdPoolRecord) -> tuple[int, int]:
     if pool.id not in found.cold or found.cold[pool.id].closed != pool.closed:
         raise UnreachableError("no leader acts; see sheepctl cluster status")
     # Otherwise nodes that are down do not matter: they will take their objects from the others.
-    if any(waits(found, group) for _, _, group in groups_of(found)):
-        raise UnreachableError("some groups have no node that is up; see sheepctl cluster status")
+    if waiting_groups(found):
+        raise UnreachableError("some groups wait for nodes; see sheepctl cluster status")
     answers = await ask_running(
         session, found, lambda _, link: remains_of(link, pool.id, found.epoch)
     )

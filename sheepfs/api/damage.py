@@ -103,7 +103,7 @@ async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
 
 @with_cluster
 async def accept_outdated(cluster: Cluster) -> None:
-    """Have the nodes that can be reached serve their outdated objects. Raises SheepError."""
+    """Accept the data of the nodes that are behind, where groups wait for it. Raises SheepError."""
 
     async def tell(node: int) -> None:
         if (link := cluster.router.link(node)) is not None:

@@ -38,8 +38,6 @@ from sheepfs.metadata.attach import Attachment, attach, let_go_unused
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import held_by
 from sheepfs.metadata.history import WentBackError
-from sheepfs.metadata.roots import RootMap, Roots
-from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock, unlock_silent
@@ -84,7 +82,6 @@ class Attachments:
     ) -> None:
         self._catalog = catalog
         self._router = router
-        self._stale = StaleMaps(router, catalog.outages)
         self._owner = owner
         self._nursery = nursery
         self._volumes = volumes
@@ -376,10 +373,6 @@ class Attachments:
         await attachment.save(
             lambda r: dataclasses.replace(r, layer=r.next or r.layer, next=0), more
         )
-
-    async def check_map(self, name: str, record: VdiRecord) -> None:
-        """Raise StaleMapError if a node may have a newer map; SheepError if that is unknown."""
-        await self._stale.check(Roots(record.family, 0, [RootMap(record.map, record.maps, name)]))
 
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Ask the leader to reclaim a family's unused objects. Raises SheepError."""

@@ -124,7 +124,7 @@ class RecoveringError(RetryableError):
 
 
 class InDoubtError(RetryableError):
-    """The requested copy is suspect, and is waiting to be compared with the others."""
+    """A daemon of release 64228979 is comparing the requested copy with the others."""
 
     status = Status.IN_DOUBT
 

@@ -39,7 +39,7 @@ class Keys:
         self.requests = self.root + "requests/"
         self.building = self.root + "building/"
         self.reclaim = self.root + "reclaim/"
-        self.outages = self.root + "outages/"
+        self.positions = self.root + "positions/"
         self.counters = self.root + "counters/"
         self.reserved = self.root + "reserved/"
         self.settings = self.root + "settings/"

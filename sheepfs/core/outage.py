@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
 
+from sheepfs.core.clustermap import ClusterMap, NodeState
+
 
 def may_resume(
     last: AbstractSet[int], back: AbstractSet[int], behind: AbstractSet[int], *, has_waited: bool
@@ -25,3 +27,22 @@ def may_resume(
     """
     current = (last & back) - behind
     return bool(current) and (last <= back or (has_waited and 2 * len(current) >= len(last)))
+
+
+def last_members(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
+    """Return the nodes that had every flushed write of a group when they last ran."""
+    return {*cluster_map.pools[pool][pg].sync, *cluster_map.mark(pool, pg).standby}
+
+
+def awaited(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
+    """Return the last members, down or behind, for lack of which a group cannot serve.
+
+    It is empty if the group serves, or if a running member only waits for the peer wait to end.
+    """
+    sync, mark = cluster_map.pools[pool][pg].sync, cluster_map.mark(pool, pg)
+    last = last_members(cluster_map, pool, pg)
+    back = {node for node in last if cluster_map.nodes[node].state is not NodeState.DOWN}
+    # A second `sync` member shows that the group has resumed: nobody can join it before.
+    may_be_peering = mark.is_resumed and len(sync) == 1
+    is_short = may_be_peering and not may_resume(last, back, set(mark.behind), has_waited=True)
+    return (last - back).union(mark.behind) if is_short or back.isdisjoint(sync) else set()

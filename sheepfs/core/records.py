@@ -58,6 +58,8 @@ class AliveRecord(Record):
     """Empty, from an older version, counts as `ssd`."""
     features: str = field(default="", metadata=LATER)
     """The daemon's protocol level, as sheepfs.core.features spells it."""
+    is_behind: bool = field(default=False, metadata=LATER)
+    """Its data directory has less than it acknowledged (sheepfs.core.outage)."""
 
 
 MAX_WEIGHT = 1e9

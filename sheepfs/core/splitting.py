@@ -84,13 +84,6 @@ def regrouped(groups: Iterable[Group], old: ClusterMap, new: ClusterMap) -> set[
     return {child for group in groups for child in children(new, group, len(old.pools[group[0]]))}
 
 
-def as_if_split(old: ClusterMap, new: ClusterMap) -> ClusterMap:
-    """Return `old` with the groups of `new`, each as its parent was: for comparing the two."""
-    pools = {n: of * max(1, len(new.pools.get(n, ())) // len(of)) for n, of in old.pools.items()}
-    marks = {c: mark for group, mark in old.unwritten.items() for c in regrouped([group], old, new)}
-    return replace(old, pools=pools, unwritten=marks)
-
-
 def descendants(cluster_map: ClusterMap, group: Group) -> list[Group]:
     """Return all groups that may have objects which ever were in a group, that one first."""
     first = first_count(cluster_map, group[0]) or 1

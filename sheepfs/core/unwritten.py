@@ -10,18 +10,24 @@ class Unwritten(NamedTuple):
     """A group's mark. No member accepts a write while the map has it.
 
     Attributes:
-        is_resumed: all members have restarted, so the copies that it serves may still be overruled.
-            Otherwise it merely has too few members for writes.
+        is_resumed: all members have restarted. Otherwise it merely has too few members for writes.
         standby: former `sync` members that have every flushed write, and may take the group over.
         unflushed: those that have every write only if they stopped cleanly: a flush needs no
             minimum of members, so one may have succeeded without them.
         taken_over: the last epoch in which a standby took the group over; 0: never.
+        behind: the `sync` members and standbys that are behind (sheepfs.core.outage).
     """
 
     is_resumed: bool = False
     standby: tuple[int, ...] = ()
     unflushed: tuple[int, ...] = ()
     taken_over: int = 0
+    behind: tuple[int, ...] = ()
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the group may be read. After an outage, a standby may have other copies."""
+        return not (self.is_resumed and self.standby)
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -36,14 +42,16 @@ Marks = Mapping[tuple[int, int], Unwritten]
 
 def encode_marks(marks: Marks) -> list[Any]:
     """Return their JSON."""
-    return [(*group, *mark) for group, mark in marks.items()]
+    return [(*group, *(mark if mark.behind else mark[:-1])) for group, mark in marks.items()]
 
 
 def parse_marks(rows: Any) -> Marks:
     """Read their JSON. Raises one of MALFORMED."""
-    return {
-        (int(pool), int(pg)): Unwritten(
-            bool(is_resumed), tuple(map(int, standby)), tuple(map(int, unflushed)), int(taken_over)
-        )
-        for pool, pg, is_resumed, standby, unflushed, taken_over, *_ in rows
-    }
+    return {(int(pool), int(pg)): _parse_mark(*rest) for pool, pg, *rest in rows}
+
+
+def _parse_mark(
+    is_resumed: Any, standby: Any, unflushed: Any, taken_over: Any, behind: Any = (), *_: Any
+) -> Unwritten:
+    standby, unflushed, behind = (tuple(map(int, ids)) for ids in (standby, unflushed, behind))
+    return Unwritten(bool(is_resumed), standby, unflushed, int(taken_over), behind)

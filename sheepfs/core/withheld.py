@@ -1,22 +1,16 @@
-"""Withheld blocks: those of a last copy that may lack flushed writes.
+"""The tags with which releases up to 64228979 *withheld* blocks that might lack flushed writes.
 
-Only their table entries change: the upper half becomes a tag. So every reader takes them for bad
-blocks, an heir inherits that, and a write ends it, while the data stays in place.
+The upper half of such a block's checksum is a tag, and its data is in place. Nothing tags blocks
+any more. The daemon takes them for damaged until an operator accepts them, and rescue reads them.
 
 Always holds: a real checksum may have the tag too, so only the data shows that a block is withheld.
 """
 
 from __future__ import annotations
 
-from sheepfs.core.errors import CorruptError
-
 TAG = b"OLD!"
 WITHHELD_HOLE = int.from_bytes(bytes(4) + TAG, "little")
 _LOWER = (1 << 32) - 1
-
-
-class WithheldError(CorruptError):
-    """Blocks are outdated, and no operator has accepted them."""
 
 
 def withheld_sum(checksum: int) -> int:
@@ -27,11 +21,6 @@ def withheld_sum(checksum: int) -> int:
 def is_tagged(entry: int) -> bool:
     """Return whether a table entry may withhold its block."""
     return entry & ~_LOWER == WITHHELD_HOLE
-
-
-def seems_withheld(table: bytes) -> bool:
-    """Return whether a table has more tags than chance explains."""
-    return table.count(TAG) > 1
 
 
 def withholds(entry: int, found: int) -> bool:

@@ -13,7 +13,6 @@ from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.layer_records import LayerRecords
-from sheepfs.metadata.outage_records import OutageRecords
 from sheepfs.metadata.reclaim_requests import ReclaimRequests
 from sheepfs.metadata.roots import RootReader
 from sheepfs.metadata.snapshot_records import SnapshotRecords
@@ -68,7 +67,6 @@ class Catalog:
         self.vdis = VdiRecords(self.records, self.names, self.claims, self.layers, self.trash)
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
         self.roots = RootReader(store, keys)
-        self.outages = OutageRecords(self.records)
         self.reclaim = ReclaimRequests(self.records)
 
     async def config(self) -> ClusterConfig:

@@ -213,17 +213,6 @@ class LayerRecords:
 
         return await self._records.commit(decide)
 
-    async def remember(self, layer: int, family: int) -> bool:
-        """Give a forgotten layer a record again. False: it has one."""
-
-        async def decide(draft: Draft) -> bool:
-            if await draft.read(key := self._keys.layer(layer)) is not None:
-                return False
-            draft.put(key, LayerRecord(0, family))
-            return True
-
-        return await self._records.commit(decide)
-
     async def all(self) -> set[int]:
         """Return the layers that have a record. Raises ProtocolError."""
         try:

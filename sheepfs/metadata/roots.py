@@ -67,10 +67,6 @@ class Roots:
     """All layers that still have a record."""
     held: set[int] = field(default_factory=set)
     """Open layers, and maps, of VDIs that are attached: what is stored there changes."""
-    unsettled: set[int] = field(default_factory=set)
-    """Open layers of VDIs that are not clean: a holder may be about to name any object there."""
-    detached: dict[int, tuple[int, RootMap]] = field(default_factory=dict)
-    """The only open layer of each clean VDI without a holder -> its generation and its map."""
 
     @property
     def frozen(self) -> set[int]:
@@ -257,12 +253,8 @@ async def gather(index: RootIndex, family: int, turn: Turn) -> Roots:
             (roots.layers if entry.kind is Kind.LAYER else roots.building).add(entry.layer)
         if vdi := entry.vdi:
             roots.open |= entry.open
-            if not vdi.clean:
-                roots.unsettled |= entry.open
             if index.is_locked(vdi.id):
                 roots.held |= {vdi.layer, vdi.next, vdi.map} - {0}
-            elif vdi.clean and not vdi.next:
-                roots.detached[vdi.layer] = vdi.generation, maps[key]
         await turn.give_way()
     roots.maps = [maps[key] for key in sorted(maps)]
     return roots

@@ -16,7 +16,7 @@ from sheepfs.net.link import Link
 
 TIMEOUT_S = 10.0
 ACCEPT_TIMEOUT_S = 3600.0
-"""The node reads all outdated objects first."""
+"""A node with blocks that an earlier release has tagged searches all its objects first."""
 ALL_BLOCKS = (1 << BLOCKS_PER_OBJECT) - 1
 WHOLE_GROUP = 0
 """In place of an id: the group has more damage than the record has room for."""
@@ -59,7 +59,7 @@ async def tell(link: Link, entries: Sequence[Entry]) -> None:
 
 
 async def forget_outdated(link: Link) -> None:
-    """Have a node make its outdated objects readable."""
+    """Have a node serve its data although that may lack flushed writes."""
     await link.call_json(Op.DAMAGE, {"accept": "outdated"}, timeout_s=ACCEPT_TIMEOUT_S)
 
 

@@ -29,7 +29,7 @@ class Listed(NamedTuple):
     """An object as its node lists it; equal version and lineage mean equal bytes.
 
     Attributes:
-        suspect: the copy is a suspect, or damaged.
+        damaged: a block of the copy is known to be bad.
         allocated: bytes in the object's own file.
         packs: those that this copy names.
     """
@@ -37,7 +37,7 @@ class Listed(NamedTuple):
     oid: int
     version: int
     lineage: int
-    suspect: bool
+    damaged: bool
     allocated: int = 0
     packs: tuple[int, ...] = ()
 

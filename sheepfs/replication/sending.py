@@ -60,14 +60,12 @@ class Sender:
 
     Attributes:
         under_way: the writes in flight, in the order of the versions.
-        is_paused: writes are parked, from the next `forget_routes` on.
         makers: the nodes that have made an object, and refused nothing for lack of room since.
             Their word that they have room says nothing of inodes and descriptors.
     """
 
     def __init__(self, router: Router, vdi: int, token: int) -> None:
         self.under_way: dict[ObjectWrite, None] = {}
-        self.is_paused = False
         self.makers: set[int] = set()
         self._router = router
         self._vdi = vdi
@@ -245,7 +243,7 @@ class Sender:
         """Return links to all members, if the group takes writes and all of them are linked."""
         cluster_map = self._router.map
         pool, pg = group
-        if self.is_paused or not cluster_map.writable(pool, pg):
+        if not cluster_map.writable(pool, pg):
             return None
         members = cluster_map.pools[pool][pg].members
         links = list(filter(None, map(self._router.established, members)))
@@ -350,8 +348,6 @@ class Sender:
     def why_stalled(self) -> str:
         """Return why the oldest write is stalled; at least one must be in flight."""
         group, cluster_map = next(iter(self.under_way)).state.group, self._router.map
-        if self.is_paused and cluster_map.writable(*group):
-            return "writes wait until all groups that were read since the outage answer again"
         if group in cluster_map.unwritten and self._route(group):
             return f"group {group[1]} is still peering, or needs etcd to record its first write"
         return why_silent(self._router, group)

@@ -94,7 +94,7 @@ class Versions:
             self._listing.remove(key)
         if pieces and pages is self._pages:
             copies = [
-                {(row.oid, row.version, row.lineage) for row in rows if not row.suspect}
+                {(row.oid, row.version, row.lineage) for row in rows if not row.damaged}
                 for rows, _ in pieces
             ]
             self.note({oid: version for oid, version, _ in set.intersection(*copies)})

@@ -50,10 +50,6 @@ class Attacher(Protocol):
         """Have the record's `next` be the VDI's only open layer, and ask for a reclaim."""
         ...
 
-    async def check_map(self, name: str, record: VdiRecord) -> None:
-        """Raise StaleMapError if a node may have a newer map; SheepError if that is unknown."""
-        ...
-
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Request a reclaim of a family's unused objects."""
         ...

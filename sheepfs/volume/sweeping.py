@@ -3,27 +3,20 @@
 Always holds:
 - Only objects of this VDI's open layer and of its map, made before this attach, are removed; in
   those layers nobody else writes, and this holder knows the whole map.
-- Nothing is removed while the map may be stale (I4). If a newer one has replaced it since it was
-  read, the holder is fenced before it deletes (sheepfs.replication.tentative_reads).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-
-import trio
 
 from sheepfs.core.errors import (
     ObjectNotFoundError,
     ProtocolError,
-    RetryableError,
     SheepError,
     UnreachableError,
 )
 from sheepfs.core.geometry import copies_of, index_of, is_map_object, layer_of
-from sheepfs.metadata.stale_maps import StaleMapError
 from sheepfs.net.object_lists import list_objects
 from sheepfs.replication.replicator import SEQUENCE_BITS, Replicator
 from sheepfs.tasks import for_each
@@ -34,23 +27,16 @@ log = logging.getLogger(__name__)
 PARALLEL_LISTS = 8
 PARALLEL_OPENS = 32
 """A detach right after a large trim leaves thousands of orphans."""
-CHECK_S = 10.0
-"""Snapshots wait for the sweep, so it rather leaves orphans than waits for etcd or a node."""
-RETRY_S = 0.1
-
-Check = Callable[[], Awaitable[None]]
 
 
-async def find_orphans(
-    replicator: Replicator, vdi_map: VdiMap, layer: int, check_map: Check | None = None
-) -> dict[int, int]:
+async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> dict[int, int]:
     """Return object id -> version of objects that the fully loaded map does not name.
 
     Their replicas are resynced, since a deletion targets one version: not all members may have got
     the object, or all that was written to it.
 
     Raises:
-        SheepError: a group's members cannot be asked or resynced, or the map may be stale.
+        SheepError: a group's members cannot be asked or resynced.
     """
     if replicator.router.map.restore:
         return {}  # The record may lack a part of the map.
@@ -67,17 +53,13 @@ async def find_orphans(
 
     await for_each(list_group, groups, PARALLEL_LISTS)
     if replicator.router.map.splits != splits:
-        return await find_orphans(replicator, vdi_map, layer, check_map)
+        return await find_orphans(replicator, vdi_map, layer)
 
     def is_orphan(oid: int, version: int) -> bool:
         return version >> SEQUENCE_BITS < replicator.generation and not _is_named(
             vdi_map, oid, layer
         )
 
-    if not any(is_orphan(*each) for each in found.items()):
-        return {}
-    if check_map is not None:
-        await _check_briefly(check_map)
     orphans: dict[int, int] = {}
 
     async def confirm(oid: int) -> None:
@@ -92,18 +74,6 @@ async def find_orphans(
 
     await for_each(confirm, [each[0] for each in found.items() if is_orphan(*each)], PARALLEL_OPENS)
     return orphans
-
-
-async def _check_briefly(check_map: Check) -> None:
-    with trio.move_on_after(CHECK_S):
-        while True:
-            try:
-                return await check_map()
-            except StaleMapError:
-                raise
-            except RetryableError:  # Cluster maps follow each other quickly after an outage.
-                await trio.sleep(RETRY_S)
-    raise UnreachableError("it is not known whether a node has a newer map")
 
 
 def _is_named(vdi_map: VdiMap, oid: int, layer: int) -> bool:

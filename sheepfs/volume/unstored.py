@@ -81,15 +81,6 @@ class Unstored:
 
     # -- reads ----------------------------------------------------------------------------------
 
-    @property
-    def tentative(self) -> Mapping[str, Any]:
-        """The notes of sheepfs.replication.tentative_reads."""
-        return self._content().get("tentative") or {}
-
-    def note_tentative(self, change: dict[str, Any]) -> None:
-        """Merge a change into those notes."""
-        self._change({"tentative": change})
-
     # -- losses ---------------------------------------------------------------------------------
 
     @property

@@ -8,7 +8,7 @@ Always holds:
   begun to learn a name since, nor have restarted: else a name could slip past the questions.
 - Members and those that are expected back must answer, and all other nodes that are up: what they
   have in quarantine keeps its packs. So must nodes that were given up, if the group has gone on
-  without all its members, or without comparing with them: they may have what it lacks (I4).
+  without all its members: they may have what it lacks (I4).
 - A group removes only packs of its own stripe. One from before a split may be named by any child of
   the group that made it, so all of the above applies to all those children together.
 """
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -52,16 +52,9 @@ class Answer(NamedTuple):
 
 
 class Census:
-    """One node's part. `count` learns from its listings what the named packs lack.
+    """One node's part. `count` learns from its listings what the named packs lack."""
 
-    Args:
-        uncompared: returns the nodes that a group went on without, when it was peering here.
-    """
-
-    def __init__(
-        self, replica: Replica, client: ShardClient, uncompared: Callable[[Group], Collection[int]]
-    ) -> None:
-        self._uncompared = uncompared
+    def __init__(self, replica: Replica, client: ShardClient) -> None:
         self.dropped = 0
         self.count = ShardCount(replica.local, client)
         self._replica = replica
@@ -197,10 +190,8 @@ class Census:
             raise RetryableError(f"node {gate.node} has another map")
         if gate.map.restore:
             raise RetryableError(HELD)
-        uncompared = {node for child in groups for node in self._uncompared(child)}
-        if groups.keys() & gate.peering.keys() or (uncompared and epoch != gate.map.epoch):
+        if groups.keys() & gate.peering:
             raise RetryableError(f"node {gate.node} is comparing its copies")
-        _check_up(gate.map, uncompared)
         # What began before a split is on record under the group of that time.
         related = {*groups, *ancestors(gate.map, group)}
         if any(access.under_way[each] for each in related):

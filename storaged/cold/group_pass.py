@@ -169,8 +169,6 @@ class GroupPass:
     ) -> None:
         if self._failures < FAILURES:
             try:
-                for info in (each for each in infos if each.suspect):
-                    await self._replica.trust.resolve(info.oid)
                 await step(*infos, **more)
                 return
             except ObjectNotFoundError:

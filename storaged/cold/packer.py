@@ -22,7 +22,6 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
 from sheepfs.core.splitting import doublings
 from sheepfs.core.stripes import Code, is_pack
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import WithheldError
 from storaged.cold.adoption import Adoption
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
@@ -98,8 +97,6 @@ class Packer:
                     have |= more
                     if len(users) > 1:
                         await self._check_still_packed(oid, more)
-            if any(part.damaged for _, part in parts):
-                raise WithheldError("outdated blocks are not packed: see sheepctl cluster damage")
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS), doubled)
             origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
             sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)

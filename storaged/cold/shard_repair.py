@@ -60,7 +60,7 @@ class ShardRepair:
     def note(self, name: ShardName) -> None:
         """Record that a shard is damaged."""
         self.damaged.add(name)
-        self._local.damage.suspect(name.pack, SHARD, name.group)
+        self._local.damage.examine_soon(name.pack, SHARD, name.group)
 
     def forget(self, name: ShardName) -> None:
         """Record that a shard is good, or gone."""

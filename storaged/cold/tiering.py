@@ -101,12 +101,11 @@ class Tiering:
         replica: Replica,
         client: ShardClient,
         catalog: Catalog,
-        uncompared: Callable[[Group], Collection[int]],
     ) -> None:
         self.reader = PackReader(replica.local, client)
         self.adoption = Adoption(replica, self.reader)
         self.packer = Packer(replica, client, self.adoption)
-        self.census = Census(replica, client, uncompared)
+        self.census = Census(replica, client)
         self.policies = Policies(catalog, self._wake_passes)
         self.handlers: dict[int, Handler] = {
             Op.ALIGN: self.adoption.handle,

@@ -16,7 +16,6 @@ from sheepfs.core.geometry import (
     format_oid,
 )
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import is_intact, withholds
 from storaged.segments.record import LOST_SLOT
 from storaged.segments.rows import Contents, Stat, Table
 from storaged.store.doubts import Doubts
@@ -40,17 +39,23 @@ def packed_among(table: Table, blocks: Iterable[int]) -> dict[int, int]:
     return {n: sources[n] for n in blocks if sources[n] in packs and not addresses[n]}
 
 
+def as_found(
+    read: Contents, blocks: Collection[int], packed: PackedBlocks
+) -> dict[int, tuple[Buffer, int]]:
+    """Return data and real checksum of some blocks, holes too, whether they are good or not."""
+    lent, found = packed.blocks(packed_among(read.table, blocks)), {}
+    for n in blocks:
+        data = lent.get(n) or read.data.get(n, ZERO_BLOCK)
+        found[n] = data, block_sum(data) if n in lent else read.found.get(n, 0)
+    return found
+
+
 def intact(
     read: Contents, blocks: Collection[int], packed: PackedBlocks
 ) -> dict[int, tuple[Buffer, int]]:
-    """Return data and real checksum of the blocks that are good or withheld, holes too."""
-    lent, entries, good = packed.blocks(packed_among(read.table, blocks)), read.table.checksums, {}
-    for n in blocks:
-        data = lent.get(n) or read.data.get(n, ZERO_BLOCK)
-        found = block_sum(data) if n in lent else read.found.get(n, 0)
-        if entries[n] == found or withholds(entries[n], found):
-            good[n] = data, found
-    return good
+    """Like `as_found`, for only the good ones."""
+    entries = read.table.checksums
+    return {n: each for n, each in as_found(read, blocks, packed).items() if each[1] == entries[n]}
 
 
 def digests(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[int]:
@@ -59,8 +64,8 @@ def digests(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[
     packs = packed_among(read.table, BLOCKS)
     for n in compress(BLOCKS, read.table.checksums):
         if n not in packs:
-            if (found := read.found.get(n, 0)) != sums[n]:
-                sums[n] = found if withholds(sums[n], found) else UNKNOWN_SUM
+            if read.found.get(n, 0) != sums[n]:
+                sums[n] = UNKNOWN_SUM
         elif trusted is not None:
             is_same = n in trusted and trusted[n].base == packs[n]
             sums[n] = trusted[n].checksum if is_same else UNKNOWN_SUM
@@ -91,37 +96,31 @@ def difference(
     if not salvage and (bad := [n for n in wanted if n not in good]):
         kind = PackLostError if len(packed_among(table, bad)) == len(bad) else CorruptError
         raise kind(f"object {format_oid(stat.name)}: {len(bad)} bad blocks", bad)
-    named = {n: entries[n] for n in wanted if n not in good or good[n][1] != entries[n]}
-    return _with(stat, {n: each for n, each in good.items() if each[1] != theirs[n]}, named)
+    named = {n: entries[n] for n in wanted if n not in good}
+    return _with(stat, good, named)
 
 
 def doubts(read: Contents, agreed: bytes) -> Doubts | None:
     """Return the blocks of a whole object that do not fit its table, or a majority's."""
     stat, found = read.table.stat, digests(read)
     table = _ALL.unpack(agreed) if agreed else read.table.checksums
-    wrong = {n for n in BLOCKS if found[n] == UNKNOWN_SUM or not is_intact(table[n], found[n])}
+    wrong = {n for n in BLOCKS if found[n] == UNKNOWN_SUM or table[n] != found[n]}
     if not wrong:
         return None
     flushed = _ALL.pack(*[(table[n] or UNKNOWN_SUM) if n in wrong else 0 for n in BLOCKS])
     zeros = frozenset(n for n in wrong if not table[n])
-    return Doubts(stat.version, stat.lineage, flushed, (), _ALL.pack(*table), zeros)
+    return Doubts(stat.version, stat.lineage, flushed, _ALL.pack(*table), zeros)
 
 
 def vouch(read: Contents, asked: Doubts, packed: PackedBlocks) -> Difference:
     """Return the doubted blocks that this copy can vouch for, and the checksums of the rest."""
     stat = read.table.stat
-    tables = [_ALL.unpack(table) for table in (asked.flushed, *asked.found)]
-    # A later write may never have been flushed. Only a suspect takes it, and a new lineage too.
-    is_as_good = stat.version == asked.version or (asked.found and stat.version > asked.version)
-    if stat.lineage == asked.lineage and is_as_good:
-        tables.append(read.table.checksums)
-    # Two drives also agree if both lack the same flushed writes.
-    is_behind = asked.is_behind(stat.version)
-    if is_behind and set(tables[0]) != {UNKNOWN_SUM}:
-        del tables[1:]
+    wanted = _ALL.unpack(asked.flushed)
+    # The asker may have lost the checksums too. Those of the same version stand in for them.
+    is_same = (stat.version, stat.lineage) == (asked.version, asked.lineage)
     good, others = {}, {}
     for n, (data, found) in intact(read, sorted(asked.blocks), packed).items():
-        if (found or not is_behind) and any(found == table[n] for table in tables):
+        if is_same or found == wanted[n]:
             good[n] = data, found
         elif found:
             others[n] = found

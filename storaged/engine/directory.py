@@ -3,29 +3,27 @@
 Always holds:
 - The superblock names the segment store only once that is complete.
 - The superblock's `ended` is empty from before the first change until all is durable again.
+- The superblock names a loss before the store writes anything that would hide it.
 """
 
 from __future__ import annotations
 
 import logging
-import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-
-from xxhash import xxh3_64_digest
 
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
     NoSpaceError,
     SheepError,
-    ShortageError,
     UsageError,
 )
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
+from storaged.segments.files import LOG, SEGMENT
 from storaged.segments.keys import HIDDEN_NAMES
 from storaged.segments.rows import Stat
 from storaged.segments.sizes import Sizes
@@ -38,10 +36,9 @@ from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 
 log = logging.getLogger(__name__)
-SUSPECTS, _UNFLUSHED = "suspects", "unflushed"
 _INDEX = "index"
-TRIPLE = struct.Struct("<QQQ")
-Triple = tuple[int, int, int]
+_OBSOLETE_NOTES = ("suspects", "unflushed", "served", "baseline.")
+"""How the names of files begin that only releases up to 64228979 use."""
 
 
 class OldFormatError(UsageError):
@@ -57,11 +54,14 @@ class SegmentDirectory(Directory):
     segments: SegmentStore
     direct: DirectWriter | None = None
 
-    def _load(self, made: bool) -> None:
+    def _load(self, made: bool, recorded: int) -> None:
         disk = self.disk
         if self.superblock.is_converting or not (made or self.superblock.has_segments):
             raise OldFormatError
         remove_leftovers(disk)
+        for name in disk.listdir(""):
+            if name.startswith(_OBSOLETE_NOTES):
+                disk.unlink(name)
         reserve = self.space.reserve_bytes // BLOCK_SIZE
         sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
         if made:
@@ -72,17 +72,19 @@ class SegmentDirectory(Directory):
         else:
             superblock.repair(disk, self.superblock)
             self._tokens.load()
-        self.ended = self.superblock.ended
         self.direct = _direct_writer(disk)
         with reading_the_store(self.health):
             self.segments = SegmentStore(
                 disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time,
                 on_loss=self._note_loss, check_index=_INDEX in self.superblock.lost,
+                recorded=recorded,
             )  # fmt: skip
             self._refuse_hidden_records()
         if _INDEX in self.superblock.lost:
             self._record(lost=tuple(part for part in self.superblock.lost if part != _INDEX))
-        self._keep_unflushed()
+        self._opened_at = self.segments.position
+        # A node with a loss must not pass for one that has stayed in its groups.
+        self.ended = () if self.is_behind else self.superblock.ended
         self.was_clean = made or bool(self.ended)
         if self.superblock.ended:
             self._record(ended=())
@@ -97,44 +99,45 @@ class SegmentDirectory(Directory):
             raise OldFormatError
 
     def _note_loss(self, part: str, reason: str) -> None:
-        log.error("%s: the objects that may be hit are compared with their peers", reason)
-        with suppress(FileNotFoundError):
-            self.disk.unlink(SUSPECTS)
-        self.health.sync(self.disk.fsync_dir, "")
-        self.ended = ()
+        then = "this node is behind" if part == LOG else "the objects in it are damaged"
+        log.error("%s: %s, and must be resynced from other nodes", reason, then)
         self._record(lost=tuple(sorted({*self.superblock.lost, part})), ended=())
 
-    def _keep_unflushed(self) -> None:
-        """Carry what the replay has found over further starts, until the node is in a new epoch."""
-        noted = self.read_triples(_UNFLUSHED, self.epoch) or ()
-        self.unflushed = {row[:2]: row[2] for row in noted} | self.segments.unflushed
-        if self.segments.unflushed:
-            rows = ((*copy, flushed) for copy, flushed in self.unflushed.items())
-            with suppress(ShortageError):
-                self.write_triples(_UNFLUSHED, rows, self.epoch)
+    @property
+    def is_behind(self) -> bool:
+        """Whether the directory may have less than its node acknowledged."""
+        return LOG in self.superblock.lost
 
-    def read_triples(self, name: str, seed: int = 0) -> Iterator[Triple] | None:
-        """Return the rows of a note; None if it is absent, damaged or of another seed. Blocks."""
-        note = self.note(name)
-        is_good = note[-8:] == xxh3_64_digest(body := memoryview(note)[:-8], seed)
-        return TRIPLE.iter_unpack(body) if is_good else None
+    @property
+    def log_position(self) -> int:
+        """The durable log position, for the cluster to record.
 
-    def write_triples(self, name: str, rows: Iterable[Triple], seed: int = 0) -> None:
-        """Like `write_note`, for `read_triples`."""
-        self._write_packed(name, packed_triples(rows), seed)
+        It is 0 while a directory that is behind is unchanged. So an operator who has started a node
+        on the wrong directory can still put the right one in its place.
+        """
+        position = self.segments.position
+        return 0 if self.is_behind and position == self._opened_at else position
 
-    def _write_packed(self, name: str, body: bytearray, seed: int = 0) -> None:
-        body += xxh3_64_digest(body, seed)
-        self.write_note(name, body)
+    @property
+    def lost_segments(self) -> set[int]:
+        """The segments that were lost, until their objects have been examined."""
+        parts = self.superblock.lost
+        return {int(part.removeprefix(SEGMENT)) for part in parts if part.startswith(SEGMENT)}
 
-    def keep_suspects(self, left: bytearray) -> None:
-        """Record the `packed_triples` that are not resolved, and use them up. As `write_note`."""
+    def mark_current(self) -> None:
+        """Record that the node is no longer behind. Blocks. Raises NoSpaceError, DiskError."""
+        self._forget_losses(LOG)
+
+    def forget_lost_segments(self) -> None:
+        """Like `mark_current`, for `lost_segments`."""
+        self._forget_losses(SEGMENT)
+
+    def _forget_losses(self, kind: str) -> None:
         try:
-            if not left:
-                self._record(lost=())
+            with self._recording:
+                self._record(lost=tuple(p for p in self.superblock.lost if not p.startswith(kind)))
         except OSError as error:
             raise self.health.refuse(error, superblock.NAME) from error
-        self._write_packed(SUSPECTS, left)
 
     def _stop_cleanly(self) -> None:
         self.segments.stop()
@@ -159,14 +162,6 @@ def remove_leftovers(disk: Disk) -> None:
     for name in disk.listdir("tmp"):
         if (path := f"tmp/{name}") not in (token_log.SECOND, superblock.SECOND):
             disk.unlink(path)
-
-
-def packed_triples(rows: Iterable[Triple]) -> bytearray:
-    """Return rows as a note has them."""
-    body = bytearray()
-    for row in rows:
-        body += TRIPLE.pack(*row)
-    return body
 
 
 @contextmanager

@@ -1,16 +1,19 @@
 """A node's objects in the segment store, as far as the event loop uses them without waiting.
 
-Always holds: only a loss leaves suspects. Each object is whole, at the version that it names.
+Always holds: each object is whole, at the version that it names.
 """
 
 from __future__ import annotations
 
 import secrets
+from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import compress
+
+from xxhash import xxh32_intdigest
 
 from sheepfs.core.errors import (
     CorruptError,
@@ -24,7 +27,6 @@ from sheepfs.core.geometry import (
     pg_of,
 )
 from sheepfs.core.room import Room
-from storaged.engine import suspects
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.mirror import Mirror
 from storaged.engine.sources import layout_of, origins_of
@@ -33,9 +35,9 @@ from storaged.segments import rows
 from storaged.segments.keys import SHELF
 from storaged.segments.kin import Found, Sought
 from storaged.segments.rows import Table
-from storaged.store.base_store import PutAside, Usage
+from storaged.store.base_store import FIRST_NEWER, PutAside, Usage
 from storaged.store.disk import disk_error
-from storaged.store.entry import OK, ObjectInfo, StoredObject
+from storaged.store.entry import ObjectInfo, StoredObject
 from storaged.store.format import (
     SUMS,
     Sources,
@@ -72,10 +74,11 @@ class SegmentObjects:
         self._space.gap_bytes = self.segments.gap_bytes
         self.packed = self.segments.packed
         self.mirror = Mirror(directory, pg_count)
-        if directory.superblock.lost:
-            suspects.mark(directory)
-        self.suspects = self._catalog.troubled  # `mark` replaces it.
-        """All objects to be resolved with peers."""
+        lost = directory.lost_segments
+        self.in_lost_segments = array("Q", self.segments.prepare_repair(lost) if lost else ())
+        """The objects that the start has found to have blocks there, in order."""
+        self.quarantinings = 0
+        """How many copies this run has put in quarantine."""
         self._change = self.segments.now.change
         self.segments.kin.on_bequest = self._note_bequest
 
@@ -84,7 +87,7 @@ class SegmentObjects:
         self.directory.close(clean)
 
     def get(self, oid: int) -> StoredObject | None:
-        """Return what is known of an object: version, lineage, `suspect`. Raises DiskError."""
+        """Return what is known of an object, if it is here. Raises DiskError."""
         if self.health.failed is not None:
             self.health.check()
         return self._catalog.get(oid)
@@ -118,15 +121,6 @@ class SegmentObjects:
     def table(self, oid: int) -> Table:
         """Return a good object's slots."""
         self.good(oid)
-        return self.segments.now.table(oid)
-
-    def comparable(self, oid: int) -> StoredObject:
-        """Like `good`, but also for a suspect."""
-        return self.get(oid) or self.good(oid)
-
-    def stored(self, oid: int) -> Table:
-        """Like `table`, but also for a suspect."""
-        self.comparable(oid)
         return self.segments.now.table(oid)
 
     async def relatives(self, oid: int, sought: Sought) -> Found:
@@ -167,8 +161,7 @@ class SegmentObjects:
         replaced = self._catalog.get(row.name) if row.parent else None
         self._change(row, share)
         if replaced:  # A resync that is under way tells by the entry that this is another object.
-            state = OK if replaced.version == row.version else replaced.state
-            self._catalog.add(replace(replaced, damaged=False, state=state))
+            self._catalog.add(replace(replaced, damaged=False))
 
     def _find_room(self, size_bytes: int) -> None:
         space = self._space
@@ -189,6 +182,19 @@ class SegmentObjects:
             name = rows.quarantined(oid, 1 + secrets.randbits(60))
             self._change(rows.Move(oid, entry.version, name))
             self.segments.kin.note(name)
+            self.quarantinings += 1
+
+    def keep_newer(self, oid: int) -> None:
+        """Put a copy of an object in quarantine, before an older version replaces it.
+
+        The copy shares all blocks, and the object stays, so that no crash leaves the node without
+        it. The copy's name follows from its version, so a repeated call changes nothing.
+        """
+        version = self.good(oid).version
+        name = rows.quarantined(oid, FIRST_NEWER + xxh32_intdigest(str(version).encode()))
+        self._change(rows.Write(name, 0, 0, version, version, parent=oid))
+        self.segments.kin.note(name)
+        self.quarantinings += 1
 
     def remove_put_aside(self, item: PutAside) -> None:
         """Remove an object from quarantine for good, if it is there."""

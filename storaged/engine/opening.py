@@ -16,10 +16,16 @@ def open_store(
     *,
     disk: Disk | None = None,
     reserve_bytes: int | None = None,
+    recorded: int = 0,
 ) -> SegmentObjects:
     """Open or create a data directory. Blocks. Raises as `Directory.open`, and OldFormatError."""
     directory = SegmentDirectory.open(
-        path, cluster=cluster, create=True, disk=disk, reserve_bytes=reserve_bytes
+        path,
+        cluster=cluster,
+        create=True,
+        disk=disk,
+        reserve_bytes=reserve_bytes,
+        recorded=recorded,
     )
     try:
         with reading_the_store(directory.health):

@@ -22,7 +22,6 @@ from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
 from storaged.segments.record import Slot
 from storaged.segments.rows import Block, Contents, Stat, Table
-from storaged.store.entry import OK
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 
@@ -36,7 +35,7 @@ _LARGE_BLOCKS = 256
 async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> None:
     """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
-    table = await when_ready(lambda: store.stored(oid) if store.has(oid) else absent)
+    table = await when_ready(lambda: store.table(oid) if store.has(oid) else absent)
     if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
         return
     turn = Turn()
@@ -51,16 +50,14 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
             raise _changed(oid)
         stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
         await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
-    entry = store.comparable(oid)
-    entry.damaged = patch.damaged
-    store.directory.catalog.judge(entry, OK)
+    store.good(oid).damaged = patch.damaged
 
 
 def _is_one_write(oid: int, patch: Patch) -> bool:
     """Return whether a new object is just what a client's large write would have made."""
     sums, sent = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), patch.differs
     return (
-        not (patch.lineage or patch.damaged or patch.has_withheld)
+        not (patch.lineage or patch.damaged)
         and len(sent) == BLOCKS_PER_OBJECT - sums.count(0) >= _LARGE_BLOCKS
         and len(sent) == max(sent) + 1 - min(sent)
         and {0, layer_of(oid)}.issuperset(patch.origins)
@@ -82,7 +79,6 @@ async def _create(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -
     row = rows.Write(oid, min(patch.differs) * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
     await _change(store, row, floor, len(data) // BLOCK_SIZE)
     store.segments.kin.note(oid)
-    store.directory.catalog.judge(store.comparable(oid), OK)
     return True
 
 

@@ -20,7 +20,6 @@ from storaged.segments.record import Record
 from storaged.segments.store import SegmentStore
 from storaged.store import shelves
 from storaged.store.disk import disk_error
-from storaged.store.entry import OK
 from storaged.store.object_catalog import ObjectCatalog
 
 LEAST_OBJECTS = 4096
@@ -99,7 +98,7 @@ def _summarize(pg_count: int, keys: list[bytes], values: list[bytes]) -> bytes:
             quarantined += 1
             continue
         stat = stat_of(Record(oid, value))
-        rest = pg_of(oid, pg_count), pool_of(oid), OK, len(stat.packs)
+        rest = pg_of(oid, pg_count), pool_of(oid), 0, len(stat.packs)
         ids.append(_ID.pack(oid))
         records.append(shelves.RECORD.pack(oid, stat.version, stat.lineage, stat.blocks, *rest))
         pairs += [_PAIR.pack(oid, pack) for pack in stat.packs]

@@ -6,13 +6,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
 
-import trio
-
 from sheepfs.core.errors import (
     CorruptError,
     ObjectNotFoundError,
     SheepError,
-    UsageError,
 )
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -21,9 +18,9 @@ from sheepfs.core.geometry import (
     format_oid,
 )
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import is_tagged
+from sheepfs.core.withheld import is_tagged, withholds
 from sheepfs.turns import Turn
-from storaged.engine import comparison, suspects
+from storaged.engine import comparison
 from storaged.engine.comparison import BLOCKS
 from storaged.engine.objects import SegmentObjects, kept_name
 from storaged.engine.patching import apply_patch
@@ -50,8 +47,8 @@ _PIECE = 1024
 class SegmentEngine:
     """The operations that wait for the drive. From its making on, the store uses `workers`.
 
-    They raise ObjectNotFoundError, RecoveringError for a suspect, CorruptError, ShortageError and
-    DiskError. Those that need data raise PacksNeededError before they change anything.
+    They raise ObjectNotFoundError, CorruptError, ShortageError and DiskError.
+    Those that need data raise PacksNeededError before they change anything.
     """
 
     def __init__(self, store: SegmentObjects, workers: Workers) -> None:
@@ -59,13 +56,8 @@ class SegmentEngine:
         self._segments = store.segments
         store.segments.serve(workers)
 
-    def start(self, nursery: trio.Nursery) -> None:
-        """Start its tasks, if it has any."""
-        if self._store.directory.superblock.lost:
-            nursery.start_soon(suspects.follow, self._store.directory)
-
     async def _contents(self, oid: int, choose: Callable[[Table], Iterable[int]]) -> Contents:
-        await when_ready(self._store.comparable, oid)
+        await when_ready(self._store.good, oid)
         return await ask(self._segments.contents, oid, choose)
 
     async def read(self, oid: int, offset: int, length: int) -> Sequence[Buffer]:
@@ -99,13 +91,17 @@ class SegmentEngine:
         bad = await ask(self._segments.verify, oid)
         self._store.good(oid).damaged = bool(bad)
         read_bytes = (BLOCKS_PER_OBJECT - table.addresses.count(0)) * BLOCK_SIZE
-        return Checked(tuple(bad), read_bytes, bool(_tagged(table)))
+        return Checked(tuple(bad), read_bytes)
 
-    async def withheld(self, oid: int) -> dict[int, int]:
-        """Return the withheld blocks, with their real checksums."""
+    async def tagged(self, oid: int) -> dict[int, int]:
+        """Return the real checksums of the blocks that an earlier release has made unreadable."""
+        if not self._store.directory.superblock.has_withheld:
+            return {}
         read = await self._contents(oid, _tagged)
-        good = comparison.intact(read, _tagged(read.table), self._store.packed)
-        return {n: found for n, (_, found) in good.items() if found != read.table.checksums[n]}
+        found = comparison.as_found(read, _tagged(read.table), self._store.packed)
+        return {
+            n: real for n, (_, real) in found.items() if withholds(read.table.checksums[n], real)
+        }
 
     async def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
         """Return the checksums of what the drive has; zeros for an absent object.
@@ -129,8 +125,6 @@ class SegmentEngine:
         """Return what differs from another copy; with `salvage`, damaged blocks are named."""
         theirs, blocks = _ALL.unpack(digests), range(first, end)
         read = await self._contents(oid, partial(comparison.differing, theirs, blocks))
-        if oid in self._store.suspects:
-            raise self._store.directory.catalog.refusal(oid)
         try:
             return comparison.difference(read, theirs, blocks, self._store.packed, salvage)
         except CorruptError as error:
@@ -138,42 +132,24 @@ class SegmentEngine:
             raise
 
     async def ballot(self, oid: int) -> Ballot | None:
-        """Return what a copy in any state says that it holds; None without a table."""
+        """Return what a copy says that it holds; None without a table."""
         try:
-            stat, _, checksums, _ = await when_ready(self._store.stored, oid)
+            stat, _, checksums, _ = await when_ready(self._store.table, oid)
         except (ObjectNotFoundError, CorruptError):
             return None
-        may_be_old = oid in self._store.suspects and oid in self._store.directory.lost_flushes
-        if may_be_old or UNKNOWN_SUM in checksums:
+        if UNKNOWN_SUM in checksums:
             return None
         blocks = BLOCKS_PER_OBJECT - checksums.count(0)
         return Ballot(stat.version, stat.lineage, _ALL.pack(*checksums), blocks)
 
     async def doubts(self, oid: int, agreed: bytes) -> Doubts | None:
         """Return the blocks that differ from its table, or from a majority's; None if none do."""
-        doubts = comparison.doubts(read := await self._contents(oid, lambda _: BLOCKS), agreed)
-        if doubts and oid in self._store.suspects:  # Its patch is compared with what the drive has.
-            return doubts._replace(table=_ALL.pack(*comparison.digests(read)))
-        return doubts
+        return comparison.doubts(await self._contents(oid, lambda _: BLOCKS), agreed)
 
     async def vouch(self, oid: int, doubts: Doubts) -> Difference:
         """Return those of a peer's doubted blocks that this copy can vouch for."""
         read = await self._contents(oid, lambda _: doubts.blocks)
         return comparison.vouch(read, doubts, self._store.packed)
-
-    async def accept_unverified(
-        self, oid: int, lineage: int, better: Patch | None, withhold: bool
-    ) -> None:
-        """Accept a held suspect's data, after a patch and under a new lineage, durably."""
-        store, directory = self._store, self._store.directory
-        if oid not in store.suspects:
-            raise UsageError(f"object {format_oid(oid)} is no suspect")
-        if withhold:
-            await trio.to_thread.run_sync(directory.allow_withheld)
-        read = await self._contents(oid, lambda _: BLOCKS)
-        patch = suspects.accepted(read, lineage, better, withhold)
-        await apply_patch(store, oid, patch, lambda: directory.space.urgent_floor)
-        await ask(self._segments.commit)
 
     async def patch(self, oid: int, patch: Patch, floor: Callable[[], int]) -> None:
         """Change or create a held object; `floor` returns what `SpaceGuard.check` takes."""

@@ -3,8 +3,8 @@
 Pure. Always holds, for every map made here from a map made here:
 - The epoch is one higher, and something besides the epoch differs.
 - A PG that has a `sync` member keeps one. If all of them fail at once, all stay in `sync` although
-  they are down, and the PG waits for the first that comes back: each has all that was flushed (I8).
-  After the peer wait, a former member that has as much takes over (storaged.leader.standby).
+  they are down, and the PG waits for the first that comes back. It peers with the others (I8).
+  If it is behind, or down for the peer wait, one of them takes over (storaged.leader.standby).
   Only a retired pool is recreated on other nodes.
 - A `joining` member becomes `sync` only after it reported a complete resync as of the PG's
   `changed`. A restarted node (another incarnation) does not stay `sync`, unless it has one of the
@@ -23,8 +23,8 @@ Pure. Always holds, for every map made here from a map made here:
   may miss those it has no room for.
 - A sick node is voted out only if all its groups take writes without it. If it has the only copy
   of some, it stays up for these, and leaves the others.
-- A group continues without any of its copies only if an operator accepts the loss (I8), and only
-  while none of those nodes is back.
+- A group continues with too few of its last members only if an operator accepts the loss (I8), and
+  only while it still waits for them.
 - A device class only narrows the candidates (sheepfs.core.device_classes): the other nodes are
   emptied like draining ones. A node that is down counts for its class until it is given up.
 """
@@ -38,6 +38,7 @@ from typing import Any
 
 from sheepfs.core import group_counts
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness, endpoint
+from sheepfs.core.outage import awaited
 from sheepfs.core.placement import candidate, plan_now
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
@@ -85,7 +86,8 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     given_up = _given_up(nodes, live, inputs.overdue)
     view = _view(current, live, nodes, inputs, given_up)
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
-    chosen = _with_successors(ruled, view, inputs.late, _words(current, live, inputs.accepted))
+    words = _words(current, live, view, inputs.accepted)
+    chosen = _with_successors(ruled, view, inputs.late, words)
     pools = next_pools(current, view, inputs, chosen, plans)
     pools = dict(sorted((pools | _new_pools(ruled, view, inputs, plans)).items()))
     holders, filled = _shard_holders(nodes, view, given_up), _filled(current, view, inputs.joined)
@@ -216,16 +218,19 @@ def _view(
         removed={n for n, wish in wishes.items() if wish.removed},
         full={n for n, node in nodes.items() if node.is_full},
         overdue=set(inputs.overdue),
+        behind={n for n, record in live.items() if record.is_behind},
     )
 
 
 def as_in_map(cluster_map: ClusterMap) -> dict[int, AliveRecord]:
     """Return the records that the map's nodes would have if all of them still ran."""
+    behind = {node for mark in cluster_map.unwritten.values() for node in mark.behind}
     return {
         node.id: AliveRecord(
             *(node.id, node.incarnation, node.address, node.zone, node.weight),
             device_class=node.device_class,
             features=node.features if node.features_of == node.incarnation else "",
+            is_behind=node.id in behind,
         )
         for node in cluster_map.nodes.values()
         if node.state is not NodeState.DOWN
@@ -251,7 +256,7 @@ def _given_up(
 
 
 def _words(
-    current: ClusterMap, live: Mapping[int, AliveRecord], accepted: AcceptedLoss | None
+    current: ClusterMap, live: Mapping[int, AliveRecord], view: View, accepted: AcceptedLoss | None
 ) -> dict[tuple[int, int], int]:
     """Return (pool, pg) -> the node whose copy becomes authoritative, for valid accepted losses."""
     words = {}
@@ -261,12 +266,20 @@ def _words(
             accepted is not None
             and 0 <= pg < len(groups)
             and groups[pg].changed <= accepted.epoch
-            and live.keys().isdisjoint(groups[pg].sync)
+            and _still_waits(current, pool, pg, view)
             and node in live
             and live[node].incarnation == run
         ):
             words[pool, pg] = node
     return words
+
+
+def _still_waits(current: ClusterMap, pool: int, pg: int, view: View) -> bool:
+    if view.live.isdisjoint(current.pools[pool][pg].sync):
+        return True
+    # A last member that is returning just now may have more than the operator has seen.
+    lacking = awaited(current, pool, pg)
+    return bool(lacking) and lacking & view.live <= view.same & view.behind
 
 
 def _with_activity(nodes: Mapping[int, Node], pools: Mapping[int, Groups]) -> dict[int, Node]:

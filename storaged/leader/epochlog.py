@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.outage import awaited
 from sheepfs.monitoring.logs import fields
 from storaged.leader.observation import EtcdState
 
@@ -92,13 +93,15 @@ def log_losses(seen: EtcdState, after: ClusterMap) -> None:
     """Log the groups that continue without their last copies because an operator accepted it."""
     for (pool, pg), (node, _) in (seen.accepted.chosen() if seen.accepted else {}).items():
         groups = seen.map.pools.get(pool, ())
-        if pg < len(groups) and node in after.pools[pool][pg].sync and node not in groups[pg].sync:
+        is_cut = pg < len(groups) and after.pools[pool][pg].lost == after.epoch
+        if is_cut and node in after.pools[pool][pg].sync:
+            lacking = sorted(awaited(seen.map, pool, pg) or groups[pg].sync)
             log.warning(
                 "group %d of pool %d goes on with what node %d has, by operator request:"
                 " nodes %s are not waited for",
-                pg, pool, node, ", ".join(map(str, groups[pg].sync)),
+                pg, pool, node, ", ".join(map(str, lacking)),
                 extra=fields(event="accepted-loss", epoch=after.epoch, node=node),
-            )  # fmt: skip  # fmt: skip
+            )  # fmt: skip
 
 
 def _held_out(node: Node) -> str:

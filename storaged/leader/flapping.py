@@ -80,6 +80,9 @@ def _needed(current: ClusterMap, held: set[int], staying: Collection[int]) -> se
             named = held.intersection(group.sync + group.joining + group.away)
             if named and sum(node in staying for node in group.sync) < enough:
                 needed |= named
+    for mark in current.unwritten.values():
+        if not mark.is_final:  # The group may be unable to resume without them.
+            needed |= held.intersection(mark.standby)
     for _, stripe in unreadable(current, staying):
         needed.update(stripe.nodes.intersection(held))
     return needed

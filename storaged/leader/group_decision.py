@@ -170,7 +170,11 @@ def _standings(
     return {
         pg: _standing(g, needed, view, complete.get(pg, ()), words.get((copies, pg)))
         for pg, g in enumerate(groups)
-        if g.joining or g.away or len(g.sync) != copies or not well.issuperset(g.sync)
+        if g.joining
+        or g.away
+        or len(g.sync) != copies
+        or not well.issuperset(g.sync)
+        or (words and (copies, pg) in words)
     }
 
 

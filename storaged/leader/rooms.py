@@ -1,19 +1,21 @@
-"""The disk usage of all nodes: the leader polls them directly, not through etcd."""
+"""The leader's poll of all nodes, for their disk usage and their log positions."""
 
 from __future__ import annotations
 
-import math
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import trio
-
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import Room, portions, room_of
+from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
 from storaged.leader.statuses import ask_others
+from storaged.membership.log_positions import LogPositions
+
+log = logging.getLogger(__name__)
 
 ASK_EVERY_S = 10.0
 
@@ -21,7 +23,7 @@ ASK_EVERY_S = 10.0
 class Rooms:
     """Each node's last reported disk usage; empty unless this daemon leads.
 
-    `own` returns this node's room (DiskError), which is on `file_system`.
+    `own` returns this node's STATUS, or raises DiskError.
 
     Attributes:
         portions: of the nodes in `seen`, to be added up.
@@ -30,17 +32,14 @@ class Rooms:
     def __init__(
         self,
         node: int,
-        own: Callable[[], Room],
+        own: Callable[[], dict[str, Any]],
         router: Router,
         is_leader: Callable[[], bool],
-        file_system: str = "",
+        positions: LogPositions,
     ) -> None:
         self.seen: dict[int, Room] = {}
         self.portions: dict[int, Room] = {}
-        self._file_system = file_system
-        self._undiverged: set[tuple[int, int]] = set()
-        """The runs that reported no diverged copies in the last poll."""
-        self._polled = -math.inf
+        self._positions = positions
         self._node = node
         self._own = own
         self._router = router
@@ -48,27 +47,26 @@ class Rooms:
 
     async def run(self) -> None:
         """Poll the nodes while this daemon leads."""
+        complaint = Complaint()
         while True:
             await sleep_about(ASK_EVERY_S)
             statuses = await self._ask_all() if self._is_leader() else {}
             self.seen = {node: room_of(status) for node, status in statuses.items()}
             self.portions = portions(statuses)
-
-    def may_have_diverged(self) -> list[int]:
-        """Return the nodes that no recent poll has found free of diverged copies."""
-        cleared = self._undiverged if trio.current_time() < self._polled + 2 * ASK_EVERY_S else ()
-        nodes = self._router.map.nodes.values()
-        return [n.id for n in nodes if (n.id, n.incarnation) not in cleared]
+            try:
+                # A daemon of release 64228979 reports none, and so always counts as current.
+                polled = {n: int(status.get("log_position", 0)) for n, status in statuses.items()}
+                await self._positions.record_polled(polled)
+            except (SheepError, *MALFORMED) as error:
+                if complaint.due():
+                    log.warning("cannot record the nodes' log positions: %s", error)
 
     async def _ask_all(self) -> dict[int, dict[str, Any]]:
         found: dict[int, dict[str, Any]] = {}
         if self._node in self._router.map.nodes:
             with suppress(SheepError):  # A failed disk ends the daemon by itself.
-                found[self._node] = {**self._own()._asdict(), "file_system": self._file_system}
-        nodes, began = self._router.map.nodes, trio.current_time()
+                found[self._node] = self._own()
         statuses = await ask_others(self._router, self._node)
-        cleared = (node for node, status in statuses.items() if not status.get("diverged"))
-        self._undiverged, self._polled = {(n, nodes[n].incarnation) for n in cleared}, began
         for node, status in statuses.items():
             with suppress(*MALFORMED):
                 if room_of(status).total:

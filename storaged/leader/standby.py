@@ -3,7 +3,8 @@
 Always holds:
 - A group has a mark (sheepfs.core.unwritten) only if no write was acknowledged since it got it.
 - A group that has enough members for writes gets one only when all of them have restarted. It ends
-  when a member asks for that, before the first write. So a single failure costs no extra epoch.
+  when a member asks for that, before the first use. So a single failure costs no extra epoch.
+- A standby takes over only if it is current, and the group may then resume (sheepfs.core.outage).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.outage import may_resume
 from sheepfs.core.unwritten import Marks, Unwritten
 
 Group = tuple[int, int]
@@ -26,6 +28,14 @@ class Runs(NamedTuple):
     intact: AbstractSet[int]
     aside: AbstractSet[int]
     """Sick ones, which are up only for single copies."""
+    behind: AbstractSet[int]
+
+
+def can_resume(current: ClusterMap, group: Group, runs: Runs) -> bool:
+    """Return whether enough of a group's last members are up, once the peer wait is over."""
+    standby = _after_restarts(current.mark(*group), runs).standby
+    last = {*current.pools[group[0]][group[1]].sync, *standby}
+    return may_resume(last, last & runs.live, runs.behind, has_waited=True)
 
 
 def successors(
@@ -37,11 +47,14 @@ def successors(
         late: nodes that have been down for the whole peer wait.
         given_up: groups for whose members an operator does not want to wait.
     """
-    found, gone, usable = {}, set(late) - runs.live, runs.live - runs.aside
+    found, gone = {}, set(late) - runs.live
+    usable = runs.live - runs.aside - runs.behind
     for (pool, pg), mark in current.unwritten.items():
-        if (pool, pg) in given_up or gone.issuperset(current.pools[pool][pg].sync):
+        sync = current.pools[pool][pg].sync
+        cannot_peer = mark.is_resumed and len(sync) == 1 and sync[0] in runs.behind
+        if cannot_peer or gone.issuperset(sync) or (pool, pg) in given_up:
             back = [n for n in _after_restarts(mark, runs).standby if n in usable]
-            if back:
+            if back and can_resume(current, (pool, pg), runs):
                 found[pool, pg] = back[0]
     return found
 
@@ -67,22 +80,35 @@ def next_marks(
                 continue
             mark = _after_restarts(current.mark(pool, pg), runs)
             if (pool, pg) in chosen:
-                if chosen[pool, pg] not in mark.standby:
-                    continue  # An operator has chosen another history.
+                if chosen[pool, pg] not in mark.standby or not can_resume(
+                    current, (pool, pg), runs
+                ):
+                    continue  # An operator has accepted a loss, so no other node counts.
                 mark = mark._replace(is_resumed=True, taken_over=current.epoch + 1)
             elif (pool, pg, new.changed) in activated:
                 continue
             mark = _with_leavers(mark, old, new, runs, following.nodes)
+            if len(new.sync) > 1 and following.writable(pool, pg):
+                # The group has resumed, so the standbys that are still down no longer count.
+                mark = mark._replace(standby=tuple(n for n in mark.standby if n in runs.live))
+            mark = _with_behind(mark, new, runs)
             if mark.is_resumed:
-                # A successor must learn that it is one, even if no other node is left.
-                is_successor = bool(mark.taken_over) and len(new.sync) == 1
+                # The only member must learn that it is a successor, and health that it is behind.
+                is_telling = bool(mark.taken_over or mark.behind) and len(new.sync) == 1
                 may_grow = bool(mark.nodes or new.joining or new.away) or is_any_down
-                is_needed = is_successor or (may_grow and len(new.sync) < pool)
+                is_needed = is_telling or (may_grow and len(new.sync) < pool)
             else:
                 is_needed = bool(mark.nodes) and not following.writable(pool, pg)
             if is_needed:
                 marks[pool, pg] = mark
     return marks
+
+
+def _with_behind(mark: Unwritten, group: PlacementGroup, runs: Runs) -> Unwritten:
+    """Name the last members that are behind. One that is down counts as it did before."""
+    last = sorted((*group.sync, *mark.standby))
+    behind = (n for n in last if n in (runs.behind if n in runs.live else mark.behind))
+    return mark._replace(behind=tuple(behind))
 
 
 def _after_restarts(mark: Unwritten, runs: Runs) -> Unwritten:

@@ -23,7 +23,7 @@ from storaged.leader.standby import Runs
 class Joined(NamedTuple):
     """A node's report that it holds all of a PG, as of the PG's `changed`.
 
-    With `changed` negated, a `sync` member asks to end the PG's mark (storaged.peering.activation).
+    With `changed` negated, a `sync` member asks to end its mark (storaged.recovery.activation).
     """
 
     node: int
@@ -108,11 +108,13 @@ class View:
     overdue: AbstractSet[int] = frozenset()
     hot: AbstractSet[int] = frozenset()
     """Nodes of the hot class; all, if there is none."""
+    behind: AbstractSet[int] = frozenset()
+    """Live nodes whose data directories have less than they acknowledged."""
 
     @property
     def runs(self) -> Runs:
         """The part that standbys depend on."""
-        return Runs(self.live, self.same, self.intact, self.aside)
+        return Runs(self.live, self.same, self.intact, self.aside, self.behind)
 
     def of_pool(self, copies: int) -> View:
         """Return what applies to the groups of one pool."""

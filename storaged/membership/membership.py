@@ -157,6 +157,7 @@ class Announcer:
         weight: share of data relative to other nodes.
         ended: former runs of the node that lost nothing, and all of whose changes it has.
         device_class: of its drive.
+        is_behind: its data directory has less than it acknowledged.
     """
 
     def __init__(
@@ -171,6 +172,7 @@ class Announcer:
         ttl_s: int = ALIVE_TTL_S,
         ended: Iterable[int] = (),
         device_class: str = "",
+        is_behind: bool = False,
     ) -> None:
         self.node = node
         self.incarnation = 0
@@ -187,6 +189,7 @@ class Announcer:
         self._ended = [keys.ended_run(node, run) for run in ended]
         self._zone = zone
         self._device_class = device_class
+        self._is_behind = is_behind
         self._weight = weight
         self._ttl_s = ttl_s
         self._keeper: LeaseKeeper | None = None
@@ -208,6 +211,7 @@ class Announcer:
             *(self.node, self.incarnation, self.address, self._zone, self._weight),
             device_class=self._device_class,
             features=FEATURES,
+            is_behind=self._is_behind,
         )
 
     def change_weight(self, weight: float) -> None:
@@ -215,6 +219,11 @@ class Announcer:
         if weight != self._weight:
             self._weight = weight
             self._again.set()
+
+    def announce_current(self) -> None:
+        """Announce that the node is no longer behind."""
+        self._is_behind = False
+        self._again.set()
 
     async def change_address(self, address: str) -> None:
         """Announce another address, under a new lease: the leader's key names the old one, too."""

@@ -2,6 +2,7 @@
 
 Always holds:
 - Strays (objects that the sync member does not have) go to quarantine, they are not deleted (I4).
+- A node that is behind trusts no version of its own: it compares every object by checksum.
 - The leader is told of a group only after everything that was patched in it is durable.
 - What is copied leaves the reserve of the disk alone, and some room for clients above it (I14).
   Only a group that takes no writes borrows from it. What needs no new room never waits for room.
@@ -15,13 +16,13 @@ from __future__ import annotations
 
 import json
 import logging
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
 import trio.lowlevel
 
-from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
@@ -36,17 +37,15 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
 from sheepfs.monitoring.logs import fields
-from sheepfs.net.damage_queries import WHOLE_GROUP, entries_of
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.engine.waiting import change_if
 from storaged.recovery.fetcher import Fetcher
+from storaged.recovery.peer_queries import peering_groups
 from storaged.recovery.progress import Progress
-from storaged.recovery.same_lineage import with_other_tables
-from storaged.replica.damage import OUTDATED
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
-from storaged.replica.local import RETRY_DELAY_S, Examine
+from storaged.replica.local import RETRY_DELAY_S
 from storaged.replica.replica import Replica
 from storaged.store.format import TABLE_SIZE
 
@@ -66,15 +65,22 @@ NO_ROOM = "the disk is full up to the reserve"
 
 
 class Recovery:
-    """Resyncs groups, for one node. `tell_joined` tells the leader of those that are in sync."""
+    """Resyncs groups, for one node.
+
+    Args:
+        tell_joined: tells the leader of the groups that are in sync.
+        record_position: records this node's log position in etcd, or raises SheepError.
+    """
 
     def __init__(
         self,
         replica: Replica,
         tell_joined: Callable[[list[JoinedGroup]], Awaitable[None]],
-        examine: Examine | None = None,
+        record_position: Callable[[], Awaitable[None]],
     ) -> None:
-        self._examine = examine
+        self._record_position = record_position
+        self._quarantined_at_record: int | None = None
+        """`SegmentObjects.quarantinings` when this run last recorded its log position."""
         self.progress = Progress()
         self.fetcher = Fetcher(replica)
         self._replica = replica
@@ -238,25 +244,12 @@ class Recovery:
 
     async def _join(self, join: Join) -> None:
         await self._resync_group(join)
-        await self._learn_outdated(join)
         if self._stays_out(join):
             # As a `sync` member it would have to refuse what clients write next.
             self.progress.waits = NO_ROOM
         elif self._joins.is_current(join) and not join.missed:
             join.is_complete = True
             self._is_some_done.set()
-
-    async def _learn_outdated(self, join: Join) -> None:
-        """Fetch which objects are outdated: a drained node is removed before it hands that over."""
-        gate, record = self._replica.gate, self._local.damage
-        pool, pg, _ = join.group
-        if all(gate.map.nodes[n].state != NodeState.DRAINING for n in gate.sync_members(pool, pg)):
-            return
-        for entry in await entries_of(self._replica.peers.source(pool, pg)):
-            if entry == (OUTDATED, WHOLE_GROUP, pool, pg):
-                record.overflowed(OUTDATED, (pool, pg))
-            elif (entry.what, entry.pool, entry.pg) == (OUTDATED, pool, pg):
-                record.outdated(entry.id)
 
     def _stays_out(self, join: Join) -> bool:
         """Return whether the map calls this node full, and a group takes writes without it."""
@@ -285,14 +278,23 @@ class Recovery:
             return bool(done)
 
     async def _make_durable(self, joins: list[Join]) -> bool:
-        """Make durable what was copied and learned; return False if there is no room for that."""
+        """Make durable what was copied and learned; return False if that has to wait."""
         if not all(join.is_durable for join in joins):
             try:
                 await self._replica.fences.save()
             except ShortageError as error:
                 log.error("cannot join: %s", error)
                 return False
+            quarantinings = self._replica.store.quarantinings
             await self._replica.durability.flush()
+            if quarantinings != self._quarantined_at_record:
+                # If the log went back unnoticed, the copies given up would win the next peering.
+                try:
+                    await self._record_position()
+                except SheepError as error:
+                    log.info("cannot join before the log position is recorded: %s", error)
+                    return False
+                self._quarantined_at_record = quarantinings
             for join in joins:
                 join.is_durable = True
         return True
@@ -336,9 +338,9 @@ class Recovery:
         its answer sends the fence to this node directly.
         """
         try:
-            if self._examine is not None:
-                ready = await self._examine(source, [join.group[:2] for join in joins])
-                joins = [join for join in joins if join.group[:2] in ready]
+            # A member that is peering has yet to learn the fences itself.
+            peering = await peering_groups(source, self._replica.gate.map.epoch)
+            joins = [join for join in joins if join.group[:2] not in peering]
             fences = self._replica.fences
             await learn_fences(source, self._replica.gate.map.epoch, fences.table, fences.learn)
         except SheepError as error:
@@ -365,12 +367,11 @@ class Recovery:
         while least is not None:
             start = least
             theirs, least = await list_piece(source, pool, pg, epoch, least=start)
-            missed = await with_other_tables(self._local, join, theirs)
             ours = await self._local.list_group(pool, pg, start, least)
             if not self._joins.is_current(join):
                 raise RecoveringError("the group changed meanwhile")
-            missed += [o for o in join.missed if o >= start and (least is None or o < least)]
-            found = plan(ours, theirs, join.in_sync, missed + self._with_other_packs(theirs))
+            missed = [o for o in join.missed if o >= start and (least is None or o < least)]
+            found = plan(ours, theirs, join.in_sync, {*missed, *self._unproven(theirs)})
             # Before the next await: a client's change could make them differ again.
             join.in_sync.update(found.equal)
             for whole, part in zip(todo, found, strict=True):
@@ -380,10 +381,19 @@ class Recovery:
         self.progress.found(join.group, len(todo.resync), size_bytes)
         return sizes, todo
 
-    def _with_other_packs(self, theirs: list[Listed]) -> list[int]:
-        """Return the objects that name a pack here but not at the source: it may be gone (C4)."""
-        packs_of = self._replica.store.packs_of
-        return [copy.oid for copy in theirs if not set(packs_of(copy.oid)).issubset(copy.packs)]
+    def _unproven(self, theirs: list[Listed]) -> list[int]:
+        """Return the objects that need a resync even if their versions are equal."""
+        store = self._replica.store
+        if store.directory.is_behind:
+            return [copy.oid for copy in theirs]
+        hit = store.in_lost_segments
+        return [
+            copy.oid
+            for copy in theirs
+            # A pack that the source does not name may be gone (C4).
+            if not set(store.packs_of(copy.oid)).issubset(copy.packs)
+            or bisect_left(hit, copy.oid) < bisect_right(hit, copy.oid)
+        ]
 
     async def _resync_group(self, join: Join) -> None:
         began = trio.current_time()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import compress, islice
 from operator import ne
@@ -24,7 +23,6 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
-from sheepfs.core.withheld import seems_withheld
 from storaged.engine.waiting import when_ready
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
@@ -36,7 +34,7 @@ from storaged.replica.resync_from_peer import SMALL
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
-from storaged.store.entry import SUSPECT, StoredObject
+from storaged.store.entry import StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE
 
 log = logging.getLogger(__name__)
@@ -80,9 +78,6 @@ class Comparing:
         check_token(header, self._fences.tokens)
         self._gate.check_sync(header)
         entry = self._store.get(header.oid)
-        if entry is not None and entry.suspect:
-            self._trust.resolve_first(client, header, payload)
-            return
         if (entry.version if entry else 0) < header.version:
             self._requests.answer(client, header, self._stat_in_time)
             return
@@ -120,16 +115,13 @@ class Comparing:
         self._gate.check_sync(header)
         oid = header.oid
         entry = self._entry(oid)
-        if entry.suspect:
-            self._trust.resolve_first(client, header, payload)
+        if header.op == Op.LAYOUT:
+            origins = self._store.origins(oid) if header.flags & FLAG_ORIGINS else ()
+            layout = Layout(self._store.layout(oid), self._store.sums(oid), origins)
+            body = layout.encode(with_packs=bool(header.flags & FLAG_PACKS))
         else:
-            if header.op == Op.LAYOUT:
-                origins = self._store.origins(oid) if header.flags & FLAG_ORIGINS else ()
-                layout = Layout(self._store.layout(oid), self._store.sums(oid), origins)
-                body = layout.encode(with_packs=bool(header.flags & FLAG_PACKS))
-            else:
-                body = self._store.sums(oid) if header.op == Op.SUMS else self._store.extents(oid)
-            client.reply(header, body, version=entry.version, span=entry.lineage)
+            body = self._store.sums(oid) if header.op == Op.SUMS else self._store.extents(oid)
+        client.reply(header, body, version=entry.version, span=entry.lineage)
 
     def pull(self, client: Client, header: Header, payload: Buffer) -> None:
         """PULL: a peer sends the hashes of its blocks and gets those that differ, in a range."""
@@ -139,27 +131,12 @@ class Comparing:
             raise Refusal(Status.BAD_REQUEST, "a pull with an invalid block range")
         if len(payload) != TABLE_SIZE:
             raise Refusal(Status.BAD_REQUEST, "a pull carries 8192 bytes of block hashes")
-        entry = self._entry(header.oid)
-        if entry.suspect:
-            self._trust.resolve_first(client, header, payload)
-        elif first := self._trust.resyncer.last_copy.before_pull(header.oid):
-            self._requests.answer(client, header, self._export_after, bytes(payload), first)
-        elif header.flags & FLAG_YIELD:
+        self._entry(header.oid)
+        if header.flags & FLAG_YIELD:
             # No hold, so clients' changes continue: a throttled peer pulls those afterwards.
             self._requests.answer(client, header, self._export_in_turn, bytes(payload))
         else:
             self._requests.answer(client, header, self._export, bytes(payload), hold=True)
-
-    async def _export_after(
-        self, client: Client, header: Header, hashes: bytes, first: Callable[[], Awaitable[None]]
-    ) -> None:
-        await first()
-        if header.flags & FLAG_YIELD:
-            await self._export_in_turn(client, header, hashes)
-            return
-        async with self._requests.holding(header.oid):
-            self._gate.check_sync(header)
-            await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:
         async with self._pacer.piece(Work.SERVE, self._pacer.piece_bytes(Work.SERVE)):
@@ -202,15 +179,15 @@ class Comparing:
             raise Refusal(Status.BAD_REQUEST, "an adoption carries the hashes of all blocks")
         if not self._gate.is_known or header.epoch > self._gate.map.epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._gate.map.epoch}")
+        if self._store.directory.is_behind:
+            raise Refusal(Status.BUSY, "this node is behind, and so it is no source")
         self._requests.answer(client, header, self._hand_over, bytes(payload))
 
     async def _hand_over(self, client: Client, header: Header, hashes: bytes) -> None:
-        oid, resyncer = header.oid, self._trust.resyncer
+        oid = header.oid
         if self._entry(oid).version < header.version:
             raise Refusal(Status.NOT_FOUND, f"{describe_oid(oid)} is older here")
         async with self._requests.holding(oid):
-            if self._entry(oid).state == SUSPECT:
-                await resyncer.settle(oid)
             if hashes:
                 await self._export(client, header, hashes)
             else:
@@ -233,7 +210,7 @@ class Comparing:
     async def _vote(self, client: Client, header: Header) -> None:
         found = await self._local.engine.ballot(header.oid)
         # The header of a new object has the version of its first write, but not yet its blocks.
-        if found is None or not (found.blocks or seems_withheld(found.table)):
+        if found is None or not found.blocks:
             client.reply(header, version=found.version if found else 0)
         else:
             client.reply(header, found.table, version=found.version, span=found.lineage)
@@ -286,10 +263,7 @@ class Comparing:
                 header.pool, header.pg, len(self._gate.map.pools[header.pool]),
                 layer=header.version, least=header.prev, most=header.span or None,
             )  # fmt: skip
-            rows = [
-                [o.oid, o.version, o.lineage, int(o.suspect or o.damaged), o.allocated]
-                for o in found
-            ]
+            rows = [[o.oid, o.version, o.lineage, int(o.damaged), o.allocated] for o in found]
             for row in rows if header.flags & FLAG_PACKS else ():
                 row += self._store.packs_of(row[0])
             client.reply(header, json.dumps(rows, separators=(",", ":")).encode())

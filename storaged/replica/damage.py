@@ -31,16 +31,12 @@ UNEQUAL = "unequal"
 """Copies of one group differ, and nothing tells which one is right."""
 MISSING = "missing"
 """A map names an object that no member has."""
-OUTDATED = "outdated"
-"""An object may lack flushed writes. Once that is final, its blocks are withheld."""
 LOST_PACK = "lost-pack"
 """Objects here need blocks of a pack that cannot be decoded."""
 SHARD = "shard"
 """This node's shard of a pack is bad."""
-OF_OBJECTS = DAMAGED, UNEQUAL, MISSING, OUTDATED
+OF_OBJECTS = DAMAGED, UNEQUAL, MISSING
 KINDS = (*OF_OBJECTS, LOST_PACK, SHARD)
-_STALE = "its file went back in time: "
-"""Saved with the entry, and read back."""
 
 Group = tuple[int, int]
 
@@ -170,26 +166,10 @@ class DamageRecord:
             self.to_repack.append(pack)
         self.on_pack(group)
 
-    def suspect(self, oid: int, what: str, group: Group | None = None) -> None:
+    def examine_soon(self, oid: int, what: str, group: Group | None = None) -> None:
         """Have something examined, unless it has an entry."""
         if oid not in self._entries[what]:
             self.add(Problem(oid, what, group=group, is_final=False))
-
-    def outdated(self, oid: int) -> None:
-        """Report an outdated object."""
-        detail = "it may lack flushed writes; to read it: sheepctl cluster damage --accept-outdated"
-        cause = _STALE if self.is_stale(oid) else ""
-        self.add(Problem(oid, OUTDATED, cause + detail))
-
-    def is_stale(self, oid: int) -> bool:
-        """Return whether index or log had named a later version of an outdated object."""
-        known = self.get(oid, OUTDATED)
-        return known is not None and known.detail.startswith(_STALE)
-
-    def copied(self, parent: int, heir: int) -> None:
-        """Report the heir of an outdated object: it may outlive its parent."""
-        if (known := self.get(parent, OUTDATED)) and known.is_final:
-            self.outdated(heir)
 
     def solved(self, oid: int, what: str) -> None:
         """End an entry, if there is one."""

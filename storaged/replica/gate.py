@@ -10,7 +10,7 @@ from enum import Enum
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.errors import Status
-from sheepfs.core.geometry import is_map_object, pg_of, pool_of
+from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.wire import FLAG_READER, Header, Op
 
 _CHANGES = frozenset({Op.WRITE, Op.PUNCH, Op.DELETE})
@@ -55,19 +55,18 @@ class Gate:
     `is_known`: the map is about this run (`incarnation`). While it names a former one, nothing
     passes: a restarted node must not act on what the map says of its former self (I8).
 
-    `peering`: groups that serve nothing yet (storaged.peering) -> whether their maps may be read.
-    `on_first_use` is called when a holder first uses this node as a `sync` member, in each epoch.
-    `serving`: groups for which that has happened: requests of the newest epoch pass as `SYNC`.
-    `on_refused_write` is called when only a group's mark in the map holds up a write.
+    `peering`: groups that serve nothing yet (storaged.recovery.peering).
+    `serving`: groups in which a holder has used this node as a `sync` member in this epoch, so that
+    further requests of that epoch pass as `SYNC`.
+    `on_refused_use` is called when only a group's mark in the map holds up a request.
     `on_map` is called before a new map takes effect.
     """
 
     def __init__(self, node: int, incarnation: int) -> None:
         self.node = node
         self.incarnation = incarnation
-        self.peering: dict[tuple[int, int], bool] = {}
-        self.on_first_use: Callable[[tuple[int, int]], None] = lambda group: None
-        self.on_refused_write: Callable[[tuple[int, int]], None] = lambda group: None
+        self.peering: set[tuple[int, int]] = set()
+        self.on_refused_use: Callable[[tuple[int, int]], None] = lambda group: None
         self.on_map: Callable[[], None] = lambda: None
         self.set_map(ClusterMap(0, ""))
 
@@ -113,14 +112,12 @@ class Gate:
         if not is_used:
             group = header.pool, header.pg
             if group in self.peering:
-                if header.token or not (self.peering[group] and is_map_object(header.oid)):
-                    raise Refusal(Status.BUSY, "this node compares its copies with the others'")
-            elif group in self.map.unwritten:
+                raise Refusal(Status.BUSY, "this node compares its copies with the others'")
+            if group in self.map.unwritten:
                 self._check_unwritten(header, role)
             elif role is Role.SYNC and header.token and not header.flags & FLAG_READER:
                 self._groups[header.pool][header.pg] = changed, role, True
                 self.serving.add(group)
-                self.on_first_use(group)
         return role
 
     def passes_as_joining(self, pool: int, pg: int) -> bool:
@@ -140,16 +137,16 @@ class Gate:
         """Keep a group's mark true (sheepfs.core.unwritten)."""
         group = header.pool, header.pg
         mark = self.map.unwritten[group]
-        if header.op in _CHANGES:
+        if header.op == Op.STAT and not header.oid:
+            if mark.nodes:
+                raise Refusal(Status.BUSY, "no lease: a standby may have replaced this node")
+            return
+        # A holder also relies on the versions that it is told. Joining nodes have no token.
+        is_read = header.op in _READS or header.token
+        if header.op in _CHANGES or (is_read and not mark.is_final):
             if role is Role.SYNC:
-                self.on_refused_write(group)
-            raise Refusal(Status.BUSY, "the map has yet to record that this group is written to")
-        if header.op == Op.STAT and not header.oid and mark.nodes:
-            raise Refusal(Status.BUSY, "no lease: this node may have been replaced by a standby")
-        # A holder that reads without the flag would not notice if the data were replaced.
-        is_relied_on = header.token and not header.flags & FLAG_READER
-        if role is Role.SYNC and is_relied_on and (header.op in _READS or not mark.is_resumed):
-            self.on_first_use(group)
+                self.on_refused_use(group)
+            raise Refusal(Status.BUSY, "the map has yet to record that this group is in use")
 
     def check_sync(self, header: Header) -> None:
         """Like `check`, and only a member that has everything passes."""
@@ -158,7 +155,12 @@ class Gate:
 
     def may_read_map(self, oid: int) -> bool:
         """Return whether this node, as a `sync` member, may use its own copy of a map object."""
-        return self.is_known and self.peering.get(self.place_of(oid), True)
+        group = self.place_of(oid)
+        if not self.is_known or group in self.peering:
+            return False
+        if not (is_final := self.map.mark(*group).is_final):
+            self.on_refused_use(group)
+        return is_final
 
     def check_object(self, header: Header) -> None:
         """Refuse an object that is not of the group that the request names."""

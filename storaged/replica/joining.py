@@ -5,7 +5,7 @@ A copy is *in sync* when it equals a sync member's.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -71,8 +71,6 @@ class Joins:
     """
 
     def __init__(self, gate: Gate) -> None:
-        self.served_epoch: Callable[[tuple[int, int]], int] = lambda group: 0
-        """Returns an epoch in or after which this node was in sync with a group; 0: none."""
         self._gate = gate
         self._joins: dict[tuple[int, int], Join] = {}
 
@@ -121,7 +119,7 @@ class Copy(Protocol):
     @property
     def lineage(self) -> int: ...
     @property
-    def suspect(self) -> bool: ...
+    def damaged(self) -> bool: ...
 
 
 class Plan(NamedTuple):
@@ -151,7 +149,7 @@ def plan(
             continue
         if (
             mine is not None
-            and not (mine.suspect or copy.suspect)
+            and not (mine.damaged or copy.damaged)
             and (mine.version, mine.lineage) == (copy.version, copy.lineage)
             and copy.oid not in missed
         ):

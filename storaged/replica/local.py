@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import islice
 
 import trio
 import trio.lowlevel
@@ -15,15 +14,13 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.room import is_mirrored
-from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer, Header
-from sheepfs.core.withheld import TAG, seems_withheld
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.segment_engine import SegmentEngine
-from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
+from storaged.replica.damage import DAMAGED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
@@ -35,11 +32,6 @@ TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.1
 PATIENCE_S = 2.0
 """How long to wait for a peer to be reachable while requests wait for its answer."""
-
-Groups = Collection[tuple[int, int]]
-Examine = Callable[[Link, Groups], Awaitable[Groups]]
-"""Keeps what this node has more than a sync member of these groups had (storaged.peering), and
-returns the groups that are done. Their copies here may then be changed."""
 
 
 class Peers:
@@ -99,7 +91,7 @@ class Counters:
     restored_objects: int = 0
     """Objects that were missing here and came back from a peer."""
     unverified_objects: int = 0
-    """Objects accepted as they were after a crash: no other copy could verify them."""
+    """Always 0, since a crash leaves no object unverified. It is a released metric."""
     pulled_objects: int = 0
     pulled_bytes: int = 0
 
@@ -125,9 +117,6 @@ class Local:
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
-        # The log is gone by now, so only the record carries what it showed over another restart.
-        for oid in islice(store.directory.lost_flushes, MAX_PROBLEMS):
-            self.damage.suspect(oid, OUTDATED)
         self.packs = PackAccess(store, self.engine, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
@@ -186,7 +175,7 @@ class Local:
         return sum(
             len(problem.blocks) or problem.seen
             for problem in self.damage.of(DAMAGED)
-            if (entry := self.store.get(problem.oid)) and (entry.damaged or entry.suspect)
+            if (entry := self.store.get(problem.oid)) and entry.damaged
         )
 
     def resync_floor(self, pool: int, pg: int, oid: int | None = None) -> int:
@@ -194,8 +183,8 @@ class Local:
         space, join = self.store.directory.space, self.joins.of_group(pool, pg)
         if oid in self.awaited and self.gate.node in self.gate.map.pools[pool][pg].sync:
             return space.holder_floor  # Until it is equal, no discard of it can make room.
-        if not self.gate.map.writable(pool, pg):
-            return space.urgent_floor  # Until it is, no discard can make room.
+        if not self.gate.map.writable(pool, pg) or (pool, pg) in self.gate.peering:
+            return space.urgent_floor  # Until the group takes writes, no discard can make room.
         if not self.joins.is_current(join) or join.is_complete:
             return 0
         has_copy = oid is not None and self.store.has(oid)
@@ -209,24 +198,11 @@ class Local:
 
         `check` may raise, in the step in which the change begins.
         """
-        store = self.store
-        # A source does not name the blocks that both have in the same pack.
-        withholds = patch.has_withheld or (
-            seems_withheld(patch.table)
-            and (store.packs_of(oid) or any(map(is_pack, patch.origins)))
-        )
-        if withholds:
-            await self.disk.write(store.directory.allow_withheld)
 
         def floor() -> int:
             check()
             return self.resync_floor(*self.gate.place_of(oid), oid)
 
         await self.engine.patch(oid, patch, floor)
-        store.directory.forget_loss(oid)
-        if TAG not in patch.table:
-            self.damage.solved(oid, OUTDATED)
-        elif withholds:
-            self.damage.outdated(oid)
         if patch.damaged:
-            self.damage.suspect(oid, DAMAGED)
+            self.damage.examine_soon(oid, DAMAGED)

@@ -79,7 +79,7 @@ class PackAccess:
         parts = await self.fetch(group[1], needs)
         for part in parts:
             if not all(part.blocks.values()):
-                self._damage.suspect(part.pack, LOST_PACK, group)
+                self._damage.examine_soon(part.pack, LOST_PACK, group)
         return parts
 
     @asynccontextmanager

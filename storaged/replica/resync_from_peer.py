@@ -2,7 +2,8 @@
 
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
-  had what (I8). Only a `sync` member that has lost data adopts the copy of another node.
+  had what (I8). Only a member that is peering adopts the copy of another node.
+- After an outage, a returning node keeps in quarantine what an older version replaces (I4).
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
@@ -11,14 +12,14 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from functools import partial
 
 import trio
 
-from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.errors import (
     CorruptError,
-    InDoubtError,
     ObjectNotFoundError,
     RecoveringError,
     RetryableError,
@@ -28,10 +29,9 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
-from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from storaged.engine.waiting import change_if
+from storaged.engine.waiting import change_if, when_ready
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
@@ -42,7 +42,7 @@ from storaged.replica.requests import Requests
 from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.entry import Place, StoredObject
 from storaged.store.format import EMPTY_TABLE
-from storaged.store.patch import Patch, PatchBuilder
+from storaged.store.patch import PatchBuilder
 
 log = logging.getLogger(__name__)
 
@@ -50,10 +50,6 @@ MISSED_EVERY_S = 0.002
 """How often a sync member is polled for a change that is in flight to it."""
 SMALL = 516 << 10
 """Replies up to a paced piece and its bitmaps are processed in the loop: a thread takes longer."""
-
-
-class FirstInDoubtError(InDoubtError):
-    """No sync member has a trusted copy, and this node is the first of those with a suspect."""
 
 
 class Resyncer:
@@ -82,7 +78,6 @@ class Resyncer:
             exact: take the copy of `source` even if it is older.
 
         Raises:
-            FirstInDoubtError: all copies are suspects, and this one may be taken as it is.
             SheepError: no sync member supplied its copy (the last error).
         """
         give_up = trio.current_time() + PATIENCE_S
@@ -115,7 +110,6 @@ class Resyncer:
             return UnreachableError(f"node {source} is not a sync member of the group")
         problem: SheepError = ObjectNotFoundError("the group has no other sync member")
         damaged: list[int] = []
-        doubtful: list[int] = []
         for node in others if source is None else [source]:
             try:
                 await self._copy_from(node, oid, exact=exact and source is not None)
@@ -125,13 +119,8 @@ class Resyncer:
             except CorruptError as error:
                 problem = error
                 damaged.append(node)
-            except InDoubtError as error:
-                problem = error
-                doubtful.append(node)
             except SheepError as error:
                 problem = error
-        if doubtful or damaged:
-            self._judge_doubt(oid, group, damaged, doubtful)
         if self._gate.node not in group.joining or group.away or damaged != others:
             return problem  # A node that is expected back may have what the others lack.
         try:
@@ -144,24 +133,6 @@ class Resyncer:
         )  # fmt: skip
         return None
 
-    def _judge_doubt(
-        self, oid: int, group: PlacementGroup, damaged: list[int], doubtful: list[int]
-    ) -> None:
-        """End a resync if the copy here is no better than the others, which may wait for it.
-
-        Raises:
-            FirstInDoubtError: the copy here may be taken as it is.
-            InDoubtError: an earlier member's copy is to be accepted.
-        """
-        own = self._local.store.get(oid)
-        if own is None or not own.suspect or self._gate.node not in group.sync:
-            return
-        before = group.sync[: group.sync.index(self._gate.node)]
-        if len(damaged) + len(doubtful) == len(group.sync) - 1 and not {*before} & {*doubtful}:
-            raise FirstInDoubtError(f"{describe_oid(oid)}: the copies of all members are in doubt")
-        if doubtful:
-            raise InDoubtError(f"{describe_oid(oid)}: an earlier member's copy comes first")
-
     async def _copy_from(self, node: int, oid: int, *, exact: bool = False, flags: int = 0) -> None:
         transfer = Transfer(self._local, self._requests, self._rebaser, self._peers.link(node), oid)
         await transfer.begin()
@@ -173,11 +144,13 @@ class Resyncer:
         await transfer.finish(header, exact=exact)
 
     async def adopt(
-        self, oid: int, node: int, version: int, flags: int = 0, unpack: bool = False
-    ) -> Patch:
-        """Make a held object equal to any node's copy of at least this version; return how.
+        self, oid: int, node: int, version: int, flags: int, unpack: bool, check: Callable[[], None]
+    ) -> None:
+        """Make a held object equal to any node's copy of at least this version.
 
-        With `unpack`, its own packs count for nothing. Durability: none until the next flush.
+        With `unpack`, its own packs count for nothing. `check` is as for `Local.patch`.
+
+        Durability: none until the next flush.
         Raises ObjectNotFoundError: that node has none; other SheepErrors as `Link.call`.
         """
         local = self._local
@@ -189,11 +162,11 @@ class Resyncer:
         )
         await trio.to_thread.run_sync(builder.add, body)
         patch = builder.patch(header.version, header.span)
-        await local.patch(oid, patch)
+        await local.patch(oid, patch, check=check)
         local.counters.restored_objects += 1
-        return patch
+        await self._rebaser.share(oid, patch, partial(self._sources_at, node, oid))
 
-    async def sources_at(self, node: int, oid: int) -> Layout:
+    async def _sources_at(self, node: int, oid: int) -> Layout:
         """Return what any node's copy inherits from objects. Raises as `Link.call`."""
         _, body = await self._peers.ask(self._peers.link(node), Op.ADOPT, oid, flags=FLAG_ORIGINS)
         return Layout.decode(body)
@@ -202,54 +175,12 @@ class Resyncer:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
         try:
             better = await self.last_copy.verify(own.oid)
-            if own.suspect:
-                await self.accept_unverified(own.oid, better)
-            elif better is not None:
+            if better is not None:
                 await self._local.patch(own.oid, better)
                 self._local.counters.repaired_blocks += len(better.differs)
         except SheepError as error:
             return error
         return None
-
-    async def settle(self, oid: int) -> None:
-        """Accept a held suspect, as corrected by the members that are there. Raises SheepError."""
-        await self.accept_unverified(oid, await self.last_copy.verify(oid, wait_for_away=False))
-
-    async def follow_majority(self, oid: int) -> None:
-        """Make a clean copy equal to the others of its version, if they outvote it.
-
-        Durability: none until the next flush. Raises SheepError, as `LastCopy.verify`.
-        """
-        async with self._requests.holding(oid):
-            if await self.last_copy.outvoted_by(oid) and (
-                better := await self.last_copy.verify(oid, wait_for_away=False)
-            ):
-                await self._local.patch(oid, better)
-
-    async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
-        """Accept a held suspect's data on disk as correct, after applying the patch `better`.
-
-        If it is outdated, its blocks are withheld. Raises RetryableError, CorruptError, DiskError.
-        """
-        local, store = self._local, self._local.store
-        withhold = await self.last_copy.is_outdated(oid)
-        await local.packs.read(
-            local.engine.accept_unverified, oid, self._gate.map.epoch, better, withhold
-        )
-        store.directory.forget_loss(oid)
-        if withhold:
-            log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
-            local.damage.outdated(oid)
-        elif store.directory.superblock.has_withheld and await self._has_tags(oid):
-            local.damage.outdated(oid)  # The crash may have come before the record was saved.
-        elif better is None:
-            local.counters.unverified_objects += 1
-            log.info(
-                "%s: was written when the node stopped; accepted unverified", describe_oid(oid)
-            )
-
-    async def _has_tags(self, oid: int) -> bool:
-        return TAG in await self._local.engine.sums(oid)
 
     async def note_missed(self, oid: int, version: int) -> None:
         """Confirm that a sync member has a change that this node will miss, and record the miss.
@@ -365,7 +296,7 @@ class Transfer:
         patch = self._builder.patch(header.version, header.span)
         written = await self._rebaser.shared_patch(oid, patch, self._layout, self._first)
         own = self._store.get(oid)
-        is_good = own is not None and not own.suspect and local.is_in_sync(oid)
+        is_good = own is not None and local.is_in_sync(oid)
         if not exact:
             # Never go back: the peer has yet to get a write that this node acknowledged.
             needed = own.version if own is not None and is_good else 0
@@ -373,16 +304,16 @@ class Transfer:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
-        was_suspect = own is not None and own.suspect
+        is_newer = own is not None and not is_good and own.version > header.version
+        if is_newer and local.gate.group_of(oid).lost:
+            await when_ready(self._store.keep_newer, oid)
+            log.info("%s: its group resumed with an older copy; quarantined", describe_oid(oid))
         await local.patch(oid, written, check=self._check_group)
         join.resynced(oid)
         local.counters.pulled_objects += 1
         local.counters.pulled_bytes += patch.size
         if is_good:
             local.counters.repaired_blocks += len(patch.differs)
-        if was_suspect and written.size:
-            # A power cut may have taken its sources, and then it has arrived whole (I18).
-            await self._rebaser.share(oid, written, self._layout)
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""

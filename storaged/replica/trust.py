@@ -4,7 +4,7 @@ An object shares blocks with the object of an earlier layer that it was copied f
 
 Always holds:
 - A copy is made of a parent that is exactly at the version which the holder names. A joining member
-  resyncs the parent first; a suspect is resolved first.
+  resyncs the parent first.
 - A peer never waits for a copy that is itself waiting for another copy of the same object: that
   could deadlock.
 """
@@ -14,27 +14,26 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from sheepfs.core.errors import CorruptError, InDoubtError, ObjectNotFoundError, SheepError, Status
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, Status
 from sheepfs.core.geometry import describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
-from sheepfs.core.withheld import WithheldError
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
 from storaged.replica.missed_writes import MissedWrites
 from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
-from storaged.replica.resync_from_peer import FirstInDoubtError, Resyncer
+from storaged.replica.resync_from_peer import Resyncer
 from storaged.server import Client
 from storaged.store.base_store import NotReadyError
-from storaged.store.entry import SUSPECT, sibling
+from storaged.store.entry import sibling
 from storaged.store.packed import PackLostError, PacksNeededError
 
 log = logging.getLogger(__name__)
 
 
 class Trust:
-    """Repairs and resolves copies, while the requests on them wait."""
+    """Repairs copies, while the requests on them wait."""
 
     def __init__(self, local: Local, requests: Requests, resyncer: Resyncer) -> None:
         self.resyncer = resyncer
@@ -47,12 +46,9 @@ class Trust:
 
     def why_not_wait(self, oid: int) -> SheepError | None:
         """Return why a peer must not wait for a held object's copy; None if it may."""
-        if oid in self.resyncer.asking:
-            entry = self._local.store.get(oid)
-            if entry is not None and entry.state == SUSPECT:
-                return InDoubtError("this copy is in doubt, too")
-            if entry is None or entry.suspect or oid in self._repairing:
-                return CorruptError("this copy is damaged, too")
+        is_bad = oid in self._repairing or not self._local.store.has(oid)
+        if is_bad and oid in self.resyncer.asking:
+            return CorruptError("this copy is damaged, too")
         return None
 
     # -- damage -----------------------------------------------------------------------------
@@ -73,9 +69,7 @@ class Trust:
             self._packed.fetch_first(client, header, payload, error.needs)
             return
         is_copy = header.op != Op.READ and header.flags & FLAG_COPY
-        if isinstance(error, WithheldError):
-            self._local.damage.outdated(header.oid)
-        elif (
+        if (
             isinstance(error, CorruptError)
             and not isinstance(error, PackLostError)
             and header.op in (Op.READ, Op.WRITE, Op.PUNCH)
@@ -91,7 +85,7 @@ class Trust:
 
     def repair_soon(self, oid: int, error: CorruptError) -> None:
         """Repair a damaged copy in a task, unless somebody holds it."""
-        if self._requests.is_held(oid) or isinstance(error, WithheldError):
+        if self._requests.is_held(oid):
             return
         self._local.found_corrupt(oid, len(error.blocks))
         log.error("%s: %s; repairing it from a peer", describe_oid(oid), error)
@@ -132,33 +126,6 @@ class Trust:
                 await self.resyncer.resync(oid, source, exact=False)
             finally:
                 self._repairing.discard(oid)
-
-    # -- doubt ------------------------------------------------------------------------------
-
-    def resolve_first(self, client: Client, header: Header, payload: Buffer) -> None:
-        """Carry out a request on a suspect once it is resolved."""
-        self._requests.after(client, header, payload, self._resolve, header.oid)
-
-    async def resolve(self, oid: int) -> None:
-        """Find out what an object holds, if it is a suspect. Raises SheepError if it must wait."""
-        async with self._requests.holding(oid):
-            entry = self._local.store.get(oid)
-            if entry is not None and entry.suspect:
-                await self._resolve(oid)
-
-    async def _resolve(self, oid: int) -> None:
-        """Resync from a member that stayed; if there is none, this copy is authoritative (I8).
-
-        A change that failed half-way at all members leaves only suspects. Each has every
-        acknowledged write, so any would do: the first member's wins, and the others resync from it.
-        """
-        sync = self._local.gate.group_of(oid).sync
-        try:
-            await self.resyncer.resync(oid)
-        except FirstInDoubtError:
-            if self._local.gate.group_of(oid).sync != sync:
-                raise
-            await self.resyncer.settle(oid)
 
     # -- joining ----------------------------------------------------------------------------
 
@@ -216,11 +183,9 @@ class Copies:
                 self._requests.after(*request, self._resync, parent)
             else:
                 self._trust.miss(*request, join)
-        elif entry is None or entry.version != header.prev or entry.suspect:
+        elif entry is None or entry.version != header.prev:
             if self._requests.is_held(parent):
                 self._requests.after(*request, self._requests.until_free, parent)
-            elif entry is not None and entry.suspect:
-                self._requests.after(*request, self._trust.resolve, parent)
             else:
                 version = entry.version if entry else 0
                 client.reply(
@@ -230,7 +195,6 @@ class Copies:
                     version=version,
                 )
         else:
-            self._local.damage.copied(parent, header.oid)
             return True
         return False
 

@@ -4,7 +4,7 @@ Always holds:
 - An entry is examined soon after its data or its group changes, and else every `RETRY_S`. So it
   ends by itself when the data is repaired, overwritten or deleted, even while scrubbing is paused.
 - All `sync` members hear of a final entry, and a node that leaves a group hands its entries over.
-  They take that as a suspicion, and look for themselves; that an object is outdated, they believe.
+  They take that as a hint, and look for themselves.
 - With an empty record, nothing runs (I16).
 """
 
@@ -28,12 +28,12 @@ from sheepfs.net.damage_queries import WHOLE_GROUP, Entry, parse_entries, tell
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_recovery import ShardRecovery
-from storaged.replica import damage, outdated
+from storaged.recovery.losses import accept_losses
+from storaged.replica import damage
 from storaged.replica.damage import (
     DAMAGED,
     LOST_PACK,
     MISSING,
-    OUTDATED,
     SHARD,
     UNEQUAL,
     Group,
@@ -100,12 +100,6 @@ class DamageKeeper:
         self._pace = pace
         self._watches: dict[tuple[int, str], _Watch] = {}
         self._missing_rest_s = 0.0
-        directory = replica.store.directory
-        self._has_unlisted = len(directory.lost_flushes) > len(self._record.of(OUTDATED))
-        if self._has_unlisted:
-            for pool, pg in directory.catalog.groups():
-                if pool == 1:  # No peer's resync resolves these, so an acceptance would miss them.
-                    self._record.overflowed(OUTDATED, (pool, pg))
 
     async def run(self) -> None:
         """Work until cancelled. Raises DiskError."""
@@ -130,12 +124,6 @@ class DamageKeeper:
 
     async def _round(self) -> None:
         shared, turn = _Round(), Turn()
-        if self._has_unlisted:
-            # Before the first map, the catalog knew only the groups that the cluster began with.
-            self._has_unlisted, catalog = False, self._replica.store.directory.catalog
-            for pool, pg in self._gate.map.groups_of(self._gate.node):
-                if pool == 1 and catalog.may_have_group(pool, pg):
-                    self._record.overflowed(OUTDATED, (pool, pg))
         # Marks that were saved, or handed over, may be older than the map.
         self._record.follow_splits(self._gate.map, self._replica.store.has_group)
         for problem in map(self._regrouped, self._record):
@@ -184,9 +172,7 @@ class DamageKeeper:
         return (
             self._gate.sync_members(pool, pg),
             tuple(cold.stripes[at : at + 1] for cold in self._gate.map.cold.values()),
-            tuple(
-                each and (each.version, each.state, each.damaged, each.bases) for each in objects
-            ),
+            tuple(each and (each.version, each.damaged, each.bases) for each in objects),
         )
 
     def _entry(self, problem: Problem) -> Entry:
@@ -199,9 +185,7 @@ class DamageKeeper:
     async def _tend(self, problem: Problem, watch: _Watch, shared: _Round) -> None:
         entry = what, oid, pool, pg = self._entry(problem)
         sync = self._gate.sync_members(pool, pg)
-        if what == OUTDATED and not problem.is_final:
-            await self._settle(oid)
-        elif await self._hand_over(entry):
+        if await self._hand_over(entry):
             self._record.solved(oid, what)
         elif what == SHARD and self._shards:
             await self._pace(await self._shards.check(pg, oid))
@@ -214,8 +198,6 @@ class DamageKeeper:
             await self._pace(await self._own.check(oid))
         elif what == UNEQUAL:
             await self._agreement.compare(pool, pg, only=[oid])
-        elif what == OUTDATED:
-            await self._examine_outdated(oid)
         elif what == MISSING:
             await self._examine_missing(oid, shared)
         elif what == LOST_PACK:
@@ -224,21 +206,6 @@ class DamageKeeper:
         if now and now.is_final and what != UNEQUAL and watch.told != sync:
             await self._tell(sync, entry)
             watch.told = sync
-
-    async def _settle(self, oid: int) -> None:
-        """Have a suspect that may be outdated resolved, which makes its entry final or void."""
-        store = self._replica.store
-        if oid in store.suspects and self._own.is_mine(*self._gate.place_of(oid)):
-            await self._pace(await self._own.check(oid))
-        known = self._record.get(oid, OUTDATED)
-        if known and not known.is_final and oid not in store.suspects:
-            if store.directory.superblock.has_withheld:
-                await self._examine_outdated(oid)  # A crash may have taken its final entry.
-            else:
-                self._record.solved(oid, OUTDATED)
-
-    async def _examine_outdated(self, oid: int) -> None:
-        await self._pace(OBJECT_SIZE if await outdated.examine(self._replica, oid) else 0)
 
     async def _examine_missing(self, oid: int, shared: _Round) -> None:
         if self._replica.store.has(oid):
@@ -292,14 +259,11 @@ class DamageKeeper:
         elif what == DAMAGED:
             for info in await self._replica.local.list_group(*group):
                 await self._pace(await self._own.check(info.oid))
-        elif what == OUTDATED:
-            for info in await self._replica.local.list_group(*group):
-                await self._examine_outdated(info.oid)
         elif what == LOST_PACK:
             shared = _Round({group: await examining.pack_users(self._replica, group)})
             for pack in shared.users[group]:
-                suspect = Problem(pack, what, group=group, is_final=False)
-                await self._examine_pack(suspect, _Watch(0.0, 0.0), shared)
+                problem = Problem(pack, what, group=group, is_final=False)
+                await self._examine_pack(problem, _Watch(0.0, 0.0), shared)
         if record.refused == refused:
             record.overflow.discard(mark)
 
@@ -335,13 +299,10 @@ class DamageKeeper:
         if oid == WHOLE_GROUP:
             self._record.overflowed(what, (pool, pg))
         elif is_pack(oid):
-            self._record.suspect(oid, LOST_PACK, (pool, pg))
+            self._record.examine_soon(oid, LOST_PACK, (pool, pg))
             self._watch(oid, LOST_PACK).is_worn |= what == SHARD
-        elif what == OUTDATED:
-            self._record.outdated(oid)
-            self._watch(oid, what).told = self._gate.sync_members(pool, pg)
         elif what in damage.OF_OBJECTS:
-            self._record.suspect(oid, what)
+            self._record.examine_soon(oid, what)
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """DAMAGE: examine an object, take or end entries, or reply with the record."""
@@ -356,14 +317,14 @@ class DamageKeeper:
             for entry in entries:
                 self._hear(entry)
             client.reply_json(header, [])
-        elif question.get("accept") == OUTDATED:
+        elif question.get("accept") == "outdated":
             self._replica.requests.answer(client, header, self._accept)
         else:
             client.reply_json(header, self._entries())
 
     def _entries(self) -> list[Entry]:
-        unchecked = UNEQUAL, OUTDATED  # The asker can confirm all else by reading.
-        entries = [self._entry(p) for p in self._record if p.is_final or p.what not in unchecked]
+        # The asker can confirm all else by reading.
+        entries = [self._entry(p) for p in self._record if p.is_final or p.what != UNEQUAL]
         for what, (pool, pg) in sorted(self._record.overflow):
             groups = groups_of_stripe(self._gate.map, pg) if pool in COLD_POOLS else [(pool, pg)]
             entries += [Entry(what, WHOLE_GROUP, *group) for group in groups]
@@ -371,7 +332,7 @@ class DamageKeeper:
 
     async def _accept(self, client: Client, header: Header) -> None:
         if self._gate.is_known:
-            await outdated.accept_all(self._replica)
+            await accept_losses(self._replica)
         client.reply_json(header, [])
 
     async def _reply_blocks(self, client: Client, header: Header) -> None:

@@ -16,7 +16,6 @@ from sheepfs.core.withheld import is_intact
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import ALL_BLOCKS, BadBlocks
 from sheepfs.turns import Turn
-from storaged.replica import outdated
 from storaged.replica.damage import DAMAGED, LOST_PACK, Group
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
@@ -28,21 +27,21 @@ async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
     """Read an object, with its packs, and note any damage. Raises ObjectNotFoundError."""
     local, group = replica.local, replica.gate.place_of(oid)
     try:
-        places = await _places(replica, oid)
+        places = await replica.local.engine.places(oid)
         checked = await local.engine.check(oid)
     except CorruptError:
-        local.damage.suspect(oid, DAMAGED)
+        local.damage.examine_soon(oid, DAMAGED)
         return BadBlocks(ALL_BLOCKS)
     if not checked.is_good:
-        local.damage.suspect(oid, DAMAGED)
+        local.damage.examine_soon(oid, DAMAGED)
     packed: set[int] = set()
     for pack in sorted({place.base for place in places.values() if is_pack(place.base)}):
         if lost := await _undecodable(replica, group, pack, places):
-            local.damage.suspect(pack, LOST_PACK, group)
+            local.damage.examine_soon(pack, LOST_PACK, group)
             packed |= lost
-    withheld = await outdated.examine(replica, oid) if checked.has_tags else {}
+    tagged = await local.packs.read(local.engine.tagged, oid)
     # A hole reads as zeros, whatever the file has there.
-    return BadBlocks(_mask(places.keys() & checked.blocks), _mask(packed), _mask(withheld))
+    return BadBlocks(_mask(places.keys() & checked.blocks), _mask(packed), _mask(tagged))
 
 
 async def pack_users(replica: Replica, group: Group) -> dict[int, list[int]]:
@@ -60,7 +59,11 @@ async def lost_blocks(replica: Replica, group: Group, pack: int, users: list[int
     used: dict[int, Place] = {}
     for oid in users:
         with suppress(ObjectNotFoundError):
-            used |= {i: at for i, at in (await _places(replica, oid)).items() if at.base == pack}
+            used |= {
+                i: at
+                for i, at in (await replica.local.engine.places(oid)).items()
+                if at.base == pack
+            }
     return await _undecodable(replica, group, pack, used)
 
 
@@ -81,12 +84,6 @@ async def _exists(replica: Replica, oid: int) -> bool:
                 await replica.peers.ask(replica.peers.link(node), Op.STAT, oid)
                 return True
     return replica.store.has(oid)
-
-
-async def _places(replica: Replica, oid: int) -> dict[int, Place]:
-    if (entry := replica.store.get(oid)) is not None and entry.suspect:
-        await replica.trust.resolve(oid)
-    return await replica.local.engine.places(oid)
 
 
 async def _undecodable(

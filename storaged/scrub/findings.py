@@ -113,6 +113,8 @@ def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
         for problem in (*problems_of(content["problems"]), *_entries(content.get("entries", ()))):
             if problem.what in KINDS:
                 findings.add(problem)
+            elif problem.what == "outdated":  # Of a release up to 64228979: its blocks are tagged.
+                findings.add(Problem(problem.oid, DAMAGED, is_final=False))
         for what, (pool, pg) in content.get("overflow", ()):
             if what in KINDS:
                 findings.problems.overflowed(what, (int(pool), int(pg)))

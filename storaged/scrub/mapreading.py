@@ -71,20 +71,6 @@ class MapReading:
                         return roots
         return None
 
-    async def version(self, oid: int) -> int:
-        """Return a map object's lowest version among the sync members; 0: unknown.
-
-        Raises SheepError: one cannot be asked.
-        """
-        replica, versions = self._replica, []
-        for node in self._members(oid):
-            if node == replica.gate.node:
-                versions.append(replica.local.version(oid))
-            else:
-                header, _ = await replica.peers.ask(replica.peers.link(node), Op.STAT, oid)
-                versions.append(header.version)
-        return min(versions, default=0)
-
     def _copies(self, oid: int, settled: bool) -> list[_Copy]:
         sync = self._members(oid)
         sources = [sync] if settled else [(node,) for node in sync]
@@ -118,7 +104,6 @@ class _Copy:
                 if node == replica.gate.node:
                     if not replica.gate.may_read_map(oid):
                         raise UnreachableError("this node's copy is not known to be current")
-                    await replica.trust.resolve(oid)
                     return await self._read_here(oid, op, offset, span)
                 link = replica.peers.link(node)
                 _, body = await replica.peers.ask(

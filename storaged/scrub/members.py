@@ -102,10 +102,6 @@ class Members:
         return copies
 
     async def _look_here(self, oid: int) -> Copy:
-        store = self._replica.store
-        entry = store.get(oid)
-        if entry is not None and entry.suspect:
-            await self._replica.trust.resolve(oid)
         return await when_ready(self._state_here, oid)
 
     def _state_here(self, oid: int) -> Copy:

@@ -13,11 +13,10 @@ import logging
 from dataclasses import replace
 
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, pool_of
-from storaged.replica import outdated
+from sheepfs.core.geometry import OBJECT_SIZE, describe_oid
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
-from storaged.store.entry import SUSPECT, Checked
+from storaged.store.entry import Checked
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +43,6 @@ class SelfCheck:
         """
         findings = self.findings
         try:
-            entry = self._replica.store.get(oid)
-            if entry is not None and entry.state == SUSPECT:
-                await self._resolve(oid)
             found = await self._check_twice(oid)
             if found is None:
                 if not self._replica.store.has(oid):
@@ -58,8 +54,6 @@ class SelfCheck:
                 findings.solved(oid, DAMAGED)
             elif self._is_here(oid):
                 await self._repair(oid, found)
-            if found.has_tags:
-                await outdated.examine(self._replica, oid)
             return found.read_bytes
         except DiskError as error:
             if self._replica.store.health.failed is not None:
@@ -83,7 +77,6 @@ class SelfCheck:
         return Checked(
             tuple(block for block in found.blocks if block in again.blocks),
             found.read_bytes + again.read_bytes,
-            again.has_tags,
         )
 
     async def _check_once(self, oid: int) -> Checked | None:
@@ -98,13 +91,6 @@ class SelfCheck:
 
     def _is_here(self, oid: int) -> bool:
         return self.is_mine(*self._replica.gate.place_of(oid))
-
-    async def _resolve(self, oid: int) -> None:
-        """Resolve a suspect before it rots; the last of several copies waits for its use (I8)."""
-        sync = self._replica.gate.group_of(oid).sync
-        if self._is_here(oid) and (len(sync) > 1 or pool_of(oid) == 1):
-            await self._replica.trust.resolve(oid)
-            await self._replica.durability.flush()
 
     async def _repair(self, oid: int, found: Checked) -> None:
         replica, findings = self._replica, self.findings

@@ -47,7 +47,7 @@ class Block(NamedTuple):
     """A block of a `Patch`. Without `data` and `holder` it is a hole, packed or damaged.
 
     Attributes:
-        checksum: its table entry, which may withhold it; None: that of `data` or the holder's.
+        checksum: its table entry, which may have a tag; None: that of `data` or the holder's.
         source: its pack, or the layer that wrote it; 0: the holder's source, or this layer.
         holder: a relative whose block it shares, or the object itself, to keep the data.
         expected: if given, the holder's address, checksum and source; or else the row is stale.
@@ -61,7 +61,7 @@ class Block(NamedTuple):
 
 
 class Patch(NamedTuple):
-    """Replace blocks, version and lineage at once: to resync, rebase, pack, unpack or withhold.
+    """Replace blocks, version and lineage at once: to resync, rebase, pack or unpack.
 
     It creates an absent object. `changed` is its time of change; without it, that stays if the
     version does. It shares pages of slots with the relatives in `like`, where that saves room.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from xxhash import xxh3_64_intdigest
 
@@ -23,12 +23,14 @@ from storaged.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
 from storaged.segments.ring import Ring
 from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
-from storaged.segments.unflushed import Unflushed
 from storaged.segments.watermark import Watermark
 from storaged.store.disk import make_directory
 
 log = logging.getLogger(__name__)
 FOLDERS = ("segments", "tables")
+_LEAP = 1 << 32
+"""Positions that a log skips after a loss: far more than the record of it can lag. So a copy of the
+directory from before the loss is behind as soon as the new position is recorded."""
 
 
 def create(files: Files, sizes: Sizes, nonce: int) -> None:
@@ -44,13 +46,16 @@ def create(files: Files, sizes: Sizes, nonce: int) -> None:
 
 
 def recover(
-    state: State, ring: Ring, manifests: Manifests, tail: int, nonce: int
+    state: State, ring: Ring, manifests: Manifests, tail: int, nonce: int, recorded: int
 ) -> tuple[int, int]:
-    """Replay the log, and begin a run with a new nonce; return the log's tail and head."""
+    """Replay the log, and begin a run with a new nonce; return the log's tail and head.
+
+    A log that ends before the position `recorded` has lost rows.
+    """
     files = state.files
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
-    tail, blocks = _replay_for_good(state, ring, tail)
+    tail, blocks = _replay_for_good(state, ring, tail, recorded)
     state.tables.claim(state.taken)
     unsynced = state.data.stored.mend(state.taken)
     for address, data in blocks:
@@ -82,21 +87,25 @@ def _fill_holes(state: State, ring: Ring, manifests: Manifests) -> None:
 
 
 def _replay_for_good(
-    state: State, ring: Ring, tail: int
+    state: State, ring: Ring, tail: int, recorded: int
 ) -> tuple[int, Iterator[tuple[int, bytes]]]:
     """Replay what is left of the log, and confirm it; return where to go on, and its data."""
-    files, mark, unflushed = state.files, ring.watermark, Unflushed(state.index)
+    files, mark = state.files, ring.watermark
     losses: list[CorruptError] = []
-    end, is_confirmed, blocks = replay(state, ring, tail, unflushed.follow, losses)
+    end, is_confirmed, blocks = replay(state, ring, tail, losses)
+    if end < recorded:
+        losses.append(CorruptError(f"the log ends at position {end}, but had reached {recorded}"))
     if not losses:
-        state.unflushed = unflushed.versions(state.cache, files)
         for position, data in ring.corrected.items():
             ring.write(position, data)
         return end if is_confirmed else ring.write(end, ring.encode(end)), blocks
     if mark.tail > tail:  # What they name may belong to others by now.
         raise CorruptError("both manifests are older than the log")
-    if mark != (tail, tail, ring.nonce):
+    # After a clean stop, the checkpoint has all that the log had.
+    if mark != (tail, tail, ring.nonce) or end < recorded:
         files.on_loss(LOG, str(losses[0]))
+        # By whole rounds, so that the next append overwrites nothing that a replay needs.
+        end += (max(recorded - end, 0) + _LEAP) // ring.size * ring.size
     ring.fill(bisect_left(range(ring.size), True, key=lambda at: not files.reaches(ring.fd, at)))
     # An append here could close the gap. The later manifest is told by its tail, so that advances.
     return end + 1, blocks
@@ -106,7 +115,6 @@ def replay(
     state: State,
     ring: Ring,
     tail: int,
-    follow: Callable[[Effects], None] = lambda _: None,
     losses: list[CorruptError] | None = None,
 ) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
     """Apply the log in memory; return its end, whether it is confirmed, and its data by address.
@@ -123,7 +131,6 @@ def replay(
                 effects = Effects.decode(payload)
                 latest.update(zip(effects.logged, blocks, strict=True))
                 is_confirmed = not effects.puts
-                follow(effects)
                 _redo(state, effects)
         if losses is not None:
             ring.check_end(tail)

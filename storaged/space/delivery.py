@@ -18,8 +18,7 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UnreachableError
 from sheepfs.core.geometry import copies_of, pool_of
-from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
-from sheepfs.net.link import Link
+from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
 from sheepfs.tasks import for_each
 from sheepfs.turns import in_turns
@@ -70,12 +69,6 @@ class Delivery:
         if self._router.map.epoch != self._epoch:
             self._epoch, self._calm_at = self._router.map.epoch, trio.current_time() + CALM_S
 
-    async def tell_all(self, order: Order) -> RemovalCounts | None:
-        """Have every node carry out an order; None when that is not certain."""
-        outcome = await self.send([order], {})
-        is_told = not (outcome.failed or outcome.unsure)
-        return RemovalCounts(outcome.removed, len(outcome.left)) if is_told else None
-
     async def send(self, orders: Sequence[Order], objects: Mapping[int, bytes | None]) -> Outcome:
         """Send orders. `objects` has the packed ids of all objects of some layers."""
         self.look()
@@ -112,8 +105,6 @@ class Delivery:
         link = self._router.link(node)
         if link is None:
             raise UnreachableError("it cannot be reached")
-        if batch[0][0].below:
-            return [await _sweep(link, batch[0][0])]
         body = b"".join(encoded for _, encoded in batch)
         _, answer = await link.call(Op.RECLAIM_MANY, body, timeout_s=CALL_TIMEOUT_S)
         try:
@@ -139,13 +130,11 @@ def _batches(orders: list[_Encoded]) -> Iterator[list[_Encoded]]:
     batch: list[_Encoded] = []
     size_bytes = 0
     for order, encoded in orders:
-        # A batch cannot express a sweep.
-        cost_bytes = BATCH_BYTES if order.below else len(encoded)
-        if batch and (len(batch) == ORDERS_AT_ONCE or size_bytes + cost_bytes > BATCH_BYTES):
+        if batch and (len(batch) == ORDERS_AT_ONCE or size_bytes + len(encoded) > BATCH_BYTES):
             yield batch
             batch, size_bytes = [], 0
         batch.append((order, encoded))
-        size_bytes += cost_bytes
+        size_bytes += len(encoded)
     if batch:
         yield batch
 
@@ -154,18 +143,3 @@ def _was_copied(pool: int, before: ClusterMap, after: ClusterMap) -> bool:
     """Return whether nodes may have copied objects of a pool between two maps."""
     groups = before.pools.get(pool, ())
     return any(group.joining for group in groups) or groups != after.pools.get(pool, ())
-
-
-async def _sweep(link: Link, order: Order) -> RemovalCounts:
-    """Have a node carry out an order with `below`. Raises SheepError: perhaps it has not."""
-    body = b"".join(RANGE.pack(*live) for live in order.live)
-    flags = FLAG_KEEP_MAPS if order.keep_maps else 0
-    part = {"offset": order.start, "span": order.end - order.start, "prev": order.below}
-    _, answer = await link.call(
-        Op.SWEEP, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
-    )
-    try:
-        told = json.loads(answer)
-        return RemovalCounts(int(told["removed"]), int(told["left"]))
-    except MALFORMED as error:
-        raise ProtocolError(f"node {link.node} sent a bad SWEEP reply: {answer!r}") from error

@@ -22,7 +22,6 @@ from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
 from storaged.engine.waiting import when_ready
-from storaged.replica.local import Examine
 from storaged.replica.replica import Replica
 
 log = logging.getLogger(__name__)
@@ -44,8 +43,7 @@ def is_whole(cluster_map: ClusterMap, copies: int, group: PlacementGroup) -> boo
 class Leftovers:
     """Removes what this node still has of groups that it has left."""
 
-    def __init__(self, replica: Replica, examine: Examine | None = None) -> None:
-        self._examine = examine
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._gate = replica.gate
 
@@ -95,9 +93,6 @@ class Leftovers:
     async def _clear(self, copies: int, pg: int, group: PlacementGroup) -> None:
         replica, store = self._replica, self._replica.store
         theirs = [await self.versions(node, copies, pg) for node in group.sync]
-        source = replica.peers.source(copies, pg)
-        if self._examine is not None and not await self._examine(source, [(copies, pg)]):
-            raise UnreachableError("the group is peering")
         ours = await replica.local.list_group(copies, pg)
         # Children before their parents: then none has to be retired.
         ours = sorted(ours, key=lambda own: serial_of(layer_of(own.oid)), reverse=True)
@@ -125,7 +120,7 @@ class Leftovers:
         )  # fmt: skip
 
     async def versions(self, node: int, copies: int, pg: int) -> Mapping[int, int]:
-        """Return object -> version of a member's copies, without suspect or damaged ones."""
+        """Return object -> version of a member's copies, without damaged ones."""
         link = self._replica.peers.link(node)
         rows = await list_objects(link, copies, pg, self._gate.map.epoch)
-        return {row.oid: row.version for row in rows if not row.suspect}
+        return {row.oid: row.version for row in rows if not row.damaged}

@@ -107,8 +107,6 @@ class Order(NamedTuple):
     keep_maps: bool
     start: int = 0
     end: int = MAX_OBJECTS
-    below: int = 0
-    """For an open layer (revived.py): only lower versions go, and to quarantine. 0: frozen."""
 
     @property
     def is_whole(self) -> bool:

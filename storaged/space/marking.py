@@ -68,7 +68,6 @@ class Marking:
         """Return the orders that are due. Disks that are not finished become pending again.
 
         Raises:
-            StaleMapError: a node may have a newer map, which names more.
             SheepError: a map cannot be read, or takes too long to build.
         """
         notes, unfinished = self._notes, self._scope
@@ -177,7 +176,6 @@ class Marking:
             await self._turn.give_way()
 
         if found:
-            await self._reading.check(notes.family, (root_map(self._index, e) for e in entries))
             await for_each(read, found, MAPS_AT_ONCE)
         return any(entry.vdi for entry in entries)
 

@@ -5,8 +5,7 @@ Always holds:
   - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
-    That is not enough for an overruled copy: the newer version may build on a stale file.
-- All else stays: it may be the only copy (I4). So does all of a family whose maps may be stale.
+- All else stays: it may be the only copy (I4).
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
 """
@@ -16,7 +15,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
 import trio
@@ -35,6 +34,7 @@ from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.families import FamilyReading
 from storaged.space.leftovers import Leftovers, is_whole
+from storaged.space.pinned_copies import PinnedCopies
 from storaged.store.base_store import PutAside
 
 log = logging.getLogger(__name__)
@@ -67,9 +67,9 @@ class Quarantine:
         setting: Setting[QuarantineRecord],
         check_etcd: Callable[[], Awaitable[None]],
         shards: ShardQuarantine,
-        overruled: Container[tuple[int, int]] = (),
+        pinned: PinnedCopies,
     ) -> None:
-        self._overruled = overruled
+        self._pinned = pinned
         self._shards = shards
         shards.keep_s = self._keep_s
         replica.store.directory.space.free_spare = shards.make_room
@@ -127,7 +127,8 @@ class Quarantine:
         ]
         clock_s = self._ages.seconds.get(SHARDS, 0.0)
         stripes = self._shards.due(clock_s) if keep_s < inf else []
-        if not (due or stripes):
+        # A pinned copy of a map may name any other object here.
+        if self._pinned or not (due or stripes):
             return
         await self._check_etcd()
         for stripe in stripes:
@@ -159,7 +160,7 @@ class Quarantine:
         return found
 
     async def _unnamed(self, items: Iterable[PutAside]) -> tuple[list[PutAside], set[int]]:
-        """Return the items that no map names, and the layers whose maps may be stale.
+        """Return the items that no map names, and the layers whose maps are out of reach.
 
         An unreadable map blocks only its own family.
         """
@@ -188,7 +189,7 @@ class Quarantine:
     async def _is_spare(self, item: PutAside) -> bool:
         """Return whether the cluster is known to have other copies of an object."""
         try:
-            return item[1:] not in self._overruled and await self._is_everywhere(item)
+            return await self._is_everywhere(item)
         except SheepError as error:
             log.debug("%s: stays in quarantine for now: %s", describe_oid(item.oid), error)
             return False
@@ -205,7 +206,7 @@ class Quarantine:
         for node in groups[pg].sync:
             if node == self._replica.gate.node:
                 own = self._replica.store.get(item.oid)
-                version = -1 if own is None or own.suspect or own.damaged else own.version
+                version = -1 if own is None or own.damaged else own.version
             else:
                 version = (await self._leftovers.versions(node, pool, pg)).get(item.oid, -1)
             if version < item.version:

@@ -3,9 +3,8 @@
 Always holds:
 - An object is removed only if its layer was frozen before the first map was read, and no root's map
   named it (marking.py; docs/internals/snapshots.md says why that needs no lock).
-  Open layers have the rules of revived.py.
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
-- A map that cannot be read, or may be stale, stops the family's reclaim: what it names is unknown.
+- A map that cannot be read stops the family's reclaim: what it names is unknown.
 - Nothing is freed if etcd was restored from older data: it would miss references.
 - `reclaim/<family>` stays until every node in the map has done its part while none was resyncing.
   So deleted objects come back neither from a node that was down, nor from one that copied them
@@ -26,7 +25,6 @@ from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.restore_hold import release_if_settled
 from sheepfs.metadata.root_index import RootIndex
-from sheepfs.metadata.stale_maps import StaleMapError
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.tasks import for_each, sleep_about
@@ -39,7 +37,6 @@ from storaged.space.ledger import FamilyLedger, Ledger, Ordered
 from storaged.space.live import is_forgettable
 from storaged.space.marking import Marking, Verdict
 from storaged.space.removal import Removal
-from storaged.space.revived import AfterOutage, ForgottenLayers, OutageSweep
 from storaged.space.trash_keeper import TrashKeeper
 
 log = logging.getLogger(__name__)
@@ -70,8 +67,7 @@ class _Retry(NamedTuple):
 class Reclaimer:
     """Purges the trash when it is due, and has every node remove what is dead.
 
-    `check_etcd` raises SheepError if etcd's state is older than this node's; `check_maps` also if
-    histories have diverged. `publish` is `Divergence.publish`, which every node repeats.
+    `check_etcd` raises SheepError if etcd's state is older than this node's.
     """
 
     def __init__(
@@ -83,10 +79,7 @@ class Reclaimer:
         router: Router,
         families: FamilyReading,
         check_etcd: Callable[[], Awaitable[None]],
-        check_maps: Callable[[], Awaitable[None]],
-        publish: Callable[[], Awaitable[None]],
     ) -> None:
-        self._publish = publish
         self._check_etcd = check_etcd
         self._catalog = catalog
         self._trash = TrashKeeper(catalog)
@@ -96,10 +89,6 @@ class Reclaimer:
         self._router = router
         self._families = families
         self._empty_pools = EmptyPoolFinder(catalog, leader, check_etcd)
-        forgotten = ForgottenLayers(catalog, replica, families, check_maps)
-        self._forgotten = AfterOutage(replica, forgotten.record)
-        sweep = OutageSweep(catalog, replica, families, check_maps, self._delivery.tell_all)
-        self._sweep = AfterOutage(replica, sweep.sweep)
         self._ledger: Ledger | None = None
         self._basis = 0, 0
         """The leader's term and the last outage, for which the ledger holds."""
@@ -109,15 +98,6 @@ class Reclaimer:
         self._again: dict[int, _Retry] = {}
         """By family with disks that wait for nodes."""
         self._served: dict[int, float] = {}
-        self._held: dict[int, str] = {}
-        """Family with a request -> why its maps may be stale."""
-
-    def holds(self) -> list[str]:
-        """Describe what reclaim waits for (I12)."""
-        if not (self._held and self._leader.is_leader):
-            return []
-        more = f" in {len(self._held)} families of disks" * (len(self._held) > 1)
-        return [f"space is not freed{more}: {self._held[min(self._held)]}"]
 
     async def run(self) -> None:
         """Handle reclaim requests while this daemon leads."""
@@ -146,11 +126,6 @@ class Reclaimer:
 
     async def _look(self) -> bool:
         """Do one round; return whether another one has work at once."""
-        try:
-            await self._publish()
-        except SheepError as error:
-            log.debug("cannot record what this node has compared yet: %s", error)
-        await self._forgotten.look()
         if not self._leader.is_leader:
             self._ledger = None
             self._catalog.roots.release_if_idle()
@@ -163,7 +138,6 @@ class Reclaimer:
         if trio.current_time() >= self._trash_at:
             self._trash_at = trio.current_time() + RETRY_S
             await self._trash.look()
-        await self._sweep.look()
         self._delivery.look()
         return await self._serve_requests()
 
@@ -198,14 +172,12 @@ class Reclaimer:
 
     def _ready(self, ledger: Ledger, wanted: dict[int, int]) -> list[int]:
         """Return the families whose requests can make progress, the longest unserved first."""
-        for table in (self._held, self._failed, self._again, self._served):
+        for table in (self._failed, self._again, self._served):
             for family in table.keys() - wanted.keys():
                 del table[family]
         ready, now, epoch = [], trio.current_time(), self._router.map.epoch
-        # Holds mostly end together, so one is tried at every look.
-        probe = min(self._held, default=None)
         for family, revision in wanted.items():
-            if family != probe and self._failed.get(family, (0, 0.0)) > (revision, now):
+            if self._failed.get(family, (0, 0.0)) > (revision, now):
                 continue  # A later request has a newer revision, and is handled at once.
             notes, retry = ledger.families.get(family), self._again.get(family, _Retry(0))
             if notes and notes.waiting and now >= retry.at and epoch != retry.epoch:
@@ -227,16 +199,11 @@ class Reclaimer:
             try:
                 marking = Marking(self._catalog.roots, self._families, ledger, notes)
                 marked[notes] = await marking.run()
-            except StaleMapError as error:
-                self._held[family] = str(error)
-                self._failed[family] = wanted[family], trio.current_time() + AGAIN_S
             except SheepError as error:
                 log.warning("reclaim of family %#x waits: %s", family, error)
                 self._failed[family] = wanted[family], trio.current_time() + RETRY_S
             else:
-                for each in self._held if family in self._held else (family,):
-                    self._failed.pop(each, None)
-                self._held.pop(family, None)
+                self._failed.pop(family, None)
 
         await for_each(mark, chosen, FAMILIES_AT_ONCE)
         basis = self._leader.term, self._router.map.last_outage

@@ -12,7 +12,6 @@ import logging
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import starmap
 from typing import NamedTuple
 
@@ -57,7 +56,6 @@ class Removal:
         """RECLAIM: remove the objects of the layer in `version` that are not in use.
 
         RECLAIM_PART: only those with the `span` indexes from `offset` on.
-        SWEEP: only those of them below the version `prev`, which go to quarantine.
         RECLAIM_MANY: like RECLAIM_PART, for several layers.
         Only a leader of 64228979 still sends RECLAIM and RECLAIM_PART.
         """
@@ -70,10 +68,6 @@ class Removal:
         order = Order(header.version, live, bool(header.flags & FLAG_KEEP_MAPS))
         if header.op != Op.RECLAIM:
             order = order._replace(start=header.offset, end=header.offset + header.span)
-        if header.op == Op.SWEEP:
-            if not header.prev:
-                raise UsageError("SWEEP needs a version")
-            order = order._replace(below=header.prev)
         self._replica.requests.answer(client, header, self._handle, order)
 
     async def _handle(self, client: Client, header: Header, order: Order) -> None:
@@ -101,13 +95,12 @@ class Removal:
 
     async def _remove_dead(self, order: Order, turn: Turn) -> int:
         store, in_use, removed = self._replica.store, LiveIndexes(order.live), 0
-        remove = store.quarantine if order.below else store.delete
         await turn.give_way()
         for oids in store.of_layer(order.layer):
             for oid in _dead(oids, order, in_use):
                 with suppress(ShortageError):  # Removing the others makes room.
                     async with self._replica.pacer.piece(Work.RECLAIM, REMOVAL_COST):
-                        removed += await change_if(partial(self._may_go, order), remove, oid)
+                        removed += await change_if(self._may_go, store.delete, oid)
                 await turn.give_way()
             await turn.give_way()
         return removed
@@ -116,24 +109,14 @@ class Removal:
         in_use, left = LiveIndexes(order.live), 0
         await turn.give_way()
         for oids in self._replica.store.of_layer(order.layer):
-            left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
+            left += sum(1 for _ in _dead(oids, order, in_use))
             await turn.give_way()
         return left
 
-    def _may_go(self, order: Order, oid: int) -> bool:
-        is_busy = self._replica.requests.is_held(oid) or self._is_uncompared(oid)
-        return not is_busy and self._is_old(oid, order)
-
-    def _is_old(self, oid: int, order: Order) -> bool:
-        """Return whether an object is known to be older than the maps that an order stems from."""
-        return not order.below or 0 < self._replica.local.version(oid) < order.below
-
-    def _is_uncompared(self, oid: int) -> bool:
-        """Return whether peering may need a copy: the order may stem from outdated maps."""
+    def _may_go(self, oid: int) -> bool:
+        """Return False while a task holds the object, or peering could fetch it again."""
         gate = self._replica.gate
-        if gate.node in gate.map.group(oid).joining:
-            return not self._replica.local.joins.of(oid).knows_fences
-        return gate.place_of(oid) in gate.peering
+        return not (self._replica.requests.is_held(oid) or gate.place_of(oid) in gate.peering)
 
     def usage(self, client: Client, header: Header, payload: Buffer) -> None:
         """USAGE: the objects that this node has, of some layers or of all."""

@@ -10,7 +10,6 @@ import logging
 import threading
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import MutableSet
 from pathlib import Path
 from typing import Any, Self
 
@@ -44,9 +43,6 @@ class Directory(ABC):
 
     Attributes:
         superblock: the cluster and node that it belongs to.
-        lost_flushes: unresolved suspects that may lack flushes, since the log was damaged.
-        unflushed: (object, version) that a crash has left and no flush had covered -> the version
-            at its last flush.
     """
 
     path: Path
@@ -73,10 +69,8 @@ class Directory(ABC):
         self.repair_tokens = self._tokens.repair
         self.space = SpaceGuard(disk, reserve_bytes)
         self.health.make_room = self.space.make_room
-        self._recording = threading.Lock()
+        self._recording = threading.RLock()
         self._lock_fd = -1
-        self.lost_flushes: MutableSet[int] = set()
-        self.unflushed: dict[tuple[int, int], int] = {}
 
     @classmethod
     def open(
@@ -88,6 +82,7 @@ class Directory(ABC):
         create: bool = False,
         disk: Disk | None = None,
         reserve_bytes: int | None = None,
+        recorded: int = 0,
     ) -> Self:
         """Open a data directory. Blocks.
 
@@ -98,6 +93,7 @@ class Directory(ABC):
             disk: how to reach the directory; None uses the real file system.
             reserve_bytes: space that only logs, deletes and discards may use; None: 5 % of the
                 disk, at most 1 GiB.
+            recorded: the log position that the cluster has recorded for its node.
 
         Raises:
             WrongClusterError: it belongs to another cluster or node, is not a store, or has a newer
@@ -122,7 +118,7 @@ class Directory(ABC):
                 superblock.make_directories(disk)
                 store = cls(disk, block, reserve_bytes)
                 try:
-                    store._load(made)
+                    store._load(made, recorded)
                 except Exception:
                     store.close(clean=False)
                     raise
@@ -201,11 +197,6 @@ class Directory(ABC):
         if not self.superblock.has_packs:
             self._raise_format(has_packs=True)
 
-    def allow_withheld(self) -> None:
-        """Like `allow_packs`, for withheld blocks."""
-        if not self.superblock.has_withheld:
-            self._raise_format(has_withheld=True)
-
     def allow_wide_ids(self) -> None:
         """Like `allow_packs`, for object ids of format 2."""
         if not self.superblock.has_wide_ids:
@@ -242,10 +233,6 @@ class Directory(ABC):
         except OSError as error:
             raise self.health.refuse(error, name) from error
 
-    def forget_loss(self, oid: int) -> None:
-        """Forget what the log showed of an object, once it is replaced or withheld."""
-        self.lost_flushes.discard(oid)
-
     def close(self, clean: bool = True) -> None:
         """Close the directory. Blocks.
 
@@ -268,7 +255,7 @@ class Directory(ABC):
         return (*self.ended, self.run)[-KEPT_RUNS:] if self.run else self.ended
 
     @abstractmethod
-    def _load(self, made: bool) -> None:
+    def _load(self, made: bool, recorded: int) -> None:
         """Load the tokens and the catalog, or complete a new directory (OSError, SheepError)."""
 
     @abstractmethod

@@ -15,6 +15,8 @@ from sheepfs.core.errors import (
 
 Retry: TypeAlias = Callable[[SheepError | None], None]
 """Repeats a call at once, or gives it up with an error."""
+FIRST_NEWER = (1 << 61) - (1 << 40)
+"""Copies in quarantine with this number or a higher one were newer than their groups'."""
 
 
 class NotReadyError(RetryableError):
@@ -50,3 +52,8 @@ class PutAside(NamedTuple):
     name: str
     oid: int
     version: int
+
+    @property
+    def was_newer(self) -> bool:
+        """Whether its group had resumed with an older copy when this node returned."""
+        return int(self.name.rpartition(".")[2]) >= FIRST_NEWER

@@ -15,10 +15,6 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.stripes import is_pack
 
-OK = 0
-SUSPECT = 1
-"""Its data may differ from its table: the store has lost a part."""
-
 
 class ObjectInfo(NamedTuple):
     """An object as peers compare it.
@@ -31,7 +27,6 @@ class ObjectInfo(NamedTuple):
     oid: int
     version: int
     lineage: int
-    suspect: bool
     damaged: bool
     allocated: int
 
@@ -49,12 +44,10 @@ class Checked(NamedTuple):
     Attributes:
         blocks: numbers of the blocks whose data is not what the table says.
         read_bytes: bytes read, excluding holes.
-        has_tags: some blocks may be withheld; those are not among `blocks`.
     """
 
     blocks: tuple[int, ...]
     read_bytes: int
-    has_tags: bool = False
 
     @property
     def is_good(self) -> bool:
@@ -67,7 +60,6 @@ class StoredObject:
     """An object that the store has.
 
     Attributes:
-        state: OK or SUSPECT.
         blocks: those that it owns.
         bases: the packs that it names, perhaps more; set by the catalog.
     """
@@ -78,14 +70,8 @@ class StoredObject:
     version: int = 0
     lineage: int = 0
     blocks: int = 0
-    state: int = OK
     bases: tuple[int, ...] = ()
     damaged: bool = False
-
-    @property
-    def suspect(self) -> bool:
-        """Whether the object must be resolved with peers before it can be used."""
-        return self.state != OK
 
     @property
     def directory(self) -> str:
@@ -103,7 +89,6 @@ class StoredObject:
             self.oid,
             self.version,
             self.lineage,
-            self.state != OK,
             self.damaged,
             self.blocks * BLOCK_SIZE,
         )

@@ -7,7 +7,7 @@ differ and are not zero.
 Always holds:
 - A damaged block comes without data, but with the checksum it should have. So reading it fails on
   the patched copy too, instead of returning wrong data (I11).
-- A withheld block is listed as damaged, and its data is sent too unless the copy has it.
+- Only release 64228979 sends data with a damaged block: a tagged one (sheepfs.core.withheld).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import is_tagged, withholds
+from sheepfs.core.withheld import is_tagged
 from storaged.store.format import BITMAP_SIZE, SUMS, bitmap, block_sums, blocks_in
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
@@ -57,7 +57,6 @@ class Patch(NamedTuple):
         differs: all blocks that change.
         steps: what to do, in this order: (first block, end, their data or None for a hole).
         damaged: some blocks had no good copy at the source, and have none after this.
-        has_withheld: the source named withheld blocks.
         origins: the layer that wrote each block, or the pack of one that is not sent; empty if
             they are not known.
     """
@@ -68,7 +67,6 @@ class Patch(NamedTuple):
     differs: frozenset[int]
     steps: Sequence[tuple[int, int, memoryview | None]]
     damaged: bool
-    has_withheld: bool = False
     origins: Sequence[int] = ()
 
     @property
@@ -96,7 +94,6 @@ class PatchBuilder:
         self._sums = list(_ALL.unpack(digests))
         self._changed: set[int] = set()
         self._damaged: set[int] = set()
-        self._has_withheld = False
         self._steps: list[tuple[int, int, memoryview | None]] = []
 
     @property
@@ -135,10 +132,7 @@ class PatchBuilder:
             sums[i] = value
         self._damaged.difference_update(found.differs)
         for i, value in found.damaged.items():
-            if withholds(value, sums[i]):
-                self._has_withheld = True
-            else:
-                self._damaged.add(i)
+            self._damaged.add(i)
             sums[i] = value
         position = 0
         for start, end in ranges(filled):
@@ -156,7 +150,6 @@ class PatchBuilder:
             frozenset(self._changed),
             self._steps,
             bool(self._damaged),
-            has_withheld=self._has_withheld,
         )
 
 

@@ -18,7 +18,7 @@ from sheepfs.core.geometry import data_object, ids_of, kind_and_layer, layer_of
 from sheepfs.core.wire import Buffer
 
 RECORD = struct.Struct("<QQIHHBBH")
-"""oid, version, lineage, blocks, pg, pool, state, number of bases."""
+"""oid, version, lineage, blocks, pg, pool, 0, number of bases."""
 _VERSIONED = struct.Struct("<QQIH")
 _LAYER_IDS = data_object(1, 0)
 _SHELF_BITS = 12

@@ -64,10 +64,11 @@ class Superblock:
             valid only while the index of the last stop exists.
         log: the nonce of the intent log; 0: there is none.
         has_packs: objects may name packs.
-        has_withheld: tables may withhold blocks.
+        has_withheld: an earlier release may have tagged blocks (sheepfs.core.withheld).
         has_segments: the objects are in a segment store, or being converted to it.
         is_converting: beside the segment store there may be object files, which overrule it.
-        lost: the parts of the segment store whose loss is not dealt with yet.
+        lost: the parts of the segment store whose loss is not dealt with yet. With "log" among
+            them, the node is behind.
         has_wide_ids: its cluster may issue wide layer ids.
         has_fence_ranges: `tokens.log` may have ranges of ids.
     """

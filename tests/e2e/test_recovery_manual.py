@@ -210,7 +210,7 @@ def test_restore_with_a_stale_node_and_without_a_current_one(site, tmp_path):
 
 
 @pytest.mark.parametrize("side", ["quarantined", "current"])
-def test_repair_diverged_histories(site, tmp_path, side):
+def test_accept_nodes_that_are_behind_and_choose_a_side(site, tmp_path, side):
     cluster = site.cluster
     site.ask("cluster recovery --peer-wait 1s")
     site.ask("cold pause")
@@ -221,19 +221,18 @@ def test_repair_diverged_histories(site, tmp_path, side):
     site.write("vm", {0: LATER, 4 * MIB: LATER})
     kill(site, 3)
     for number in 1, 2:
-        cluster.nodes[number].kill()
+        cluster.nodes[number].stop()
     for number, directory in enumerate(site.directories[:2], 1):
         shutil.rmtree(directory)
         (tmp_path / directory.name).rename(directory)
         cluster.start_node(number)
-    site.write("vm", {MIB: LATER})
+    wait_for(lambda: told(site).count(" is behind") == 2, WAIT_S, "the report")
+    site.ask("cluster recover --accept-loss --yes")
+    assert digest(site.read("vm")) == digest(DATA)
     site.start()
-    wait_for(lambda: "histories diverged" in told(site), WAIT_S, "the report")
-    if side == "quarantined":
-        assert site.ask("cluster check --repair", check=False).returncode == 1
-        content = CHANGED[: 4 * MIB] + LATER + DATA[5 * MIB :]
-    else:
-        content = DATA[:MIB] + LATER + DATA[2 * MIB :]
+    wait_ok(site)
+    assert "newer copy in quarantine" in site.ask("cluster check", check=False).stdout
+    content = CHANGED[: 4 * MIB] + LATER + DATA[5 * MIB :] if side == "quarantined" else DATA
     site.ask("cluster check --repair --keep", side)
     assert digest(site.read("vm")) == digest(content)
     site.assert_replicas_agree("vm")

@@ -28,6 +28,7 @@ from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store
 from storaged.map_serving import answer_map_request
 from storaged.membership.hearsay import Hearsay
+from storaged.recovery.peer_queries import PeerAnswers
 from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
@@ -113,9 +114,10 @@ class StaticNode:
                     self.disk_errors.append,
                 )
                 self.replica = Replica(local, nursery, Credulous())
-                self.recovery = Recovery(self.replica, self._tell_joined)
+                self.recovery = Recovery(self.replica, self._tell_joined, trio.lowlevel.checkpoint)
                 handlers = {op: self.replica.handle for op in self.replica.handlers}
                 handlers[Op.MAP] = self._answer_map
+                handlers[Op.PEER] = PeerAnswers(self.replica).handle
                 self.server = Server(
                     self.cluster.uuid,
                     {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},

@@ -162,9 +162,6 @@ class StaticMount:
             self.etcd.record, layer=self.etcd.record.next, next=0
         )
 
-    async def check_map(self, name: str, record: VdiRecord) -> None:
-        """Trust the map: these nodes never go on without each other."""
-
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Count how often somebody asked."""
         self.reclaims_wanted += 1

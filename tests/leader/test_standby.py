@@ -11,8 +11,9 @@ from e2e.soak import slow
 from leader.test_decision import EMPTY, alive, reports
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.features import FEATURES
+from sheepfs.core.outage import awaited
 from sheepfs.core.records import AcceptedLoss, NodeWish, Patience
-from storaged.leader.decision import Joined, decide
+from storaged.leader.decision import Joined, as_in_map, decide
 
 
 def running(*nodes, run=1):
@@ -33,25 +34,49 @@ def resumed(copies=3):
 
 @pytest.mark.parametrize("copies", [2, 3, 5])
 def test_a_standby_takes_over_after_the_peer_wait(copies):
-    waiting = step(resumed(copies), running(2, run=2), copies)
+    half = running(*range(2, 2 + (copies + 1) // 2), run=2)
+    waiting = step(resumed(copies), half, copies)
     assert waiting.pools[copies][0].sync == (1,)
-    after = step(waiting, running(2, run=2), copies, late={1})
+    after = step(waiting, half, copies, late={1})
     (group,) = after.pools[copies]
-    assert (group.sync, group.changed, group.lost) == ((2,), after.epoch, after.epoch)
-    again = step(after, running(1, run=3), copies, late={2})
-    assert again.pools[copies][0].sync == (1,)
+    assert (group.sync[0] in half, group.changed, group.lost) == (True, after.epoch, after.epoch)
+    alone = step(after, running(1, run=3), copies, late=half)
+    assert (alone.pools[copies][0].sync == (1,)) == (copies == 2)
+    assert bool(awaited(alone, copies, 0)) == (copies > 2)
+
+
+def test_a_member_that_is_behind_is_replaced_as_soon_as_the_group_may_resume():
+    behind = {1: replace(running(1, run=2)[1], is_behind=True)}
+    current = step(step(step(EMPTY, running(1, 2, 3)), behind), behind | running(2, run=2))
+    assert (current.pools[3][0].sync, awaited(current, 3, 0)) == ((1,), {1, 3})
+    assert step(current, as_in_map(current)) == current
+    after = step(current, behind | running(2, 3, run=2))
+    assert after.pools[3][0].sync in ((2,), (3,))
+    assert (after.mark(3, 0).behind, awaited(after, 3, 0)) == ((1,), set())
+
+
+def test_an_unused_group_that_has_resumed_waits_for_nobody_after_a_further_failure():
+    current = step(resumed(), two := running(1, 2, run=2))
+    current = step(current, two, joined=reports(current, two))
+    assert not awaited(step(current, running(1, run=2)), 3, 0)
+
+
+def test_an_accepted_loss_is_void_if_a_last_member_returns_at_that_moment():
+    accepted = AcceptedLoss.of(99, {(3, 0): (1, 102)})
+    assert not step(resumed(), running(1, run=2), accepted=accepted).unwritten
+    assert step(resumed(), running(1, 2, run=2), accepted=accepted).mark(3, 0).standby
 
 
 def test_a_standby_that_was_given_up_replaces_a_removed_node_at_once():
     alone = step(resumed(), running(1, run=2), overdue={2, 3})
-    after = step(alone, running(3, run=2), wishes={1: NodeWish(1, removed=True)})
-    assert after.pools[3][0].sync == (3,)
+    after = step(alone, running(2, 3, run=2), wishes={1: NodeWish(1, removed=True)})
+    assert after.pools[3][0].sync in ((2,), (3,))
     assert 1 not in after.nodes
 
 
 def test_an_accepted_loss_prefers_a_standby_and_otherwise_ends_their_claim():
     accepted = AcceptedLoss.of(99, {(3, 0): (4, 402)})
-    assert step(resumed(), running(2, 4, run=2), accepted=accepted).pools[3][0].sync == (2,)
+    assert step(resumed(), running(2, 3, 4, run=2), accepted=accepted).mark(3, 0).taken_over
     assert not step(resumed(), running(4, run=2), accepted=accepted).unwritten
 
 

@@ -91,8 +91,5 @@ def started(disk, sizes=SIZES, *, cluster="", reserve_bytes=0):
 async def serving(disk, sizes=SIZES):
     """Yield a `Node`. It ends as if killed, unless the block closes its store."""
     node = started(disk, sizes)
-    async with trio.open_nursery() as nursery:
-        node.engine.start(nursery)
-        yield node
-        nursery.cancel_scope.cancel()
+    yield node
     node.store.close(clean=False)

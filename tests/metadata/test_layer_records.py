@@ -24,7 +24,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.store import LeaseGoneError
 from sheepfs.metadata.transactions import Draft, patiently
-from storaged.peering.issued_fences import issued_fences
+from storaged.recovery.issued_fences import issued_fences
 
 
 @pytest.fixture

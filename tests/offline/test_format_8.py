@@ -11,8 +11,8 @@ from offline.engines import node_at
 from offline.packed_directories import HEIR, MAP, PACK
 from offline.segment_directories import ARCHIVE, CLEAN, CRASHED, WITHHELD
 from sheepctl.__main__ import main
+from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.withheld import WithheldError
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.segments.store import OBJECTS, QUARANTINE
@@ -36,7 +36,7 @@ def check(node, content):
         with node.store.packed.lent([Fetched(PACK, MIXED)]):
             found = node.call("read", [(oid, n * BLOCK_SIZE, BLOCK_SIZE) for n in blocks])
         assert (
-            isinstance(found[0], WithheldError) if oid == WITHHELD else found == [*blocks.values()]
+            isinstance(found[0], CorruptError) if oid == WITHHELD else found == [*blocks.values()]
         )
     (stray,) = node.call("list", QUARANTINE, 100)
     assert node.call("read", [(stray.name, 0, BLOCK_SIZE)]) == [block(4)]

@@ -32,7 +32,7 @@ class Stuck(Recovery):
     def __init__(self) -> None:
         self.local: Any = SimpleNamespace(joins=None, map_changed=trio.Event())
         replica: Any = SimpleNamespace(local=self.local)
-        super().__init__(replica, self._told)
+        super().__init__(replica, self._told, trio.lowlevel.checkpoint)
         self.rounds = 0
 
     def change_map(self) -> None:

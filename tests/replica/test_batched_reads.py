@@ -145,7 +145,7 @@ async def test_a_peering_group_serves_no_data_whatever_the_frame_names(tmp_path:
     async with written(tmp_path) as (cluster, mount):
         group, gate = mount.router.map.place(OID), cluster.nodes[1].replica.gate
         gate.set_map(gate.map)
-        gate.peering[group] = True
+        gate.peering.add(group)
         row = READS_ROW.pack(OID, *group, BLOCK_SIZE)
         fields = {"epoch": gate.map.epoch, "oid": map_object(LAYER, 0)}
         header, data = await mount.router.links[1].call(Op.READS, row, **fields)

@@ -167,26 +167,6 @@ async def test_senseless_copies_are_refused(tmp_path: Path) -> None:
             await holder.call(Op.DELETE, OID, node=1, **{**good, "body": BASE.pack(OLD)})
 
 
-async def test_a_suspect_base_is_resolved_first(tmp_path: Path) -> None:
-    async with holding(tmp_path) as (cluster, holder):
-        await holder.create(BASE_OID, b"a" * BLOCK, V + 1)
-        await holder.flush()
-        for node in cluster.nodes.values():
-            await node.probe.put_in_place()
-            node.stop()
-            await node.ended()
-        await wait_until(lambda: not holder.router.links)
-        (cluster.nodes[1].path / "segments/0").unlink()
-        for node in cluster.nodes.values():
-            await node.start()
-        cluster.publish([1, 2, 3])
-        await wait_until(lambda: len(holder.router.links) == 3)
-        assert list(cluster.nodes[1].store.suspects) == [BASE_OID]
-        await holder.copy(BASE_OID, OID, b"", V + 1, V + 2)
-        assert list(cluster.nodes[1].store.suspects) == []
-        assert on_disk(cluster.nodes[1], OID, BLOCK) == b"a" * BLOCK
-
-
 async def test_a_joining_member_levels_the_base_before_it_copies(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, holder):
         await holder.create(BASE_OID, b"a" * 2 * BLOCK, V + 1)

@@ -8,11 +8,10 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
-import trio
 
 from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.waiting import DEADLINE_S, wait_until
+from fakes.waiting import wait_until
 from replica.one_object import BLOCK, OID, V, change, joined, read, repair
 from sheepfs.core.errors import CorruptError, RecoveringError
 
@@ -34,12 +33,6 @@ async def after_a_crash(
             node.clean = False
             node.stop()
         yield cluster
-
-
-async def resolve(cluster: StaticCluster) -> None:
-    """Have node 1 find out what its copy is worth, as a read does."""
-    with trio.fail_after(DEADLINE_S):
-        await cluster.nodes[1].replica.trust.resolve(OID)
 
 
 async def start_with_the_first(cluster: StaticCluster) -> None:
@@ -93,8 +86,10 @@ async def test_a_clean_copy_follows_two_of_its_version_that_agree(tmp_path: Path
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
         cluster.nodes[1].probe.write(OID, 3 * BLOCK, ROTTEN * 2, V)
+        cluster.auto_join = False
         for number in 2, 1:
-            await cluster.nodes[number].replica.resyncer.follow_majority(OID)
+            cluster.publish([number], [*cluster.nodes.keys() - {number}])
+            await repair(cluster, number)
             assert [read(cluster, number, OID, i) for i in (3, 4)] == [FLUSHED, bytes(BLOCK)]
 
 
@@ -105,12 +100,12 @@ async def test_who_is_expected_back_is_waited_for(tmp_path: Path) -> None:
         await cluster.nodes[2].start()
         cluster.publish([1], [2], away=[3])
         with pytest.raises(RecoveringError, match="node 3 may have them"):
-            await resolve(cluster)
+            await repair(cluster, 1)
         (told,) = cluster.nodes[1].replica.resyncer.last_copy.waits()
         assert "node 3 may have them: start it" in told
         await cluster.nodes[3].start()
         cluster.publish([1], [2, 3])
-        await resolve(cluster)
+        await repair(cluster, 1)
         assert not cluster.nodes[1].replica.resyncer.last_copy.waits()
         assert read(cluster, 1, OID, 1) == FLUSHED
 
@@ -121,9 +116,8 @@ async def test_who_is_given_up_is_not_waited_for(tmp_path: Path) -> None:
         await cluster.nodes[1].start()
         cluster.publish([1], away=[2])
         with pytest.raises(RecoveringError, match="node 2 may have them"):
-            await resolve(cluster)
+            await repair(cluster, 1)
         cluster.publish([1])
-        await resolve(cluster)
         await assert_lost(cluster, 1)
 
 
@@ -131,7 +125,7 @@ async def test_nobody_is_waited_for_if_all_is_as_it_was_flushed(tmp_path: Path) 
     async with after_a_crash(tmp_path, {}) as cluster:
         await cluster.nodes[1].start()
         cluster.publish([1], away=[2, 3])
-        await resolve(cluster)
+        await repair(cluster, 1)
         assert read(cluster, 1, OID, 1) == FLUSHED
 
 
@@ -168,6 +162,7 @@ async def test_a_file_that_lost_its_content_in_a_crash_does_not_win(
     async with after_a_crash(tmp_path, {}, nodes) as cluster:
         await empty(cluster, 1)
         await start_with_the_first(cluster)
+        await repair(cluster, 1)
         for number in cluster.nodes:
             assert [read(cluster, number, OID, i) for i in range(4)] == [FLUSHED] * 4
 
@@ -182,6 +177,7 @@ async def test_a_last_copy_that_lost_its_content_waits_for_the_other_one(tmp_pat
         await cluster.nodes[2].start()
         cluster.publish([1], [2])
         await wait_until(lambda: joined(cluster, 2))
+        await repair(cluster, 1)
         for number in cluster.nodes:
             assert [read(cluster, number, OID, i) for i in range(4)] == [FLUSHED] * 4
 

@@ -64,7 +64,7 @@ async def test_a_batch_is_refused_like_a_single_write(tmp_path, cause):
             join.knows_fences = False
             holder.node.recovery._learn_from = lambda *_: trio.sleep_forever()
         else:
-            holder.node.replica.gate.peering[join.group[:2]] = False
+            holder.node.replica.gate.peering.add(join.group[:2])
         write((HAS, 2))
         assert await holder.answers() == [Status.BUSY]
 

@@ -363,7 +363,7 @@ async def test_a_delete_takes_the_copy_of_a_member_that_had_no_room_for_the_last
         assert [node.store.get(OID) for node in cluster.nodes.values()] == [None] * 3
 
 
-async def test_a_suspect_is_resolved_by_whoever_asks_anything_of_it(tmp_path: Path) -> None:
+async def test_the_only_member_answers_after_a_crash_of_all(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
         await holder.create(OID, b"a" * BLOCK)
         await holder.flush()

@@ -75,7 +75,7 @@ async def test_creations_holes_and_overwrites_need_no_request_and_show_in_lists(
             )
         assert not any(await holder.answers())
         assert store.take_written() == {group := (3, pg_of(name, PG_COUNT))}
-        assert store.list(*group)[-1] == (name, 60, 0, False, False, 40 * BLOCK_SIZE)
+        assert store.list(*group)[-1] == (name, 60, 0, False, 40 * BLOCK_SIZE)
         assert store.usage().used_by_objects == 48 * BLOCK_SIZE
         wanted = b"".join(map(block, [*range(41, 61), *range(21, 41)]))
         assert await ask(store.segments.read, [(name, 0, len(wanted))]) == [wanted]

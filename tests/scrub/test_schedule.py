@@ -204,7 +204,7 @@ def test_what_is_kept_comes_back_as_much_later_as_the_clock_says(
     schedule = Schedule({kind: Pass(finished, where, 3) for kind in Kind})
     findings = Findings(5, 6, 7, 8)
     findings.add(Problem(1 << 63, DAMAGED, "bad", tuple(sorted(set(blocks)))))
-    findings.problems.suspect(129 << 56, "lost-pack", (3, 7))
+    findings.problems.examine_soon(129 << 56, "lost-pack", (3, 7))
     findings.problems.overflowed(DAMAGED, (2, 5))
     data = encode(schedule, findings, now=2e6, wall=1e9)
     again, found = decode(data, now=50.0, wall=1e9 + away_s)

@@ -212,7 +212,7 @@ async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
     rig.rest()
     rig.store.serve(Inline())
     store = Mock(segments=rig.store, relatives=relatives)
-    store.table = store.stored = rig.store.now.table
+    store.table = rig.store.now.table
     store.directory.space.reserve_bytes = 0
     sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
     if step == "at_hand":

@@ -7,7 +7,7 @@ import pytest
 from segments.rig import MEDIUM, PACK, SMALL, Rig, block, oid
 from sheepfs.core.errors import CorruptError, DiskError, StaleObjectError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of, pg_of
-from sheepfs.core.withheld import WithheldError, withheld_sum
+from sheepfs.core.withheld import withheld_sum
 from storaged.segments import store
 from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write, quarantined
 from storaged.store.format import block_sum
@@ -195,13 +195,12 @@ def test_packed_blocks_take_no_room_and_are_verified_when_lent(rig):
 def test_a_withheld_block_is_inherited_and_can_be_accepted(rig, number, data):
     rebase(rig, A, {number: Block(checksum=withheld_sum(block_sum(data)), holder=A)})
     rig.write(B, 0, b"", A)
-    assert rig.read(A, number, withheld=True) == data
-    assert rig.call("verify", A) == []
+    assert rig.call("verify", A) == [number]
     rebase(rig, A, {number: Block(checksum=block_sum(data), holder=A)})
     assert rig.read(A, number) == data
-    with pytest.raises(WithheldError):
+    with pytest.raises(CorruptError):
         rig.read(B, number)
-    with pytest.raises(WithheldError):
+    with pytest.raises(CorruptError):
         rig.write(B, number, b"x")
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from unittest.mock import patch
 
 import trio
 
@@ -10,11 +12,14 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import read_bytes
+from sheepfs.core.errors import SheepError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.directories import copy_of
-from sim.stories import MIB, change
+from sim.planted_outages import nothing
+from sim.stories import MIB, change, write
+from storaged.membership.log_positions import LogPositions
 
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
 WAIT_S = 10.0
@@ -44,7 +49,9 @@ async def end(nodes, how="kill"):
             if how == "stop in turn":
                 await node.stop()
             else:
-                nursery.start_soon(node.stop if how == "stop" else partial(node.kill, power=False))
+                nursery.start_soon(
+                    node.stop if how == "stop" else partial(node.kill, power=how == "power")
+                )
 
 
 async def start(nodes, then_s=3.0):
@@ -75,3 +82,42 @@ async def assert_well(world, cluster, expected):
 
 def oldest(node):
     return min(Drive(node.disk).objects())
+
+
+def unpolled():
+    """Have all that a story does fall between two of the leader's polls of log positions."""
+    return patch.object(LogPositions, "record_polled", nothing)
+
+
+async def assert_waits(cluster, *for_whom):
+    """Nothing is read even after the peer wait, and health says why and what to do."""
+    with trio.move_on_after(2 * WAIT_S):
+        raise AssertionError(f"a read gives {[data[:1] for data in await content(cluster)]}")
+    text = await health(cluster)
+    assert all(part in text for part in (*for_whom, "cluster recover --accept-loss")), text
+
+
+async def opened(cluster):
+    return cluster.opened((await cluster.lookup("v.raw")).id)
+
+
+@asynccontextmanager
+async def losing(cluster):
+    """Hold the disk; its holder may learn of a loss."""
+    with suppress(SheepError):
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            yield volume
+
+
+async def log_only_at(node, world, volume):
+    """Write without a flush, and kill all nodes once one has logged that."""
+    with world.threads.hanging(*(other.name for other in world.nodes if other is not node)):
+        await write(volume, 0, LATER)
+        await trio.sleep(0.5)
+        for each in world.nodes:
+            each.process.alive = False
+            each.kept_down += 1
+    async with trio.open_nursery() as nursery:
+        for each in world.nodes:
+            nursery.start_soon(partial(each.kill, power=False))

@@ -20,6 +20,7 @@ from sheepfs.net import epoch_proofs, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim.planted_damage import IN_ENUMERATION
+from sim.planted_outages import IN_OUTAGES
 from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
 from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
@@ -27,8 +28,7 @@ from sim.planted_splits import IN_SPLITS
 from storaged.leader import decision as leader
 from storaged.leader import group_decision, liveness
 from storaged.leader.decision import Groups
-from storaged.peering import peering
-from storaged.recovery import recovery
+from storaged.recovery import peering, recovery
 from storaged.replica import diskwork, gate
 from storaged.replica import joining as catchup
 from storaged.segments.checkpoints import Checkpoints
@@ -73,7 +73,7 @@ def serve_before_caught_up(put: Put) -> None:
 
 def trust_the_first_node_back(put: Put) -> None:
     """After a total outage, the first node back serves what it has, without peering."""
-    put(peering.Peering, "_begin", lambda self, group, wait: None)
+    put(peering.Peering, "_begin", lambda self, outage: None)
 
 
 def take_each_end_for_a_clean_stop(put: Put) -> None:
@@ -252,7 +252,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
-ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS
+ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES
 
 
 @contextmanager

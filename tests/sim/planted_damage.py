@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from sheepfs.core import metadata_export
-from sheepfs.replication.tentative_reads import TentativeReads
 from sim.planted_packs import Put, edit
 from storaged.cold.page_decoder import PageDecoder
 from storaged.cold.shard_client import ShardClient
@@ -17,7 +16,6 @@ from storaged.cold.shards import ShardStore
 from storaged.leader import decision
 from storaged.membership import membership
 from storaged.replica.damage import DamageRecord
-from storaged.replica.last_copy import LastCopy
 
 IN_ENUMERATION: dict[str, Callable[[Put], None]] = {}
 
@@ -29,18 +27,6 @@ def bug(plant):
 
 async def _nothing(*_, **__):
     pass
-
-
-@bug
-def serve_an_outdated_copy(put):
-    """A last copy is served although its node has lost its log."""
-    put(LastCopy, "is_outdated", _nothing)
-
-
-@bug
-def let_a_read_make_history(put):
-    """A stale node that has served a read overrules those that return later."""
-    put(TentativeReads, "applies", lambda *_: False)
 
 
 @bug

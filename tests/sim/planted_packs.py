@@ -114,7 +114,7 @@ def job_outlives_epoch(put):
 @bug
 def join_trusts_own_packs(put):
     """A copy of the right version counts as equal, whatever packs it names."""
-    put(Recovery, "_with_other_packs", lambda self, theirs: [])
+    put(Recovery, "_unproven", lambda self, theirs: [])
 
 
 @bug

@@ -4,15 +4,10 @@ from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.unflushed import Unflushed
 from sim.planted_packs import edit
 from storaged.cold.census import Census
-from storaged.peering.peering_notes import Notes
 
 
 def census_of_one_child(put):
     edit(put, Census, "_answer", "count or len(pool)", "len(pool)")
-
-
-def children_inherit_no_notes(put):
-    put(Notes, "follow_splits", lambda *_: None)
 
 
 def holder_keeps_old_groups(put):
@@ -26,7 +21,7 @@ def only_one_child_is_unflushed(put):
 IN_SPLITS = {
     plant.__name__: plant
     for plant in (
-        census_of_one_child, children_inherit_no_notes, holder_keeps_old_groups,
+        census_of_one_child, holder_keeps_old_groups,
         only_one_child_is_unflushed,
     )
 }  # fmt: skip

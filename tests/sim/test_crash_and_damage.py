@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 import trio
 from backups.in_memory import MemoryStore
@@ -14,16 +12,11 @@ from sheepfs.api.backups import restoring, sending
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.client import Client
-from sheepfs.api.damage import accept_outdated, list_damage
-from sheepfs.core.errors import RecoveringError
-from sheepfs.core.records import RecoveryRecord
-from sheepfs.core.withheld import is_tagged
+from sheepfs.api.damage import accept_outdated
 from sim.directories import copy_of, put_file, remove_file
 from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, lose_logs, told
-from sim.outages import LATER, NEW, OLD, ZEROS, configure, end, oldest, start
+from sim.outages import LATER, NEW, OLD, ZEROS, assert_waits, end, oldest, start
 from sim.stories import MIB, change
-from storaged.replica.comparing import Comparing
-from storaged.scrub import scrubber
 
 pytestmark = slow
 SEGMENT = "segments/0"
@@ -54,8 +47,9 @@ def lose_write(node, before):
 @gate_cases("stale-2-2", "missing-2-1")
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
 @pytest.mark.parametrize("loss", ["stale", "missing"])
-@pytest.mark.usefixtures("current_maps")
-def test_lost_flushes_that_no_node_has_are_errors_until_accepted(loss, copies, hit):
+def test_after_lost_flushes_that_no_node_has_a_group_waits_until_that_is_accepted(
+    loss, copies, hit
+):
     async def story(world, cluster):
         await trio.sleep(IDLE_S)
         before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
@@ -67,46 +61,17 @@ def test_lost_flushes_that_no_node_has_are_errors_until_accepted(loss, copies, h
                 remove_file(node.disk, "log")
             else:
                 put_file(node.disk, "log", disk)
-        found = await content_after_start(world, cluster)
         if hit == copies:
-            assert found == [None] * 5
-            assert await listed(cluster) == {"outdated"}
-            await change(cluster, "v.raw", 0, OLD)
-            await end(world.nodes)
-            assert await content_after_start(world, cluster) == [OLD, *[None] * 4]
+            await start(world.nodes)
+            await assert_waits(cluster, "(behind)")
             assert await listed(cluster) == {"outdated"}
             await accept_outdated(cluster)
             await end(world.nodes)
-            found = await content_after_start(world, cluster)
+        found = await content_after_start(world, cluster)
         assert found[:3] == [OLD, ZEROS if hit == copies else NEW, OLD]
         assert not await listed(cluster)
 
     told(story, copies)
-
-
-@pytest.mark.parametrize("room", [0, 1000])
-@pytest.mark.usefixtures("current_maps")
-def test_an_heir_of_an_outdated_object_is_withheld_and_listed(room, monkeypatch):
-    monkeypatch.setattr("storaged.replica.damage.MAX_PROBLEMS", room)
-
-    async def story(world, cluster):
-        await lose_logs(world, 1)
-        assert await content_after_start(world, cluster) == [None] * 5
-        await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
-        await change(cluster, "v.raw", 2 * BLOCK, LATER)
-        files = (await list_damage(cluster)).files
-        assert {file.name: [(at.start, at.end) for at in file.ranges] for file in files} == {
-            "v.raw": [(0, 2 * BLOCK), (3 * BLOCK, 4 * MIB)],
-            "v@s.raw": [(0, 4 * MIB)],
-        }
-        await end(world.nodes)
-        assert await content_after_start(world, cluster) == [None, None, LATER, None, None]
-        await accept_outdated(cluster)
-        await end(world.nodes)
-        assert await content_after_start(world, cluster) == [OLD, ZEROS, LATER, OLD, ZEROS]
-        assert not await listed(cluster)
-
-    told(story, 1)
 
 
 def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
@@ -125,58 +90,6 @@ def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
     told(story, 1)
 
 
-def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
-    async def story(world, cluster):
-        await lose_logs(world, 2)
-        await start(world.nodes)
-        await world.wait_whole()
-        assert await listed(cluster) == {"outdated"}
-        await end(world.nodes[:1], "stop")
-        while len(cluster.router.links) > 1:
-            await trio.sleep(0.1)
-        await accept_outdated(cluster)
-        await start(world.nodes[:1])
-        await world.wait_whole()
-        assert not await listed(cluster)
-        await end(world.nodes, "stop")
-        with Drive(world.nodes[0].disk).view() as view:
-            assert not any(map(is_tagged, view.sums(min(view.oids()))))
-
-    told(story, 2)
-
-
-@pytest.mark.usefixtures("current_maps")
-def test_a_crash_before_the_record_is_saved_does_not_hide_withheld_blocks():
-    async def story(world, cluster):
-        await lose_logs(world, 1)
-        with patch.object(scrubber, "SAVE_DAMAGE_EVERY_S", 3600):
-            assert await content_after_start(world, cluster) == [None] * 5
-            await end(world.nodes)
-        await start(world.nodes)
-        await change(cluster, "v.raw", 0, NEW)
-        assert await listed(cluster) == {"outdated"}
-
-    told(story, 1)
-
-
-def test_a_witness_that_misses_a_question_is_asked_again(monkeypatch):
-    vote, asked = Comparing._vote, set()
-
-    async def fails_once(self, client, header):
-        if header.oid not in asked:
-            asked.add(header.oid)
-            raise RecoveringError("not now")
-        await vote(self, client, header)
-
-    async def story(world, cluster):
-        await lose_logs(world, 1)
-        monkeypatch.setattr(Comparing, "_vote", fails_once)
-        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
-        assert asked
-
-    told(story, 2)
-
-
 @pytest.mark.parametrize("copies", [1, 2])
 def test_a_restore_replaces_outdated_data(copies):
     async def story(world, cluster):
@@ -188,39 +101,12 @@ def test_a_restore_replaces_outdated_data(copies):
         await lose_logs(world, copies)
         await start(world.nodes)
         assert await listed(cluster) == {"outdated"}
+        await accept_outdated(cluster)
         await restoring.update(client, repository, done.point, overwrite=True)
         await end(world.nodes)
         assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
 
     told(story, copies)
-
-
-def test_after_a_lost_log_a_peer_that_comes_too_late_loses_nothing():
-    async def story(world, cluster):
-        configure(world, "recovery", RecoveryRecord(peer_wait_s=1, out_after_s=5))
-        await lose_logs(world, 1)
-        await start(world.nodes[:1], 30)
-        assert (await list_damage(cluster, deep=True)).files
-        await start(world.nodes[1:])
-        await world.wait_whole()
-        await trio.sleep(IDLE_S)
-        await accept_outdated(cluster)
-        await end(world.nodes)
-        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
-
-    told(story, 2)
-
-
-@pytest.mark.usefixtures("current_maps")
-def test_overwriting_an_outdated_object_ends_its_report():
-    async def story(world, cluster):
-        await lose_logs(world, 1)
-        assert await content_after_start(world, cluster) == [None] * 5
-        for at in range(4):
-            await change(cluster, "v.raw", at * MIB, OLD + bytes(MIB - BLOCK))
-        assert not await listed(cluster)
-
-    told(story, 1)
 
 
 @pytest.mark.parametrize("copies", [1, 2])

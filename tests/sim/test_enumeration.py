@@ -10,13 +10,13 @@ from sim.planted_damage import IN_ENUMERATION
 from sim.running import simulate
 
 SYMPTOMS = {
-    "let_a_read_make_history": "OUTDATED BYTES",
+    "resume_with_one_of_three": "OUTDATED BYTES",
     "wait_for_the_first_node_back": "no answer",
     "read_without_a_lease": "OUTDATED BYTES",
     "collect_after_an_import": "reads give",
     "repair_only_from_whole_shards": "EIO at cold",
     "count_shards_by_the_map": "ok-to-stop",
-    "serve_an_outdated_copy": "UNACCEPTED",
+    "serve_although_behind": "UNACCEPTED",
     "record_no_damage": "health is ok",
     "end_the_log_at_any_damage": "reads give",
     "take_lost_slots_for_holes": "health was ok",

@@ -202,7 +202,7 @@ async def test_a_worn_pack_is_replaced_although_it_is_suspected_again(world, col
     record, (pack,) = cold.at(first).replica.local.damage, cold.packs_at(first)
     with cold.stopping(DamageKeeper, "_round", first):
         record.want_repacked(pack, GROUP)
-        record.suspect(pack, damage.LOST_PACK, GROUP)
+        record.examine_soon(pack, damage.LOST_PACK, GROUP)
         await cold.until("it is replaced", lambda: pack not in cold.packs_at(first))
     await cold.check_reads()
 

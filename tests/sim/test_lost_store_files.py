@@ -1,7 +1,5 @@
 """Stories in which segment stores lose their logs or their segments."""
 
-from unittest.mock import patch
-
 import pytest
 import trio
 
@@ -10,12 +8,8 @@ from fakes.drive import Drive
 from sheepfs.api.damage import accept_outdated
 from sim.directories import remove_file
 from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, told
-from sim.outages import LATER, NEW, OLD, ZEROS, end, oldest, start
+from sim.outages import LATER, NEW, OLD, ZEROS, assert_waits, end, oldest, start
 from sim.stories import change
-from sim.test_late_witness import after_its_return, go_on_without_the_last
-from storaged.leader.group_decision import new_groups
-from storaged.replica.resync_from_peer import Resyncer
-from storaged.scrub.scrubber import NOTE
 from storaged.store import superblock
 
 pytestmark = slow
@@ -36,13 +30,10 @@ async def lose_a_flush(world, cluster, count):
 def test_after_a_loss_of_all_logs_nothing_is_read_until_it_is_accepted(copies):
     async def story(world, cluster):
         await lose_a_flush(world, cluster, copies)
-        with patch.object(Resyncer, "accept_unverified", lambda *_: trio.sleep_forever()):
-            await start(world.nodes)
-            await end(world.nodes)
-        for node in world.nodes:
-            if node.disk.exists(NOTE):
-                remove_file(node.disk, NOTE)
-        assert await content_after_start(world, cluster) == [None] * 5
+        await start(world.nodes)
+        await end(world.nodes)
+        await start(world.nodes)
+        await assert_waits(cluster, "(behind)")
         assert await listed(cluster) == {"outdated"}
         await accept_outdated(cluster)
         await change(cluster, "v.raw", 2 * BLOCK, LATER)
@@ -56,34 +47,14 @@ def test_after_a_loss_of_all_logs_nothing_is_read_until_it_is_accepted(copies):
     told(story, copies)
 
 
-@pytest.mark.parametrize("copies", [1, 2])
-def test_acceptance_covers_the_suspects_that_the_record_had_no_room_for(copies):
-    async def story(world, cluster):
-        await lose_a_flush(world, cluster, copies)
-        with patch("storaged.replica.local.MAX_PROBLEMS", 1):
-            await start(world.nodes, IDLE_S)
-        await accept_outdated(cluster)
-        await end(world.nodes)
-        assert await content_after_start(world, cluster) == [None, ZEROS, OLD, OLD, ZEROS]
-        assert await listed(cluster) == {"corrupt"}
-
-    told(story, copies)
-
-
-def test_acceptance_covers_them_in_a_pool_that_began_with_more_groups(monkeypatch):
-    monkeypatch.setattr(
-        "storaged.leader.decision.new_groups",
-        lambda copies, count, *rest: new_groups(copies, 8 * count, *rest),
-    )
-    test_acceptance_covers_the_suspects_that_the_record_had_no_room_for(1)
-
-
 @pytest.mark.parametrize("copies", [2, 3])
 def test_a_late_peer_makes_up_for_lost_logs(copies):
     async def story(world, cluster):
         await lose_a_flush(world, cluster, copies - 1)
-        await go_on_without_the_last(world, cluster)
-        assert await after_its_return(world, cluster) == (set(), FLUSHED)
+        await start(world.nodes[:-1], 70)
+        await end(world.nodes[:-1])
+        assert await content_after_start(world, cluster) == FLUSHED
+        assert not await listed(cluster)
 
     told(story, copies)
 

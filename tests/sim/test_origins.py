@@ -97,8 +97,7 @@ def test_blocks_of_over_255_layers_stay_shared(way, kept):
         replica, peer = cold.at(node).replica, cold.id_of(sources[0])
 
         async def adopt(oid):
-            patch = await replica.resyncer.adopt(oid, peer, 1)
-            await replica.rebaser.share(oid, patch, lambda: replica.resyncer.sources_at(peer, oid))
+            await replica.resyncer.adopt(oid, peer, 1, 0, False, lambda: None)
             await replica.durability.flush()
 
         if way == "adoption":

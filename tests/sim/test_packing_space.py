@@ -9,9 +9,10 @@ import trio
 
 from e2e.soak import slow
 from fakes.drive import Drive
+from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import BLOCK_SIZE, layer_of
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Op
 from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
@@ -19,7 +20,6 @@ from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
-from storaged.store.entry import OK, SUSPECT
 
 pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
@@ -116,18 +116,20 @@ async def test_a_node_that_has_lost_its_slot_keeps_no_shard_of_a_dropped_pack(wo
 @told(code="3+2", nodes=6)
 async def test_a_pack_stays_for_nodes_that_a_group_went_on_without(world, cold):
     await cold.pack()
-    packs, (first, *others) = cold.stored(), cold.members
+    first, *others = cold.members
     oid = cold.objects(first)[0]
     with down(*others):
         with down(first):
-            for node in (*others, first):
+            for node in others:
                 await node.stop()
+            await first.kill(power=False)
             Drive(first.disk).lose(oid)
         await trio.sleep(60)
-        assert (cold.group.away, cold.group.lost) == ((), 0)
+        assert not cold.group.away
         assert "may still use them" in str([cold.at(n).tiering.status() for n in cold.members])
     await trio.sleep(60)
-    assert cold.named() == packs == cold.adopted.keys()
+    assert await ClusterCheck(cold.mount).restore() == [oid]
+    await cold.check_reads()
 
 
 @told()
@@ -199,18 +201,3 @@ async def test_a_drop_of_shards_that_cannot_exist_is_refused(world, cold):
     for names in ([[0, 10**300, 0]], [[-1, POOL << 56, 0]], [[0, POOL << 56]], {"a": 1}):
         with pytest.raises(UsageError, match="not a list of shards"):
             await link.call_json(Op.SHARD_DROP, names)
-
-
-@told()
-async def test_an_unreadable_copy_is_not_counted_as_empty(world, cold):
-    await cold.pack()
-    node = cold.members[0]
-    daemon, (oid,) = cold.at(node), cold.objects(node)
-    catalog = daemon.replica.store.directory.catalog
-    for state, expected in (
-        (SUSPECT, (0, False, True)),
-        (OK, (BLOCKS, True, False)),
-    ):
-        catalog.judge(catalog.get(oid), state)
-        (use,) = await cold.on(node, daemon.replica.rebaser.uses, [layer_of(oid)], oid - 1, 1)
-        assert (sum(use.packed.values()), use.is_counted, use.in_doubt) == expected

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from contextlib import suppress
 from random import Random
 
 import pytest
@@ -14,7 +13,6 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.cold_records import NO_POOL
-from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.core.wire import Op
@@ -109,9 +107,7 @@ async def test_the_last_copy_that_crashes_while_no_shard_answers_loses_nothing(w
             await node.kill(power=True)
         await trio.sleep(15)
         await cold.until_given_up()
-        with suppress(RetryableError):  # As for any request, though mounts send none to one member.
-            await cold.on(last, cold.at(last).replica.trust.resolve, *cold.objects(last))
-        assert not stop.is_reached, "only a suspect needs its packs"
+        assert not stop.is_reached, "a start needs no packs"
     await world.wait_whole()
     await cold.check_reads()
     await cold.check_copies()
@@ -230,6 +226,7 @@ async def test_a_copy_in_quarantine_keeps_its_pack_and_can_be_restored(world, co
     await cold.pack()
     await cold.pause_packing()
     before = {node: copy_of(node.disk) for node in stale}
+    older = cold.content[DISK].copy()
     await cold.write(0, noise("kept"))
     kept = cold.content[DISK].copy()
     with down(good):
@@ -240,8 +237,10 @@ async def test_a_copy_in_quarantine_keeps_its_pack_and_can_be_restored(world, co
                 node.disk = before[node]
                 world.restored.add(node.disk)
         await trio.sleep(3)
-        await cold.write(0, noise("other", BLOCKS))
+        cold.content[DISK] = older
+        await cold.check_reads()
     await world.wait_whole()
+    await cold.write(0, noise("other", BLOCKS))
     await cold.set_policy(NO_POOL)
     cold.set_packing()
     await cold.until("no object names it", lambda: not any(map(cold.packs_at, cold.members)))

@@ -12,11 +12,12 @@ import trio
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.api.client import Client
+from sheepfs.api.losses import accept_loss, assess_loss
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core import heartbeat
-from sheepfs.core.errors import ObjectNotFoundError, RecoveringError
+from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.records import QuarantineRecord, RecoveryRecord
+from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
 from sim.directories import copy_of, lose_content, roll_back
@@ -26,6 +27,7 @@ from sim.outages import (
     OLD,
     WAIT_S,
     ZEROS,
+    assert_waits,
     assert_well,
     configure,
     content,
@@ -35,13 +37,9 @@ from sim.outages import (
     prepare,
     start,
 )
-from sim.stories import MIB, change, tell, write
-from storaged.leader.rooms import ASK_EVERY_S
-from storaged.peering.peering_notes import Notes
+from sim.stories import MIB, change, tell
 from storaged.recovery.recovery import Recovery
 from storaged.replica.resync_from_peer import Resyncer
-from storaged.store.disk import NoDescriptorsError
-from storaged.wiring import Services
 
 pytestmark = slow
 
@@ -61,11 +59,9 @@ def spoil(node, before, loss):
             drive.lose(oid)
 
 
-@gate_cases("2-kill-snapshot", "3-stop in turn-truncated")
+@gate_cases("2-kill-snapshot", "3-kill-truncated")
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
-@pytest.mark.parametrize(
-    ("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop in turn")]
-)
+@pytest.mark.parametrize(("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop")])
 def test_one_good_copy_wins_although_it_returns_last(nodes, how, loss):
     async def story(world, cluster):
         before = await prepare(world, cluster)
@@ -123,34 +119,6 @@ def test_the_holes_of_an_older_copy_do_not_vouch_for_a_truncated_file(older):
             assert await read_bytes(volume, 4096, 4096) == LATER
 
     tell(story, groups=1, as_it_is=True)
-
-
-def test_the_wait_is_bounded_and_a_late_node_still_wins_if_nothing_was_written():
-    async def story(world, cluster):
-        before = await prepare(world, cluster)
-        stale, *good = world.nodes
-        await end(world.nodes)
-        stale.disk = before[stale]
-        await start([stale], 6)
-        assert "which may have newer data" in await health(cluster)
-        with trio.fail_after(WAIT_S):
-            assert await content(cluster) == [OLD, OLD, ZEROS]
-        await start(good)
-        await assert_well(world, cluster, [NEW] * 3)
-
-    tell(story, as_it_is=True)
-
-
-def test_a_node_that_is_honestly_late_raises_no_alarm():
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        await end(world.nodes)
-        await start(world.nodes[1:])
-        await change(cluster, "v.raw", 0, LATER)
-        await start(world.nodes[:1])
-        await assert_well(world, cluster, [LATER, NEW, NEW])
-
-    tell(story, as_it_is=True)
 
 
 def test_an_object_is_kept_that_was_flushed_just_before_its_map():
@@ -225,97 +193,7 @@ def test_a_copy_that_missed_writes_replaces_a_lost_one_only_on_request():
         await start(world.nodes, 10)
         with pytest.raises(OperationError):
             await content(cluster)
-        assert "diverged" in await health(cluster)
         assert len(await ClusterCheck(cluster).restore()) == 1
-        await assert_well(world, cluster, [NEW] * 3)
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-def test_copies_that_diverge_after_a_clean_stop_keep_the_quarantines_of_a_large_cluster():
-    daemons, greet = {}, Services._greet
-
-    def noted(services):
-        daemons[services.replica.gate.node] = services
-        return greet(services)
-
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        away, *others = world.nodes
-        await end([away], "stop")
-        await change(cluster, "v.raw", 0, LATER)
-        await end(others, "stop")
-        for node in others:
-            Drive(node.disk).lose(oldest(node))
-        await start(world.nodes, 3 * ASK_EVERY_S)
-        assert "diverged" in await health(cluster)
-        assert not world.map().last_outage
-        with patch.object(heartbeat, "PEERS", 1):
-            for each in daemons.values():
-                with pytest.raises(RecoveringError, match="diverged"):
-                    await each._check_expiry()
-        assert min(len(each.rooms.may_have_diverged()) for each in daemons.values()) < 3
-
-    with patch.object(Services, "_greet", noted):
-        tell(story, groups=1, as_it_is=True)
-
-
-def test_a_node_that_lost_its_files_does_not_let_an_older_copy_overrule_a_newer_one():
-    async def story(world, cluster):
-        before = await prepare(world, cluster)
-        good, emptied, stale = world.nodes
-        await end([good], "stop")
-        await change(cluster, "v.raw", 4096, LATER)
-        await trio.sleep(1)
-        await end([emptied, stale])
-        spoil(emptied, before[emptied], "missing")
-        spoil(stale, before[stale], "snapshot")
-        await start([stale])
-        await start([good, emptied], 10)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore()
-        await assert_well(world, cluster, [NEW] * 3)
-
-    tell(story, groups=1, as_it_is=True)
-
-
-def test_a_baseline_in_an_older_directory_does_not_hide_the_next_outage():
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        stale, good = world.nodes
-        await end(world.nodes)
-        await start([stale], WAIT_S + 8)
-        with_baseline = copy_of(stale.disk)
-        await start([good])
-        await world.wait_whole()
-        await change(cluster, "v.raw", 0, LATER)
-        await end(world.nodes)
-        stale.disk = with_baseline
-        await start([stale])
-        await change(cluster, "v.raw", 4 * MIB, LATER)
-        await start([good], 10)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore()
-        await assert_well(world, cluster, [LATER, LATER, NEW])
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-def test_a_crash_right_after_the_first_flush_does_not_hide_that_histories_diverged():
-    async def story(world, cluster):
-        before = await prepare(world, cluster)
-        stale = world.nodes[0]
-        await end(world.nodes)
-        stale.disk = before[stale]
-        await start([stale], 0)
-        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
-            await volume.attach()
-            await write(volume, 4096, LATER)
-            await completion(volume.flush)
-            await end([stale])
-        await start(world.nodes, 20)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore("quarantined")
         await assert_well(world, cluster, [NEW] * 3)
 
     tell(story, groups=1, nodes=2, as_it_is=True)
@@ -354,31 +232,7 @@ def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
-@pytest.mark.parametrize("restarts", [False, True], ids=["runs on", "restarts"])
-def test_an_old_file_under_a_current_index_does_not_overrule_a_late_node(restarts):
-    async def story(world, cluster):
-        before = await prepare(world, cluster)
-        configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S, out_after_s=2 * WAIT_S))
-        good, stale = world.nodes
-        await end(world.nodes, "stop in turn")
-        roll_back(stale.disk, oldest(stale), before[stale])
-        await start([stale], WAIT_S + 3)
-        if restarts:
-            with trio.move_on_after(3):
-                await content(cluster)
-            await end([stale], "stop")
-            await start([stale])
-        await trio.sleep(2 * WAIT_S)
-        await change(cluster, "v.raw", 4096, LATER)
-        await start([good], 10)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore("quarantined")
-        await assert_well(world, cluster, [NEW] * 3)
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
+def test_a_node_that_was_given_up_is_preferred_to_an_older_directory():
     async def story(world, cluster):
         configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S, out_after_s=5, paused=True))
         await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
@@ -394,48 +248,13 @@ def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
         await start([stale], 5)
         await start([good], 5)
         configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S))
-        await trio.sleep(40)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore()
+        await assert_waits(cluster, "(behind)")
+        client = Client.over(cluster, await cluster.catalog.config())
+        await accept_loss(client, *await assess_loss(client))
+        await trio.sleep(10)
         await assert_well(world, cluster, [NEW, ZEROS, ZEROS])
 
     tell(story, groups=1, as_it_is=True)
-
-
-@pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
-def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
-    async def story(world, cluster):
-        configure(world, "quarantine", QuarantineRecord(keep_s=1))
-        before = await prepare(world, cluster)
-        good, *stale = world.nodes
-        await end(world.nodes)
-        for node in stale:
-            node.disk = before[node]
-        await start(stale)
-        # A group that the write finds too small stays unwritten, and takes the newer copies (I8).
-        while any(len(group.sync) != 2 for group in world.map().pools[3]):
-            await trio.sleep(1)
-        await trio.sleep(1)
-        await change(cluster, "v.raw", 0, LATER)
-        assert not world.map().unwritten.keys() & {(3, 0), (3, 1)}
-        await start([good], 5)
-        await end([good])
-        await start([good], 150)  # Neither a restart nor the quarantine's expiry forgets them.
-        check = ClusterCheck(cluster)
-        assert "histories diverged" in await health(cluster)
-        assert len((await check.run()).diverged) == 4
-        assert await content(cluster) == [LATER, OLD, ZEROS]
-        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
-            await volume.attach()
-            assert await check.restore() == []
-        await trio.sleep(2)
-        assert len(await check.restore()) == 3
-        assert await content(cluster) == [LATER, NEW, NEW]
-        assert len((await check.run()).diverged) == 1
-        await check.restore(keep)
-        await assert_well(world, cluster, [first, NEW, NEW])
-
-    tell(story, groups=2, as_it_is=True)
 
 
 @pytest.mark.parametrize("original", ["answers", "is unreachable", "has no lease"])
@@ -517,25 +336,6 @@ def test_a_newer_copy_is_not_left_out_for_lack_of_descriptors(short):
             await world.wait_whole()
         assert tried
         await assert_well(world, cluster, [NEW] * 3)
-
-    tell(story, nodes=2, groups=1, as_it_is=True)
-
-
-def test_a_group_is_not_served_before_its_notes_find_a_descriptor():
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        await end(world.nodes)
-        save, until = Notes.save, trio.current_time() + 3 * WAIT_S
-
-        async def short_at_first(notes):
-            if trio.current_time() < until:
-                raise NoDescriptorsError("too many open files")
-            await save(notes)
-
-        with patch.object(Notes, "save", short_at_first):
-            await start(world.nodes[:1])
-            assert await content(cluster) == [NEW] * 3
-        assert trio.current_time() >= until
 
     tell(story, nodes=2, groups=1, as_it_is=True)
 

@@ -1,8 +1,7 @@
 """Stories in which nodes crash, and each keeps other rows."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -10,155 +9,30 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
-from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim import test_lost_writes
-from sim.directories import copy_of
 from sim.outages import (
     LATER,
     NEW,
     OLD,
     WAIT_S,
-    assert_well,
-    configure,
     content,
     end,
-    health,
+    log_only_at,
+    losing,
     oldest,
+    opened,
     prepare,
     start,
 )
 from sim.power_cuts import cut_power
 from sim.stories import MIB, assert_found, change, tell, write
-from sim.test_history import opened
-from storaged.engine.opening import open_store
 from storaged.recovery.recovery import Recovery
 
 pytestmark = slow
 CHECKPOINT_S = 7
-
-
-@asynccontextmanager
-async def losing(cluster):
-    """Hold the disk; its holder may learn of a loss."""
-    with suppress(SheepError):
-        async with await opened(cluster) as volume:
-            await volume.attach()
-            yield volume
-
-
-async def log_only_at(node, world, volume):
-    """Write without a flush, and kill all nodes once one has logged that."""
-    with world.threads.hanging(*(other.name for other in world.nodes if other is not node)):
-        await write(volume, 0, LATER)
-        await trio.sleep(0.5)
-        for each in world.nodes:
-            each.process.alive = False
-            each.kept_down += 1
-    async with trio.open_nursery() as nursery:
-        for each in world.nodes:
-            nursery.start_soon(partial(each.kill, power=False))
-
-
-@pytest.mark.parametrize("idle_s", [0, CHECKPOINT_S])
-def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(idle_s):
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        first, late = world.nodes
-        async with losing(cluster) as volume:
-            await write(volume, 0, NEW)
-            await completion(volume.flush)
-            await trio.sleep(idle_s)
-            await log_only_at(late, world, volume)
-            assert Drive(late.disk).version(oldest(late)) > Drive(first.disk).version(oldest(late))
-            await start([first], WAIT_S + 10)
-        await change(cluster, "v.raw", 4 * MIB, OLD)
-        before = await content(cluster)
-        open_store(Path(), "", 1, disk=late.disk).close(
-            clean=False
-        )  # A start that gets no further.
-        await start([late])
-        await assert_well(world, cluster, before)
-        assert not Drive(late.disk).quarantined()
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-@pytest.mark.parametrize("flushed_after_s", [0, 1])
-def test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm(flushed_after_s):
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        stale, late = world.nodes
-        before = copy_of(stale.disk)
-        async with losing(cluster) as volume:
-            await write(volume, 0, LATER)
-            await trio.sleep(flushed_after_s)
-            await completion(volume.flush)
-            await log_only_at(late, world, volume)
-            stale.disk = before
-            await start([stale], WAIT_S + 10)
-        await change(cluster, "v.raw", 4 * MIB, OLD)
-        await start([late], 10)
-        assert "diverged" in await health(cluster)
-        await ClusterCheck(cluster).restore()
-        await assert_well(world, cluster, [LATER, OLD, NEW])
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-@pytest.mark.parametrize("is_older", [False, True])
-def test_a_write_that_only_a_lost_peer_has_flushed_is_kept(is_older):
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        configure(world, "recovery", RecoveryRecord(peer_wait_s=1))
-        peer, late = world.nodes
-        before = copy_of(peer.disk)
-        if is_older:
-            await end([late])
-            await start([late], 10)
-        async with losing(cluster) as volume:
-            await write(volume, 0, LATER)
-            await trio.sleep(1)
-            await end([late])
-            await completion(volume.flush)
-        await end([peer])
-        peer.disk = before
-        await start([peer], 10)
-        await change(cluster, "v.raw", 4 * MIB, OLD)
-        await start([late], 10)
-        assert oldest(late) in Drive(late.disk).quarantined()
-        assert ("diverged" in await health(cluster)) == is_older
-        assert is_older or (await ClusterCheck(cluster).run()).overruled
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-def test_a_replayed_version_that_was_served_is_not_given_up():
-    async def story(world, cluster):
-        await prepare(world, cluster)
-        stale, good = world.nodes
-        async with losing(cluster) as volume:
-            await log_only_at(good, world, volume)
-            before = copy_of(stale.disk)
-            await start(world.nodes)
-            await world.wait_whole()
-        await change(cluster, "v.raw", 4 * MIB, NEW)
-        assert (await content(cluster))[0] == LATER
-        good.host.pause()
-        await trio.sleep(20)
-        await end([stale])
-        stale.disk = before
-        await start([stale], WAIT_S + 10)
-        await change(cluster, "v.raw", 8 * MIB, OLD)
-        good.host.resume()
-        await world.wait_whole()
-        assert oldest(good) in Drive(good.disk).quarantined()
-        assert not (await ClusterCheck(cluster).run()).overruled
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
 
 
 def test_members_agree_on_versions_lineages_and_tables():
@@ -241,13 +115,6 @@ TOLD = {
     "checkpoint_without_the_data": partial(test_a_flush_survives_a_power_cut, 32, CHECKPOINT_S),
     "stop_without_logging": test_a_stop_keeps_unflushed_writes,
     "remember_a_clean_stop": test_lost_writes.test_a_flush_fails_after_a_power_cut_of_all_nodes,
-    "take_all_rows_for_flushed": partial(
-        test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm, 0
-    ),
-    "take_no_rows_for_flushed": partial(
-        test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm, 1
-    ),
-    "forget_that_the_group_served": test_a_replayed_version_that_was_served_is_not_given_up,
     "vouch_with_a_later_write": (
         test_a_bad_block_is_not_repaired_with_a_write_that_the_group_went_on_without
     ),

@@ -7,15 +7,20 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.damage_search import find_suspects
+from sheepfs.api.client import Client
+from sheepfs.api.losses import accept_loss, assess_loss
 from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import stripe_of
 from sheepfs.metadata.restore_hold import release
 from sheepfs.tasks import plain_errors
-from sim.outages import LATER, NEW, assert_well, content, end, health, prepare, start
+from sim.directories import remove_file
+from sim.outages import LATER, NEW, assert_well, content, end, health, prepare, start, unpolled
 from sim.packed_cluster import BLOCKS, POOL, noise, told
 from sim.planted import planted
 from sim.splits import ask_for, split
@@ -23,8 +28,7 @@ from sim.stories import change, tell, write
 from sim.test_restored_metadata import etcd, exported, mounted, restore
 from sim.world import SimNode
 from storaged.cold.shards import ShardName
-from storaged.peering.evidence import Baseline
-from storaged.peering.peering import Peering
+from storaged.recovery.peering import Peering
 from storaged.replica.damage import LOST_PACK
 
 WIDE = "wide.raw"
@@ -136,10 +140,10 @@ async def go_on_without_the_first_node(world, cluster, *, is_stale):
 def test_a_node_that_missed_an_outage_and_two_splits_keeps_what_its_groups_lacked():
     async def story(world, cluster):
         await go_on_without_the_first_node(world, cluster, is_stale=True)
-        assert "diverged" in await health(cluster)
-        assert len((await ClusterCheck(cluster).run()).diverged) == 4, "three objects and the map"
+        assert len(Drive(world.nodes[0].disk).quarantined()) == 3, "all but what was written since"
 
-    tell(story, groups=1, as_it_is=True)
+    with unpolled():
+        tell(story, groups=1, as_it_is=True)
 
 
 @in_soak
@@ -170,23 +174,24 @@ def test_a_split_waits_until_an_outage_is_settled():
 
 
 @slow
-@told()
-async def test_the_children_of_a_group_that_is_peering_serve_nothing_yet(world, cold):
-    await split(world, 2)
-    node = next(node for node in world.nodes if node is not world.leader())
-    peering, gate = cold.at(node).peering, cold.at(node).replica.gate
-    await trio.sleep(1)
-    with cold.stopping(Peering, "_hear", node):
+def test_the_children_of_a_group_that_is_peering_serve_nothing_yet():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await split(world, 2, pool=1)
+        await trio.sleep(7)
+        await end(world.nodes)
+        remove_file(world.nodes[0].disk, "log")
+        await start(world.nodes, 7)
+        client = Client.over(cluster, await cluster.catalog.config())
+        # An accepted loss ends the group's mark, so that it can split while it peers.
+        with patch.object(Peering, "_learn_fences", side_effect=RecoveringError("not yet")):
+            await accept_loss(client, *await assess_loss(client))
+            ask_for(world, {1: 4})
+            while "compares 4 groups" not in await health(cluster):
+                await trio.sleep(1)
+        await assert_well(world, cluster, [NEW] * 3)
 
-        async def as_after_a_clean_restart():
-            peering._map = None
-            peering.map_changed()
-
-        await cold.on(node, as_after_a_clean_restart)
-        await split(world, 4)
-        await trio.sleep(1)
-        assert {pg for pool, pg in gate.peering if pool == 3} == {0, 1, 2, 3}
-    await cold.until("all have peered", lambda: not gate.peering)
+    tell(story, groups=1, nodes=1, as_it_is=True)
 
 
 # -- cold data --------------------------------------------------------------------------------
@@ -289,8 +294,6 @@ async def test_a_split_that_a_restore_has_undone_can_be_repeated(world, cold):
     await cold.until("all is packed", lambda: len(cold.adopted) >= len(PLACES))
     await settle(world)
     packs = cold.stored()
-    for node in world.nodes:
-        cold.at(node).peering._notes.set_baselines((3, 3), {9: Baseline(1, [], {})})
     await restore(world, cold, export, has_maps=False)
     async with mounted(world, cold):
         await trio.sleep(15)
@@ -308,10 +311,6 @@ FINDERS = {
     "census_of_one_child": (
         test_older_packs_stay_until_they_have_spread_over_the_new_stripes,
         "C5",
-    ),
-    "children_inherit_no_notes": (
-        test_a_node_that_missed_an_outage_and_two_splits_keeps_what_its_groups_lacked,
-        "diverged|three objects",
     ),
     "holder_keeps_old_groups": (
         test_a_holder_that_misses_two_splits_and_the_moves_writes_to_the_right_nodes,

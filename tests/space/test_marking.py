@@ -4,7 +4,6 @@ import random
 from array import array
 from dataclasses import replace
 from itertools import count
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -99,7 +98,7 @@ class Family:
         yield 0, array("Q", self.maps[layer]).tobytes().ljust(4096, b"\0")
 
     async def look(self):
-        reading = FamilyReading(self.catalog, self, SimpleNamespace(last_outage=int))
+        reading = FamilyReading(self.catalog, self)
         async with self.catalog.roots.current() as index:
             self.ledger = self.ledger or ledger.Ledger(index)
             notes = await self.ledger.of(FAMILY)

@@ -22,6 +22,7 @@ from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.leftovers import Leftovers
 from storaged.space.live import Family, Indexes, References
+from storaged.space.pinned_copies import PinnedCopies
 from storaged.space.quarantine import Quarantine
 
 KEYS = Keys("x")
@@ -75,6 +76,7 @@ class Aside:
             Setting(store, "", QuarantineRecord(self.keep_s)),
             self._check_etcd,
             ShardServer(self.node.replica).store.dropped,
+            PinnedCopies(self.node.store.directory),
         )
 
     async def _check_etcd(self) -> None:

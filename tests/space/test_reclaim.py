@@ -11,9 +11,9 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import data_object, index_of, make_layer, map_object
 from sheepfs.core.wire import Op
 from storaged.space import live
-from storaged.space.delivery import Delivery
+from storaged.space.delivery import Delivery, Outcome
 from storaged.space.live import Family, Indexes, orders
-from storaged.space.removal import Removal, RemovalCounts, decode_orders, encode_order
+from storaged.space.removal import Removal, decode_orders, encode_order
 
 LAYER = make_layer(2, 2, 1)
 COUNT = 12
@@ -35,10 +35,10 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
             node.probe.write(oid, 0, b"x", 1, create=True)
         removal = Removal(node.replica)
         node.server.handlers[Op.RECLAIM_MANY] = removal.handle
-        tell = Delivery(router, removal, node=0).tell_all
-        outcomes = [await tell(order) for order in told]
+        tell = Delivery(router, removal, node=0).send
+        outcomes = [await tell([order], {}) for order in told]
         assert sum(outcome.removed for outcome in outcomes) == COUNT - len(IN_USE)
-        assert [await tell(order) for order in told] == [RemovalCounts(0, 0)] * len(told)
+        assert [await tell([order], {}) for order in told] == [Outcome()] * len(told)
         data, (maps,) = node.store.of_layer(LAYER)
         assert {index_of(oid) for oid in data} == IN_USE
         assert maps == map_object(LAYER, 0)

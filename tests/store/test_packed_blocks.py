@@ -118,7 +118,7 @@ async def test_damage_beside_packed_blocks_is_found():
 
 async def test_a_peer_gets_packed_blocks_only_once_they_are_fetched(node):
     store, engine = node
-    doubts = Doubts(0, 0, await engine.sums(BASE), (bytes(ALL.size),))
+    doubts = Doubts(0, 0, await engine.sums(BASE))
     for work in partial(engine.vouch, BASE, doubts), partial(engine.difference, BASE, bytes(8192)):
         assert await needs(work()) == {P: [0, 2, 600, 1023], Q: [1]}
         with lent(store):

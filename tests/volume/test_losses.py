@@ -148,7 +148,7 @@ async def test_a_change_under_way_is_there_though_a_power_cut_kept_only_its_vers
 
         def is_at(number: int) -> bool:
             entry = cluster.nodes[number].store.get(oid)
-            return entry is not None and not entry.state and entry.version > versions[number]
+            return entry is not None and entry.version > versions[number]
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.write, 0, B)

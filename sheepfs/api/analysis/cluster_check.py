@@ -34,7 +34,6 @@ from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
-from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.net.link import Link
 from sheepfs.replication.inventory import take_inventory
 from sheepfs.replication.object_reader import ObjectReader
@@ -68,13 +67,13 @@ class CheckFindings:
     unanswered: dict[int, str] = field(default_factory=dict)
     """Nodes that could not be asked, and why."""
     diverged: dict[int, list[str]] = field(default_factory=dict)
-    """The cluster went on without a copy of it: the maps that name it, and who keeps the copy."""
+    """Like `overruled`, for copies that a release up to 64228979 has reported as a problem."""
     quarantined: dict[int, list[int]] = field(default_factory=dict)
     """No sync member has it, and these nodes have a copy in quarantine."""
     shards: list[str] = field(default_factory=list)
     """What cold data lacks."""
     overruled: dict[int, list[str]] = field(default_factory=dict)
-    """Like `diverged`, but unflushed writes explain it, so it is no problem by itself."""
+    """A late member had a newer copy: the maps that name it, and who keeps that in quarantine."""
 
     @property
     def clean(self) -> bool:
@@ -107,16 +106,16 @@ class CheckFindings:
 
 
 def _is_at_stake(copy: QuarantinedCopy, keep: str | None) -> bool:
-    """Return whether a repair decides on a copy. An overruled one may be of an outage long ago."""
-    return copy.is_diverged or (copy.is_overruled and keep in ("current", "overruled"))
+    """Return whether a repair decides on a copy. A newer one may be of an outage long ago."""
+    return copy.is_diverged or (copy.is_overruled and keep is not None)
 
 
 class ClusterCheck:
     """Compares all maps of a cluster with all objects of its nodes.
 
     Attributes:
-        left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6),
-            or a map may be stale (I4). Under 0: why no orphan was removed.
+        left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6).
+            Under 0: why no orphan was removed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -216,9 +215,8 @@ class ClusterCheck:
         """Restore from quarantine what maps name and the members lack; return these objects.
 
         Args:
-            keep: which side of diverged histories wins, "current" or "quarantined". Without it,
-                objects that were written on both sides are left as they are. "overruled" is like
-                "quarantined", and restores the overruled copies too.
+            keep: whether the "current" data or the "quarantined" copies of late members win.
+                Without it, those copies stay as they are. "overruled" means "quarantined".
 
         Raises:
             SheepError: etcd or a node does not answer.
@@ -291,10 +289,7 @@ class ClusterCheck:
             SheepError: etcd or a node does not answer.
         """
         self.left_alone = {}
-        held = await self._held()
         for vdi in await abandoned(self._cluster):
-            if vdi in self.left_alone:
-                continue
             try:
                 await resync(self._cluster, vdi)
             except VdiNotFoundError:
@@ -314,30 +309,15 @@ class ClusterCheck:
         if router.map.restore:
             self.left_alone[0] = HELD
             return
-        if findings.orphans and not held:
+        if findings.orphans:
             await record_unknown_layers(self._cluster, unnamed=True)
         catalog = self._cluster.catalog
         for family in await catalog.roots.all():
             await catalog.reclaim.add(family)
         async with catalog.reclaim.watch(PAUSE_S) as hints:
             async for _ in hints:
-                if self._unreadable.union(held).issuperset(dict(await catalog.reclaim.all())):
+                if self._unreadable.issuperset(dict(await catalog.reclaim.all())):
                     return
-
-    async def _held(self) -> set[int]:
-        """Return the families whose maps may be stale, and leave their VDIs alone."""
-        catalog, held = self._cluster.catalog, {}
-        stale = StaleMaps(self._cluster.router, catalog.outages)
-        if stale.last_outage():
-            for family, roots in (await catalog.roots.all()).items():
-                try:
-                    await stale.check(roots)
-                except RetryableError as error:
-                    held[family] = str(error)
-            for _, record, _ in await catalog.vdis.all_alive():
-                if record.family in held:
-                    self.left_alone[record.id] = held[record.family]
-        return set(held)
 
     async def _sweep(self, layers: set[int]) -> None:
         """Have holders sweep their open layers: only they know which objects are unused."""

@@ -14,6 +14,7 @@ import trio
 from sheepfs.api.analysis.loss_assessment import GroupId, waiting_groups, waiting_stripes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, SheepError, UsageError
+from sheepfs.core.outage import awaited
 from sheepfs.core.splitting import groups_of_pack, groups_of_stripe, regrouped, stripe_of
 from sheepfs.core.stripes import POOL_SHIFT, is_pack
 from sheepfs.net.damage_queries import ALL_BLOCKS, WHOLE_GROUP, Entry, bad_blocks, entries_of
@@ -82,7 +83,7 @@ async def find_suspects(router: Router, also: Iterable[GroupId] = ()) -> Suspect
                 found.outdated.add(row.oid)
             if stripes & {(p >> POOL_SHIFT, stripe_of(router.map, group[1], p)) for p in row.packs}:
                 found.unavailable.add(row.oid)
-            elif row.suspect or group in whole or not ids.isdisjoint(row.packs):
+            elif row.damaged or group in whole or not ids.isdisjoint(row.packs):
                 found.objects.add(row.oid)
 
     pools = router.map.used_pools
@@ -118,7 +119,10 @@ async def _entries(router: Router, unanswered: dict[int, str]) -> set[Entry]:
 async def examine(router: Router, suspects: Suspects, oid: int) -> Causes:
     """Return the blocks of an object that cannot be read or trusted, and why."""
     if oid in suspects.unavailable or router.map.place(oid) in suspects.waiting:
-        return {UNAVAILABLE: ALL_BLOCKS}
+        pool, pg = router.map.place(oid)
+        lacking = awaited(router.map, pool, pg)
+        is_behind = lacking and lacking.issubset(router.map.mark(pool, pg).behind)
+        return {OUTDATED if is_behind else UNAVAILABLE: ALL_BLOCKS}
     for _ in range(TRIES):
         causes = await _ask_members(router, oid, oid in suspects.outdated)
         if UNAVAILABLE not in causes:

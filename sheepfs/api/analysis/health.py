@@ -13,13 +13,14 @@ from sheepfs.api.analysis.clocks import clock_advice, clock_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
-from sheepfs.api.analysis.node_groups import groups_of, waits
+from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import etcd_refusals, hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.outage import awaited
 from sheepfs.core.room import (
     FULL,
     NEARLY_FULL,
@@ -193,7 +194,7 @@ def _all_advice(
             )
         else:
             lines.append(_advice(node, status))
-    if answers and any(waits(cluster_map, group) for _, _, group in groups_of(cluster_map)):
+    if answers and waiting_groups(cluster_map):
         lines.append(
             "if the nodes that groups wait for are gone for good: sheepctl cluster recover"
         )
@@ -254,7 +255,22 @@ def _what_stops(
         return ["no storage daemon has joined yet: start sheepfs-storaged DATA_DIR", *stopped]
     if not is_answered:
         return ["no storage daemon answers: are they running, can they be reached?", *stopped]
-    return stopped
+    return stopped + _waiting_reasons(cluster_map)
+
+
+def _waiting_reasons(cluster_map: ClusterMap) -> list[str]:
+    """Say for whom groups wait after an outage, and how to go on without those nodes."""
+    if not (groups := waiting_groups(cluster_map)):
+        return []
+    nodes = sorted({node for group in groups for node in awaited(cluster_map, *group)})
+    named = ", ".join(
+        f"{n} ({'down' if cluster_map.nodes[n].state is NodeState.DOWN else 'behind'})"
+        for n in nodes
+    )
+    return [
+        f"{len(groups)} groups serve nothing, and wait for the data of node {named}. If that is"
+        " gone for good: sheepctl cluster recover --accept-loss"
+    ]
 
 
 def _pool_reasons(pool: PoolHealth, nodes: int) -> list[str]:
@@ -341,6 +357,11 @@ def _node_reasons(
     if isinstance(status, str):
         return [f"node {node.id} at {node.address} does not answer: {status}"]
     reasons = [] if node.state is NodeState.ACTIVE else [f"node {node.id} is {node.state}"]
+    if status.get("behind"):
+        reasons.append(
+            f"node {node.id} is behind: its data directory has less than it acknowledged, so its"
+            " copies count only once they are resynced"
+        )
     if count := int(status.get("diverged") or 0):
         reasons.append(
             f"histories diverged: the cluster went on without {count} objects of node {node.id},"

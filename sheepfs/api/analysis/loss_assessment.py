@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from sheepfs.api.analysis.node_groups import groups_of, waits
+from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.geometry import is_map_object, pool_of
+from sheepfs.core.outage import awaited, last_members
 from sheepfs.core.stripe_placement import awaited_holders
 from sheepfs.replication.inventory import Replica
 
@@ -28,7 +29,7 @@ class Survivor:
     pool: int
     pg: int
     waits_for: tuple[int, ...]
-    """The nodes that hold the group, all down."""
+    """The last members of the group that are down or behind."""
     node: int
     objects: int
     known: int
@@ -77,11 +78,11 @@ class Assessment:
 
 
 def waiting_groups(cluster_map: ClusterMap) -> dict[GroupId, PlacementGroup]:
-    """Return the groups whose sync members are all down."""
+    """Return the groups that serve nothing until nodes return, or their loss is accepted."""
     return {
         (copies, pg): group
         for copies, pg, group in groups_of(cluster_map)
-        if waits(cluster_map, group)
+        if awaited(cluster_map, copies, pg)
     }
 
 
@@ -89,10 +90,10 @@ def waiting_stripes(cluster_map: ClusterMap) -> list[WaitingStripe]:
     """Return the stripes that have too few shards on nodes that are up."""
     up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
     return [
-        WaitingStripe(number, pg, tuple(sorted(awaited & cluster_map.nodes.keys())))
+        WaitingStripe(number, pg, tuple(sorted(holders & cluster_map.nodes.keys())))
         for number, pool in sorted(cluster_map.cold.items())
         for pg, stripe in enumerate(pool.stripes)
-        if (awaited := awaited_holders(stripe, pool.code, up))
+        if (holders := awaited_holders(stripe, pool.code, up))
     ]
 
 
@@ -105,8 +106,8 @@ def group_of(cluster_map: ClusterMap, oid: int) -> GroupId:
 def choose(cluster_map: ClusterMap, replicas: Mapping[int, Sequence[Replica]]) -> list[Survivor]:
     """Choose for each waiting group the node with the newest data.
 
-    Prefer the node with the newest known version of the most objects. If no node has any, prefer an
-    expected member, then the node chosen least often.
+    Prefer a last member that is current, and then the node with the newest known version of the
+    most objects. If no node has any, prefer an expected member, then the node chosen least often.
     """
     waiting = waiting_groups(cluster_map)
     up = [n for n in cluster_map.nodes.values() if n.state is not NodeState.DOWN]
@@ -125,22 +126,23 @@ def choose(cluster_map: ClusterMap, replicas: Mapping[int, Sequence[Replica]]) -
 
     def rank(node: Node, group_id: GroupId) -> tuple[int, ...]:
         group = waiting[group_id]
+        last = last_members(cluster_map, *group_id)
         return (
+            node.id in last and node.id not in cluster_map.mark(*group_id).behind,
             newest[group_id][node.id],
             have[group_id][node.id],
-            node.id in (*group.joining, *group.away),
+            node.id in (*group.members, *group.away),
             node.state is not NodeState.DRAINING,
             -chosen[node.id],
             -node.id,
         )
 
     survivors = []
-    for group_id, group in waiting.items() if up else ():
+    for group_id in waiting if up else ():
         node = max(up, key=partial(rank, group_id=group_id)).id
         chosen[node] += 1
-        survivors.append(
-            Survivor(*group_id, group.sync, node, have[group_id][node], known[group_id])
-        )
+        lacking = tuple(sorted(awaited(cluster_map, *group_id)))
+        survivors.append(Survivor(*group_id, lacking, node, have[group_id][node], known[group_id]))
     return survivors
 
 

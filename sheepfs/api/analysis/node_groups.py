@@ -10,6 +10,7 @@ from sheepfs.api.analysis.classes import changed, leaving_problem
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.device_classes import candidates
+from sheepfs.core.outage import awaited
 from sheepfs.core.stripe_layouts import shortfall
 from sheepfs.core.stripe_placement import unreadable
 from sheepfs.core.stripes import Stripe
@@ -53,11 +54,12 @@ def _up(cluster_map: ClusterMap) -> set[int]:
 def holding(cluster_map: ClusterMap, node: int) -> Holding:
     """Count the groups that name a node."""
     sync = joining = away = waiting = 0
-    for _, _, group in groups_of(cluster_map):
+    for copies, pg, group in groups_of(cluster_map):
         sync += node in group.sync
         joining += node in group.joining
         away += node in group.away
-        waiting += node in group.sync and waits(cluster_map, group)
+        if node in group.sync or (copies, pg) in cluster_map.unwritten:
+            waiting += node in awaited(cluster_map, copies, pg)
     is_down = node not in _up(cluster_map)
     for slot in (s for p in cluster_map.cold.values() for row in p.stripes for s in row.slots):
         # A former node that is down has been given up, or the move goes on without it.
@@ -174,8 +176,8 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
             )
     elif held.waiting:
         return (
-            f"node {node} is down, and {held.waiting} groups wait for it, as all nodes that have"
-            " their data are down: start it again. If it will never come back, see what is lost"
+            f"node {node} is down, and {held.waiting} groups wait for it, as too few nodes with"
+            " their data are up: start it again. If it will never come back, see what is lost"
             " with sheepctl cluster recover"
         )
     return ""

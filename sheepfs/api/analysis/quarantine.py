@@ -16,7 +16,7 @@ RELEASED_AT_ONCE = 50_000
 
 
 class QuarantinedCopy(NamedTuple):
-    """A file in quarantine. `is_diverged`: its group went on without it after an outage."""
+    """A file in quarantine. `is_diverged`: a release up to 64228979 has reported it."""
 
     node: int
     name: str

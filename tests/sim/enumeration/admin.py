@@ -40,8 +40,8 @@ class Admin:
     def __init__(self, world: World) -> None:
         self.world = world
         self.host = world.network.host("admin")
-        self.accepted: list[tuple[str, range]] = []
-        """What was reported as outdated when the operator accepted it."""
+        self.has_accepted = False
+        """The operator has been told that data may be old, and has accepted that."""
 
     @contextmanager
     def installed(self):
@@ -75,6 +75,8 @@ class Admin:
                 code = 1
         if not arguments.json:
             self.world.history.say("admin", f"sheepctl {line}: {code}\n{output.getvalue()}".strip())
+        is_warned = "--accept-loss" in line and "May be old" in output.getvalue()
+        self.has_accepted |= is_warned or "--accept-outdated" in line
         return code, output.getvalue()
 
     async def must(self, line: str) -> None:
@@ -87,19 +89,6 @@ class Admin:
         text = "; ".join([*health["reasons"], *health["advice"]])
         self.world.history.say("admin", f"health: {health['verdict']}: {text}")
         return "" if health["verdict"] == "ok" else text
-
-    async def outdated(self) -> list[tuple[str, range]]:
-        """Return the files and bytes that are listed as outdated, if health points to the list."""
-        if "sheepctl cluster damage" not in await self.complaints():
-            return []
-        _, output = await self.run("cluster damage --json", 20)
-        files = json.loads(output)["files"] if output.startswith("{") else []
-        return [
-            (file["name"], range(at["start"], at["end"]))
-            for file in files
-            for at in file["ranges"]
-            if at["cause"] == "outdated"
-        ]
 
     async def wait_ok(self, seconds: float) -> str:
         """Return the complaints that are left after some time."""
@@ -129,8 +118,6 @@ class Admin:
             text = text.replace("NODE", down[1])
         while left := [line for line in _SUGGESTED.findall(text) if line not in done]:
             done.add(left[0])
-            if "--accept-outdated" in left[0]:
-                self.accepted += await self.outdated()
             for line in dict.fromkeys(left[0].replace("VDI", disk) for disk in disks or ["VDI"]):
                 _, output = await self.run(line, 20)
                 text += "\n" + output.replace("add --accept-loss", f"sheepctl {line} --accept-loss")

@@ -16,6 +16,8 @@ COPIES = (3, 2, 1)
 VICTIMS = ("head", "tail")
 """The damaged node's place among its group's members: the first one decides much."""
 ORDERS = ("together", "first", "last", "alone", "late", "dies", "peer-dies", "only")
+ORDERS += ("left", "peer-left")
+"""In these two, a member was voted out earlier, and has missed the last flushes."""
 OUTAGES = (*product(("stop", "kill", "power"), ORDERS), ("live", "stays"), ("live", "cut-off"))
 ACTIONS = (
     "none", "scrub", "repair", "drain", "drain-peer", "stop-peer", "accept-loss", "import",
@@ -23,14 +25,14 @@ ACTIONS = (
 )  # fmt: skip
 _COSTLY = {"alone", "late", "dies", "peer-dies", "cut-off", "stop-peer", "import", "move-import"}
 FINDERS = {
-    "let_a_read_make_history": "3.head.stale-directory.kill.alone.none",
+    "resume_with_one_of_three": "3.head.stale-unpolled.kill.alone.none",
     "wait_for_the_first_node_back": "3.head.none.kill.dies.none",
     "read_without_a_lease": "3.head.none.live.cut-off.none",
     "collect_after_an_import": "3.head.none.live.stays.move-import",
     "repair_only_from_whole_shards": "3.head.flip-two-shards.live.stays.drain",
     # Back first, the victim has the replicas. So only the shards speak against stopping its peer.
     "count_shards_by_the_map": "2.tail.missing-shards.kill.first.stop-peer",
-    "serve_an_outdated_copy": "1.head.missing-log.kill.together.none",
+    "serve_although_behind": "2.head.missing-log.kill.peer-left.none",
     "record_no_damage": "1.head.flip-data.stop.together.none",
     "end_the_log_at_any_damage": "1.head.flip-log-confirmed.power.together.none",
     "take_lost_slots_for_holes": "1.head.flip-slots.stop.together.none",
@@ -60,7 +62,7 @@ class Case(NamedTuple):
         damage = self.harm
         if self.ending == "live" and not damage.while_running:
             return False
-        if self.ending == "stop" and damage.needs_crash:
+        if damage.needs_crash and (self.ending == "stop" or self.order == "left"):
             return False
         return self.copies > 1 or (
             self.victim == "head"

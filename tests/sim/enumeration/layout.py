@@ -107,10 +107,13 @@ def _empty(disk, _):
     vars(disk).update(vars(FaultyDisk()))
 
 
+UNPOLLED = "stale-unpolled"
+"""The directory goes back by less than the leader's poll of log positions lags."""
 DAMAGES = {
     "none": Damage(lambda disk, earlier: None, while_running=True),
     "flip-records": Damage(_flip(_records, 20)),
     "stale-directory": Damage(_restore_directory, Reach.ALL, hits_shards=True, is_rollback=True),
+    UNPOLLED: Damage(_restore_directory, Reach.ALL, hits_shards=True, is_rollback=True),
     "empty-drive": Damage(_empty, Reach.ALL, hits_shards=True, is_evident=True),
     "flip-shard": Damage(_flip(_shards, _PAYLOAD + 100), hits_shards=True, while_running=True),
     "flip-shard-header": Damage(_flip(_shards, 100), hits_shards=True, while_running=True),

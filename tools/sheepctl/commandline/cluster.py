@@ -92,13 +92,12 @@ AREA = Area(
         Finds objects that a map names but no node has, and objects that no map
         names. VDIs may be in use meanwhile. Exits with 1 if something is found.
 
-        It also names diverged objects: a node came back with data that the cluster
-        had gone on without. --repair restores them from quarantine, unless they
-        were written since. For those, --keep chooses a side. Overruled copies
-        probably hold unflushed writes: only --keep overruled restores them.
+        It also lists the newer copies that nodes put in quarantine when they
+        returned late from an outage. These probably hold unflushed writes. With
+        --repair, --keep current deletes them, and --keep quarantined restores them.
         """,
         flag("--repair", "remove what no map names; copy what a replica lacks"),
-        Argument("--keep", metavar="SIDE", help="current, quarantined or overruled"),
+        Argument("--keep", metavar="SIDE", help="current or quarantined"),
     ),
     Command(
         "recovery",

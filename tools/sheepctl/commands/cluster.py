@@ -208,7 +208,7 @@ async def cluster_check(arguments: Namespace) -> int:
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
     findings, restored = report.findings, report.restored
-    is_unfinished = keep == "overruled" and bool(findings.overruled)
+    is_unfinished = keep in ("quarantined", "overruled") and bool(findings.overruled)
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
         left = {"left_alone": report.left_alone} if report.left_alone else {}
@@ -230,7 +230,7 @@ async def cluster_check(arguments: Namespace) -> int:
                 " and repeat; to choose a side, add --keep current or --keep quarantined"
             )
         if is_unfinished:
-            print("What is still overruled was not restored. Close these disks and repeat")
+            print("What is still listed was not restored. Close these disks and repeat")
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes what no map names")
     return 0 if findings.clean and not (report.damaged or is_unfinished) else 1
@@ -241,7 +241,7 @@ def _print_findings(findings: CheckFindings) -> None:
         *_rows("named, and no node has it", findings.dangling),
         *_rows("in quarantine on nodes", findings.quarantined),
         *_rows("diverged, kept in quarantine", findings.diverged),
-        *_rows("overruled, kept in quarantine", findings.overruled),
+        *_rows("newer copy in quarantine", findings.overruled),
         *_rows("missing on nodes", findings.missing),
         *_rows("named by no map, on nodes", findings.orphans),
         *_rows("on nodes that are not members", findings.misplaced),
@@ -250,9 +250,10 @@ def _print_findings(findings: CheckFindings) -> None:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
     if findings.overruled:
         print(
-            "Overruled copies probably hold writes that were never flushed. --repair --keep current"
-            " lets them expire. --repair --keep overruled restores them, and undoes all later"
-            " writes to these objects: use it only if a guest lacks data since that outage"
+            "These newer copies are from nodes that were late after an outage, and probably hold"
+            " writes that were never flushed. --repair --keep current deletes them. --repair --keep"
+            " quarantined restores them, and undoes all later writes to these objects: use it only"
+            " if a guest lacks data since that outage"
         )
     for node, problem in findings.unanswered.items():
         print(f"node {node} did not answer: {printable(problem)}")

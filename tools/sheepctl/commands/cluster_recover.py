@@ -14,7 +14,7 @@ from sheepfs.api.losses import LINKS_S as LINKS_S
 from sheepfs.api.losses import accept_loss, assess_loss
 from sheepfs.api.losses import token_of as token_of
 from sheepfs.api.text import moment
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import go_first_without_memory
 from sheepfs.units import format_size
@@ -38,7 +38,7 @@ async def cluster_recover(arguments: Namespace) -> int:
             arguments,
             {**asdict(losses), "done": False},
             "",
-            "Start these nodes again if you can: then nothing is lost.",
+            "Start these nodes again with their data if you can: then nothing is lost.",
             "If they will never come back: sheepctl cluster recover --accept-loss",
         )
         return 1
@@ -48,13 +48,18 @@ async def cluster_recover(arguments: Namespace) -> int:
         confirm(question, "nothing was given up")
     async with open_client(arguments) as client:
         await accept_loss(client, cluster_map, losses)
+    lost = " ".join(map(str, _down(cluster_map, losses)))
     return answer(
         arguments,
         {**asdict(losses), "done": True},
         f"{_counted(losses)} go on. What is lost reads as an I/O error;"
         " sheepctl cluster damage lists it",
-        f"Remove the lost nodes: sheepctl node remove {' '.join(nodes)}",
+        *([f"Remove the lost nodes: sheepctl node remove {lost}"] if lost else []),
     )
+
+
+def _down(cluster_map: ClusterMap, losses: Assessment) -> list[int]:
+    return [n for n in losses.waits_for if cluster_map.nodes[n].state is NodeState.DOWN]
 
 
 def _counted(losses: Assessment) -> str:
@@ -65,10 +70,13 @@ def _counted(losses: Assessment) -> str:
 
 
 def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
-    print(f"{_counted(losses)} wait for nodes that are down:")
+    any_behind = len(_down(cluster_map, losses)) < len(losses.waits_for)
+    print(f"{_counted(losses)} wait for nodes that are down{' or behind' * any_behind}:")
     for node_id in losses.waits_for:
         node = cluster_map.nodes[node_id]
         state = f"down since {moment(node.down_since)}" if node.down_since else str(node.state)
+        if node.state is not NodeState.DOWN:
+            state = "behind: its data directory has less than it acknowledged"
         print(f"  node {node_id} at {node.address}, {state}")
     print()
     rows = []

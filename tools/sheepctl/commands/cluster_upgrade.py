@@ -36,6 +36,7 @@ async def cluster_upgrade(arguments: Namespace) -> int:
         await refuse_older_mounts(session.store, session.keys)
         await Identities(session.store, session.keys).follow_version()
         if left:
+            _check_settled(await session.statuses(await session.cluster_map()))
             say(CONVERSION)
         while left:
             await _lead_through(session, *next(iter(left.items())))
@@ -81,6 +82,26 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
                 " journalctl -u 'sheepfs-storaged@*'. If it is gone for good: sheepctl node remove"
             )
         await trio.sleep(POLL_S)
+
+
+def _check_settled(statuses: Answers) -> None:
+    """Raise TerminalError if an older daemon has yet to settle what an outage has left.
+
+    This version judges whole nodes instead of single objects, and cannot take that work over.
+    """
+    for node, status in sorted(statuses.items()):
+        if isinstance(status, str) or "log_position" in status:
+            continue
+        problems = (status.get("scrub") or {}).get("problems") or ()
+        if status.get("diverged"):
+            what = "diverged copies. Choose a side: sheepctl cluster check --repair --keep SIDE"
+        elif any(problem.get("what") == "outdated" for problem in problems):
+            what = "outdated objects. Restore, delete or accept them: sheepctl cluster damage"
+        elif status.get("suspects"):
+            what = "suspect objects. Start all nodes, and have them checked: sheepctl scrub start"
+        else:
+            continue
+        raise TerminalError(f"the upgrade cannot begin while node {node} has {what}")
 
 
 async def _behind(session: Session) -> Hosts:

@@ -1,26 +1,16 @@
-"""Which objects a lost file makes suspects, and what that costs."""
-
-import errno
-import random
-import tracemalloc
-from unittest.mock import patch
+"""Which objects a lost segment damages, and how their repair finds room."""
 
 import pytest
-import trio
 from legacy.serving import serving
 
-from fakes.faulty_disk import FaultyDisk
-from segments.rig import MEDIUM, SMALL, Rig, block, oid
+from segments.rig import MEDIUM, Rig, block, oid
 from segments.test_damage import page_of
 from segments.test_lost_files import HOWS, lose, losses
 from sheepfs.core.geometry import BLOCK_SIZE
-from sim.directories import copy_of, remove_file
-from storaged.engine import suspects
-from storaged.engine.id_sets import States
+from sim.directories import copy_of
 from storaged.engine.waiting import ask
 from storaged.segments.rows import NOTHING, Repair, Write
 from storaged.store.disk import FileDisk
-from storaged.store.entry import SUSPECT
 
 A = oid(1)
 
@@ -39,7 +29,7 @@ async def test_a_lost_segment_costs_only_its_objects_and_gets_their_room_again(t
     (path := tmp_path / "segments/1").unlink()
     for _ in range(2):
         async with serving(FileDisk(tmp_path), sizes=sizes) as node:
-            assert set(node.store.suspects) == hit
+            assert list(node.store.in_lost_segments) == sorted(hit)
         assert path.stat().st_blocks * 512 >= len(blocks) * BLOCK_SIZE
 
 
@@ -76,45 +66,3 @@ def test_the_bitmaps_of_a_lost_segment_get_their_room_again(how):
     rig.delete(A)
     rig.call("settle")
     assert not rig.health.failed
-
-
-async def test_a_suspect_of_a_lost_log_takes_a_few_bytes(tmp_path):
-    count = 5000
-    async with serving(FileDisk(tmp_path), sizes=SMALL) as node:
-        directory = node.store.directory
-        directory.catalog._limit = 10
-        directory.catalog.update([(oid(1, n), 1 << 40, 0, 1, ()) for n in range(count)], 1)
-        directory._record(lost=("log",))
-        tracemalloc.start()
-        try:
-            suspects.mark(directory)
-            kept, peak = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
-        assert len(directory.catalog.troubled) == len(directory.lost_flushes) == count
-    assert kept < 40 * count
-    assert peak < 90 * count
-
-
-async def test_a_note_without_room_is_not_worked_out_each_second(autojump_clock):
-    async with serving(disk := FaultyDisk()) as node:
-        await ask(node.store.segments.apply, [Write(A, 0, block(1), 0, 1, NOTHING)])
-        await ask(node.store.segments.settle)
-    remove_file(disk, "log")
-    with patch("trio.to_thread.run_sync", side_effect=lambda call, *given: call(*given)) as run:
-        async with serving(disk):
-            disk.faults["pwrite"] = errno.ENOSPC
-            await trio.sleep(10)
-    assert [each.args[0] for each in run.mock_calls].count(suspects._still_noted) == 1
-
-
-def test_compact_states_behave_like_a_dict():
-    rng, states, model = random.Random(1), States(200), {}
-    for _ in range(2000):
-        name = oid(1, rng.randrange(50))
-        if state := rng.choice([0, SUSPECT, SUSPECT + 1]):
-            states[name] = model[name] = state
-        else:
-            assert states.pop(name, None) == model.pop(name, None)
-        assert (len(states), name in states) == (len(model), name in model)
-    assert states == model

@@ -3,7 +3,7 @@
 Always holds:
 - An object is replaced only at the version that the operator's command saw, and the replaced copy
   goes to quarantine itself.
-- A block that fails its checksum is restored as damaged, unless the copy was a suspect.
+- A block that fails its checksum is restored as damaged.
 """
 
 from __future__ import annotations
@@ -20,18 +20,17 @@ from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
     RecoveringError,
-    RetryableError,
     UsageError,
 )
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
+from sheepfs.turns import Turn
 from storaged.engine.waiting import when_ready
-from storaged.peering.divergence import Divergence
-from storaged.peering.peering_notes import Notes
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
+from storaged.space.pinned_copies import PinnedCopies
 from storaged.store.base_store import PutAside, quarantined
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -48,11 +47,11 @@ RETRY_S = 0.05
 class Restoring:
     """QUARANTINE: see docs/internals/wire.md."""
 
-    def __init__(self, replica: Replica, notes: Notes, divergence: Divergence) -> None:
+    def __init__(self, replica: Replica, pinned: PinnedCopies) -> None:
         self._replica = replica
         self._local = replica.local
-        self._notes = notes
-        self._divergence = divergence
+        self._pinned = pinned
+        self._releasing = trio.Lock()
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """Answer a request in a task."""
@@ -65,32 +64,36 @@ class Restoring:
                 copies = [(int(node), str(name)) for node, name in request["restore"]]
                 answer(client, header, self._restore, copies)
             elif "release" in request:
-                items = [(int(oid), int(version)) for oid, version in request["release"]]
+                items = {(int(oid), int(version)) for oid, version in request["release"]}
                 answer(client, header, self._release, items)
             else:
-                answer(client, header, self._list, str(request["after"]), "overruled" in request)
+                answer(client, header, self._list, str(request["after"]))
         except MALFORMED as error:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
-    async def _list(self, client: Client, header: Header, after: str, with_overruled: bool) -> None:
+    async def _list(self, client: Client, header: Header, after: str) -> None:
         def piece(items: list[PutAside]) -> list[Any]:
-            found = (item for item in items if item.name > after)
-            notes = self._notes
-            kinds = (notes.diverged, notes.overruled) if with_overruled else (notes.diverged,)
-            first = nsmallest(LISTED_AT_ONCE, found)
-            return [(*item, *(item[1:] in kind for kind in kinds)) for item in first]
+            reported, listed = self._pinned.reported, self._pinned.listed
+            return [
+                (*item, item[1:] in reported, item.was_newer or item[1:] in listed)
+                for item in nsmallest(LISTED_AT_ONCE, (i for i in items if i.name > after))
+            ]
 
         items = await self._local.engine.put_aside()
         client.reply_json(header, await trio.to_thread.run_sync(piece, items))
 
-    async def _release(self, client: Client, header: Header, items: list[tuple[int, int]]) -> None:
-        kept = self._divergence.in_quarantine()
-        there = {item[1:] for item in await self._local.engine.put_aside()}
-        # Nobody can name a copy whose file is gone, so its hold would never end.
-        self._divergence.release([*items, *(kept - there)])
-        with suppress(RetryableError):
-            await self._divergence.review()
-        await self._notes.save()
+    async def _release(self, client: Client, header: Header, copies: set[tuple[int, int]]) -> None:
+        """Stop listing copies that an operator has restored or given up."""
+        async with self._releasing:
+            items, turn = await self._local.engine.put_aside(), Turn()
+            for item in items:
+                await turn.give_way()
+                if item.was_newer and item[1:] in copies:
+                    await when_ready(self._replica.store.remove_put_aside, item)
+            await self._replica.durability.flush()
+            if self._pinned:
+                left = {item[1:] for item in items} - copies
+                await self._local.disk.write(self._pinned.keep_only, left)
         client.reply(header)
 
     async def _send(self, client: Client, header: Header, what: str, name: str) -> None:
@@ -105,12 +108,12 @@ class Restoring:
         if item is None:
             raise UsageError("not the name of a file in quarantine")
         if node == self._local.gate.node:
-            return await self._local.packs.read(self._read, *item, what, name)
+            return await self._local.packs.read(self._read, item[0], what, name)
         keys = (what, "layout") if what == "origins" else (what,)
         peers, request = self._local.peers, json.dumps(dict.fromkeys(keys, name)).encode()
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
-    async def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
+    async def _read(self, oid: int, what: str, name: str) -> bytes:
         engine = self._local.engine
         if what != "read":
             origins = await engine.kept_origins(oid, name) if what == "origins" else ()
@@ -155,7 +158,7 @@ class Restoring:
         while absent := gate.map.mark(*group).nodes:
             if not gate.map.writable(*group) or trio.current_time() > deadline:
                 raise RecoveringError(f"group {group[1]} takes no writes without node {absent[0]}")
-            gate.on_refused_write(group)
+            gate.on_refused_use(group)
             await trio.sleep(RETRY_S)
 
     async def _best(self, header: Header, copies: list[tuple[int, str]]) -> tuple[Patch, int, str]:

@@ -1,1 +1,0 @@
-"""After all members of a group were down: comparing their copies, and keeping what diverged."""

@@ -1,0 +1,124 @@
+"""What a running node does about the losses that its start has found.
+
+The superblock names each loss until it is made up for, so that no restart forgets it.
+- A lost or shortened log makes the node *behind*, until it has rejoined all its groups.
+- A lost segment is ordinary damage: its objects are put on record, and repaired from there.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import chain
+
+import trio
+
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import DiskError, ShortageError
+from sheepfs.core.outage import awaited, last_members
+from sheepfs.monitoring.logs import fields
+from sheepfs.turns import Turn
+from storaged.replica.damage import DAMAGED
+from storaged.replica.local import Local
+from storaged.replica.replica import Replica
+from storaged.store.format import SUMS
+from storaged.store.patch import Patch
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY_S = 0.5
+
+
+class Losses:
+    """Ends a node's losses. `on_current` is called when the node is no longer behind."""
+
+    def __init__(self, local: Local, on_current: Callable[[], None]) -> None:
+        self._local = local
+        self._gate = local.gate
+        self._directory = local.store.directory
+        self._on_current = on_current
+        self._was_behind = self._directory.is_behind
+
+    async def run(self) -> None:
+        """Work until no loss is left, which is usually at once."""
+        local, directory = self._local, self._directory
+        while not self._gate.is_known:
+            await local.map_changed.wait()
+        await self._record_damage()
+        while self._was_behind or directory.lost_segments:
+            with trio.move_on_after(LOOK_EVERY_S):
+                await local.map_changed.wait()
+            try:
+                if directory.is_behind and self._has_rejoined():
+                    await local.disk.write(directory.mark_current)
+                if self._was_behind and not directory.is_behind:
+                    self._was_behind = False
+                    log.warning("this node is current again", extra=fields(event="current"))
+                    self._on_current()
+                if directory.lost_segments and self._is_damage_examined():
+                    await local.disk.write(directory.forget_lost_segments)
+                    del local.store.in_lost_segments[:]
+            except ShortageError as error:
+                log.debug("cannot update the superblock yet: %s", error)
+            except DiskError as error:
+                local.disk.failed(error)
+                return
+
+    def complaints(self) -> list[str]:
+        """Describe lost segments, for health."""
+        count = len(self._directory.lost_segments)
+        text = f"node {self._gate.node} has lost {count} segment files, and repairs their objects"
+        return [text] if count else []
+
+    def _has_rejoined(self) -> bool:
+        """Return whether this node serves every group that may yet count on its copies."""
+        gate, me = self._gate, self._gate.node
+        if not gate.is_known or gate.map.nodes[me].state is NodeState.DOWN or gate.peering:
+            return False
+        marked = (group for group in gate.map.unwritten if me in last_members(gate.map, *group))
+        return all(me in gate.sync_members(*g) for g in chain(gate.map.groups_of(me), marked))
+
+    async def _record_damage(self) -> None:
+        turn = Turn()
+        for oid in self._local.store.in_lost_segments:
+            self._local.damage.examine_soon(oid, DAMAGED)
+            await turn.give_way()
+
+    def _is_damage_examined(self) -> bool:
+        """Return whether each damaged object is repaired, or known to be beyond repair."""
+        record = self._local.damage
+        is_listed = all(what != DAMAGED for what, _ in record.overflow)
+        return is_listed and all(problem.is_final for problem in record.of(DAMAGED))
+
+
+async def accept_losses(replica: Replica) -> None:
+    """Serve what this node has, on an operator's word, although it may lack flushed writes.
+
+    A node that is behind becomes current, but only if a group waits because of it. Blocks that an
+    earlier release has tagged for the same reason become readable. Raises SheepError.
+    """
+    gate, directory = replica.gate, replica.store.directory
+    is_awaited = any(gate.node in awaited(gate.map, *group) for group in gate.map.unwritten)
+    if directory.is_behind and (is_awaited or gate.peering):
+        log.warning(
+            "an operator accepts that this node may lack flushed writes",
+            extra=fields(event="accepted-loss", node=gate.node),
+        )  # fmt: skip
+        await replica.local.disk.write(directory.mark_current)
+    if directory.superblock.has_withheld:
+        turn = Turn()
+        for oid in chain.from_iterable(directory.catalog.ids()):
+            await turn.give_way()
+            async with replica.requests.holding(oid):
+                await _remove_tags(replica.local, oid)
+        await replica.durability.flush()
+
+
+async def _remove_tags(local: Local, oid: int) -> None:
+    entry = local.store.get(oid)
+    if entry is not None and (tagged := await local.packs.read(local.engine.tagged, oid)):
+        table = bytearray(await local.engine.sums(oid))
+        for block, checksum in tagged.items():
+            SUMS[1].pack_into(table, block * SUMS[1].size, checksum)
+        patch = Patch(entry.version, entry.lineage, bytes(table), frozenset(), (), damaged=False)
+        await local.patch(oid, patch)

@@ -1,0 +1,246 @@
+"""Which former members may take a group over, and what ends their claim."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from fakes.drive import Drive
+from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.api.analysis.loss_assessment import waiting_groups
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.core.errors import FencedError, SheepError
+from sheepfs.core.geometry import data_object
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import NodeWish, RecoveryRecord
+from sheepfs.core.wire import Op
+from sheepfs.net.fencing import is_token_accepted
+from sheepfs.net.link import Link
+from sim.directories import copy_of
+from sim.outages import (
+    LATER,
+    NEW,
+    OLD,
+    WAIT_S,
+    ZEROS,
+    assert_well,
+    configure,
+    content,
+    end,
+    health,
+    log_only_at,
+    losing,
+    oldest,
+    opened,
+    prepare,
+    start,
+    unpolled,
+)
+from sim.stories import MIB, change, tell, write
+
+pytestmark = slow
+
+
+@pytest.mark.parametrize(("nodes", "how"), [(2, "kill"), (3, "kill"), (3, "stop in turn")])
+def test_the_others_take_over_from_a_first_node_that_dies_while_it_waits(nodes, how):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        *others, first = world.nodes
+        await end(world.nodes, how)
+        await start([first], 7)
+        await end([first])
+        await start(others)
+        assert await content(cluster) == [NEW] * 3
+        await change(cluster, "v.raw", 0, LATER)
+        await start([first])
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_takeover_keeps_the_holder_and_the_fence_that_only_the_first_node_had(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, *others = world.nodes
+        await end(world.nodes)
+        await start([first], 7)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            vdi, token, pool = volume.record.id, volume.attachment.token, volume.record.copies
+            # It may be replaced without knowing it.
+            assert not await is_token_accepted(cluster.router, vdi, token, pool)
+            await end([first])
+            await start(others)
+            await write(volume, 0, LATER)
+            await completion(volume.flush)
+            # The other group may still have standbys, and would not be asked.
+            _, written = cluster.router.map.place(data_object(volume.record.layer, 0))
+            with pytest.raises(FencedError):
+                await is_token_accepted(cluster.router, vdi, token - 1, pool, written - vdi)
+        assert await content(cluster) == [LATER, NEW, NEW]
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_node_that_missed_a_write_takes_nothing_over(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        late, *first = world.nodes
+        await end(world.nodes)
+        await start(first)
+        await change(cluster, "v.raw", 0, LATER)
+        await end(first)
+        await start([late], 3 * WAIT_S)
+        assert waiting_groups(world.map())
+        await start(first)
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=1, nodes=nodes, as_it_is=True)
+
+
+def test_a_node_that_missed_only_a_flush_takes_nothing_over():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, second, last = world.nodes
+        await end([first])
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            await end([second])
+            await completion(volume.flush)
+        await end([last])
+        await start([first, second], 3 * WAIT_S)
+        assert waiting_groups(world.map())
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
+def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        out, last = world.nodes
+        with suppress(SheepError):  # The holder learns of the loss.
+            async with await opened(cluster) as volume:
+                await volume.attach()
+                with world.threads.hanging(last.name):
+                    await write(volume, 4096, LATER)
+                    await trio.sleep(0.5)
+                    await end([out])
+                    await trio.sleep(1)
+                    while len(world.map().pools[2][0].sync) > 1:
+                        await trio.sleep(0.1)
+                    last.process.alive = False
+                await end([last])
+                assert Drive(out.disk).version(oldest(out)) > Drive(last.disk).version(oldest(out))
+                await start([last], late_s)
+                await start([out], 15)
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("first", ["returns", "is removed"])
+def test_a_clone_needs_no_etcd_once_its_groups_are_whole_after_a_takeover(first):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        clone = await cluster.clone((await cluster.lookup("v.raw")).id, "c.raw")
+        one, other = world.nodes
+        await end(world.nodes)
+        await start([one], 7)
+        (number,) = world.map().pools[2][0].sync
+        await end([one])
+        await start([other], WAIT_S + 10)
+        assert world.map().mark(2, 0).taken_over
+        if first == "is removed":
+            wish = Put(world.keys.wish(number), NodeWish(number, removed=True).encode())
+            world.etcd.commit(Transaction([], [wish]))
+        await start([one] if first == "returns" else [], 10)
+        assert not world.map().unwritten
+        async with cluster.opened(clone.id) as volume:
+            await volume.attach()
+            world.etcd.is_down = True
+            await trio.sleep(2)
+            assert await read_bytes(volume, 0, 4096) == NEW
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            world.etcd.elect()
+
+    tell(story, groups=2, nodes=2, as_it_is=True)
+
+
+def test_a_first_write_says_why_it_waits_and_costs_one_epoch(monkeypatch):
+    told, call = set(), Link.call
+
+    def noted(self, op, payload=b"", *more, **fields):
+        if op == Op.JOINED and payload:
+            told.add(self.node)
+        return call(self, op, payload, *more, **fields)
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes)
+        await start(world.nodes[1:], WAIT_S + 10)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            monkeypatch.setattr(Link, "call", noted)
+            epoch, world.etcd.is_down = world.map().epoch, True
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(write, volume, 0, LATER)
+                await trio.sleep(8)
+                assert "etcd" in volume.stalled
+                assert len(told) == 1, "only the leader is asked"
+                world.etcd.elect()
+            await completion(volume.flush)
+        assert (world.map().epoch, world.map().unwritten) == (epoch + 1, {})
+
+    tell(story, groups=4, nodes=5, as_it_is=True)
+
+
+def test_a_restore_from_quarantine_ends_the_claim_of_standbys():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, *good = world.nodes
+        async with losing(cluster) as volume:
+            await log_only_at(*good, world, volume)
+            await start([first], WAIT_S + 10)
+        await start(good, 10)
+        await end(world.nodes)
+        await start(good, WAIT_S + 10)
+        assert world.map().mark(2, 0).standby
+        await ClusterCheck(cluster).restore("quarantined")
+        assert not world.map().unwritten
+        assert (await content(cluster))[0] == LATER
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("drained_after_s", [0, 8])
+def test_a_down_node_is_waited_for_although_it_loses_its_place(drained_after_s):
+    async def story(world, cluster):
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=30))
+        await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
+        await change(cluster, "v.raw", 0, OLD)
+        stale, good = (node for node in world.nodes if Drive(node.disk).objects())
+        before = copy_of(stale.disk)
+        await change(cluster, "v.raw", 0, NEW)
+        numbers = world.map().pools[2][0].sync
+        await end(world.nodes)
+        stale.disk = before
+        await start([node for node in world.nodes if node is not good], drained_after_s)
+        wishes = [Put(world.keys.wish(n), NodeWish(n, draining=True).encode()) for n in numbers]
+        world.etcd.commit(Transaction([], wishes))
+        await trio.sleep(8)
+        assert not world.map().pools[2][0].away
+        assert "may have newer data" in await health(cluster)
+        await start([good], 5)
+        assert await content(cluster) == [NEW, ZEROS, ZEROS]
+
+    with unpolled():
+        tell(story, groups=1, nodes=4, as_it_is=True)
