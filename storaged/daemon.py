@@ -31,16 +31,14 @@ from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.older_programs import refuse_older_daemons
 from sheepfs.metadata.restore_hold import check_in
 from sheepfs.metadata.restored import refuse_lost_write
-from sheepfs.metadata.store import NO_ANSWER, Store
+from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.metadata.store import Store as MetadataStore
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Network
 from sheepfs.service import notify
 from sheepfs.tasks import first_error, sleep_about
-from storaged.engine.directory import OldFormatError
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import open_store
 from storaged.leader.ping import ping
 from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
@@ -65,10 +63,12 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
-from storaged.store.base_directory import Directory
+from storaged.store.directory import Directory, OldFormatError, superblock_of
 from storaged.store.disk import Disk, FileDisk
+from storaged.store.opening import open_store
 from storaged.store.reserve import SpaceGuard
 from storaged.store.saved_map import saved_map
+from storaged.store.store import Store
 from storaged.wiring import Services
 
 log = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class Machine:
     """What a daemon finds on its host; a simulation has its own."""
 
     network: Network = TCP
-    etcd: Callable[[str], Store] = Etcd
+    etcd: Callable[[str], MetadataStore] = Etcd
     disk: Disk | None = None
     """In place of the file system of the data directory."""
     keep_events: Callable[[Records, str], AbstractAsyncContextManager[None]] = events_kept
@@ -126,7 +126,7 @@ class Daemon:
         self._machine = machine or Machine()
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
-        self._objects: SegmentObjects | None = None
+        self._objects: Store | None = None
         self._is_stopping = False
         self._is_removed = False
         self._twin: TwinError | None = None
@@ -166,16 +166,15 @@ class Daemon:
 
     async def _open(
         self, config: ClusterConfig, recorded: int, is_new: bool
-    ) -> SegmentObjects | None:
+    ) -> tuple[Directory, Store] | None:
         """Open the data directory, and wait for room if that needs some; None if stopped."""
         path, disk = self._options.data_dir, self._machine.disk
         complaint = Complaint()
         while not self._is_stopping:
             try:
                 with suppress(OldFormatError):
-                    return open_store(
-                        path, config.cluster, config.pg_count, disk=disk, recorded=recorded
-                    )
+                    directory = Directory.open(path, cluster=config.cluster, create=True, disk=disk)
+                    return directory, open_store(directory, config.pg_count, recorded)
                 await self._convert(disk or FileDisk(path))
             except NoSpaceError as error:
                 if is_new:
@@ -214,7 +213,7 @@ class Daemon:
         store = self._machine.etcd(options.etcd)
         store.trust(keys.fencing)
         try:
-            found = Directory.superblock_of(options.data_dir, self._machine.disk)
+            found = superblock_of(options.data_dir, self._machine.disk)
             known = found.cluster if found else ""
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
@@ -223,30 +222,22 @@ class Daemon:
             await refuse_older_daemons(store, keys, patience_s=4 * ALIVE_TTL_S)
             positions = LogPositions(store, keys)
             recorded = await positions.recorded(found.node) if found and found.node else 0
-            objects = self._objects = await self._open(config, recorded, is_new=not known)
-            if objects is None:
+            self._objects = None
+            if (opened := await self._open(config, recorded, is_new=not known)) is None:
                 return
+            directory, objects = opened
+            self._objects = objects
             try:
-                await refuse_restored(store, keys, objects.directory)
-                memory = saved_memory(objects.directory)
-                await refuse_lost_write(store, keys, "this data directory", memory)
-                known_as = objects.directory.superblock
-                node = await register(store, keys, known_as.uuid, known_as.node)
-                if known_as.node is None:
-                    objects.directory.set_node_id(node)
-                await check_in(
-                    store, keys, seen_by(objects.directory), saved_map(objects.directory)
-                )
-                await refuse_removed(store, keys, node)
+                node = await _identify(store, keys, directory, objects.last_layer)
                 async with self._machine.keep_events(Records(store, keys), f"node {node}"):
-                    await self._serve(store, keys, config, objects, node, ready)
+                    await self._serve(store, keys, config, directory, objects, node, ready)
             finally:
                 objects.close(clean=self._disk_error is None)
             if self._disk_error is None:
                 if self._twin is None:
                     # etcd may be stopping too. The leader's last poll has to do then.
                     with trio.move_on_after(RECORD_S), suppress(SheepError):
-                        await positions.record_own(node, objects.directory.log_position)
+                        await positions.record_own(node, objects.log_position)
                 log.info("stopped: all that this node acknowledged is on its disk")
         finally:
             with trio.CancelScope(shield=True):
@@ -258,7 +249,7 @@ class Daemon:
         if self._is_removed:
             raise UsageError(f"node {node} {REMOVED}")
 
-    async def _config(self, store: Store, keys: Keys, known: str) -> ClusterConfig:
+    async def _config(self, store: MetadataStore, keys: Keys, known: str) -> ClusterConfig:
         """Wait for etcd: after a power cut all machines start at once."""
         complained = False
         while True:
@@ -272,10 +263,11 @@ class Daemon:
 
     async def _serve(
         self,
-        store: Store,
+        store: MetadataStore,
         keys: Keys,
         config: ClusterConfig,
-        objects: SegmentObjects,
+        directory: Directory,
+        objects: Store,
         node: int,
         ready: Callable[[str], None],
     ) -> None:
@@ -299,14 +291,14 @@ class Daemon:
             await note_place(store, keys, node, options.data_dir)
         announcer = Announcer(
             *(store, keys, config.cluster, node, address, zone, weight),
-            ended=objects.directory.ended,
-            is_behind=objects.directory.is_behind,
+            ended=directory.ended,
+            is_behind=directory.is_behind,
             device_class=self._device_class(),
         )
         announcer.claim = lambda: self._claim(alone(announcer.incarnation))
         async with trio.open_nursery() as nursery:
             parts = Services(
-                *(store, keys, config, objects, announcer, network, nursery),
+                *(store, keys, config, directory, objects, announcer, network, nursery),
                 *(self._fail, self._removed),
             )
             # Before any client is admitted.
@@ -314,10 +306,10 @@ class Daemon:
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
             nursery.start_soon(parts.epochs.run)
-            objects.directory.run = await nursery.start(announcer.run)
-            parts.replica.gate.set_incarnation(objects.directory.run)
+            directory.run = await nursery.start(announcer.run)
+            parts.replica.gate.set_incarnation(directory.run)
             parts.start(nursery)
-            self._watch_machine(nursery, objects, announcer)
+            self._watch_machine(nursery, directory, objects, announcer)
             nursery.start_soon(watch_slow, lambda: [(f"node {node}", parts.server.traffic)])
             if metrics is not None:
                 log.info("metrics are served at port %d", metrics.port)
@@ -332,12 +324,12 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     def _watch_machine(
-        self, nursery: trio.Nursery, objects: SegmentObjects, announcer: Announcer
+        self, nursery: trio.Nursery, directory: Directory, objects: Store, announcer: Announcer
     ) -> None:
         options = self._options
         nursery.start_soon(_watch_room, objects)
         if self._machine.disk is None:
-            nursery.start_soon(_keep_ballast, objects.directory.space)
+            nursery.start_soon(_keep_ballast, directory.space)
         if not options.advertise and is_everywhere(options.listen):
             nursery.start_soon(follow_address, announcer, options.etcd)
         if options.weight is None:
@@ -397,17 +389,30 @@ def _report_start(status: str) -> None:
     notify(f"STATUS={status}\nEXTEND_TIMEOUT_USEC={EXTEND_START_US}")
 
 
-def _capacity(objects: SegmentObjects) -> float:
+def _capacity(objects: Store) -> float:
     """Return a node's default weight: its disk's size in GiB."""
     return max(0.01, objects.usage().total / GIB)
 
 
-async def _follow_capacity(objects: SegmentObjects, announcer: Announcer) -> None:
+async def _follow_capacity(objects: Store, announcer: Announcer) -> None:
     """Announce another weight when the file system has grown; the leader ignores small changes."""
     while True:
         await sleep_about(CAPACITY_EVERY_S)
         with suppress(SheepError):  # A failed disk ends the daemon by itself.
             announcer.change_weight(_capacity(objects))
+
+
+async def _identify(store: MetadataStore, keys: Keys, directory: Directory, last_layer: int) -> int:
+    """Return the node's id, which a new node gets here. Raises UsageError if it must not join."""
+    await refuse_restored(store, keys, directory, last_layer=last_layer)
+    await refuse_lost_write(store, keys, "this data directory", saved_memory(directory))
+    known_as = directory.superblock
+    node = await register(store, keys, known_as.uuid, known_as.node)
+    if known_as.node is None:
+        directory.set_node_id(node)
+    await check_in(store, keys, seen_by(directory, last_layer=last_layer), saved_map(directory))
+    await refuse_removed(store, keys, node)
+    return node
 
 
 async def _keep_ballast(space: SpaceGuard) -> None:
@@ -418,13 +423,13 @@ async def _keep_ballast(space: SpaceGuard) -> None:
         await sleep_about(ROOM_EVERY_S)
 
 
-async def _watch_room(objects: SegmentObjects) -> None:
+async def _watch_room(objects: Store) -> None:
     """Log when the disk gets full, and when there is room again."""
     told = 0.0
     while True:
         await sleep_about(ROOM_EVERY_S)
         with suppress(SheepError):  # A failed disk ends the daemon by itself.
-            objects.segments.compact_if_short()
+            objects.compact_if_short()
             room = objects.room()
             level = max((limit for limit in (NEARLY_FULL, FULL) if room.used > limit), default=0.0)
             if level > told:

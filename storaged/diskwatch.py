@@ -16,9 +16,9 @@ from collections.abc import Callable
 
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import sleep_about
-from storaged.engine.objects import SegmentObjects
 from storaged.membership.membership import Announcer
 from storaged.replica.diskwork import DiskWork
+from storaged.store.directory import Directory
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class DiskWatch:
 
     def __init__(
         self,
-        objects: SegmentObjects,
+        directory: Directory,
         work: DiskWork,
         announcer: Announcer,
         limit_s: Callable[[], float],
@@ -41,7 +41,7 @@ class DiskWatch:
         self.hangs_s = 0.0
         """For how long the disk has hung; 0 while it does not."""
         self._unreadable_told = 0
-        self._objects = objects
+        self._directory = directory
         self._work = work
         self._announcer = announcer
         self._limit_s = limit_s
@@ -50,16 +50,16 @@ class DiskWatch:
         """Poll until cancelled, or until the disk has failed."""
         while True:
             await sleep_about(LOOK_EVERY_S)
-            if self._objects.health.failed is not None:
+            if self._directory.health.failed is not None:
                 # No client request may have hit the failure, and recovery retries every error.
-                self._work.failed(self._objects.health.failed)
+                self._work.failed(self._directory.health.failed)
                 return
             self._tell_unreadable()
             await self._look()
 
     def _tell_unreadable(self) -> None:
         """Log the first read error, and again whenever their number has doubled."""
-        count = self._objects.health.unreadable
+        count = self._directory.health.unreadable
         if count and count >= 2 * self._unreadable_told:
             self._unreadable_told = count
             log.error(
@@ -75,7 +75,7 @@ class DiskWatch:
                 self._come_back()
                 return
         else:
-            activity = self._objects.activity() if self._work.is_busy else None
+            activity = self._directory.disk.activity() if self._work.is_busy else None
             still_s = self._work.look(activity) * LOOK_EVERY_S
             if still_s < self._limit_s() * (UNSEEN if activity is None else 1):
                 return
@@ -83,7 +83,7 @@ class DiskWatch:
                 "the disk hangs: pending I/O has made no progress for %.0f s. The cluster"
                 " goes on without this node, which comes back when the disk responds. The kernel's"
                 " log may say why; a broken disk must be replaced", still_s,
-                extra=fields(event="disk-hangs", directory=self._objects.directory.path),
+                extra=fields(event="disk-hangs", directory=self._directory.path),
             )  # fmt: skip
         self.hangs_s = still_s
         if self._announcer.lease:
@@ -92,7 +92,7 @@ class DiskWatch:
     def _come_back(self) -> None:
         log.warning(
             "the disk responds again after %.0f s: rejoining", self.hangs_s,
-            extra=fields(event="disk-gets-on", directory=self._objects.directory.path),
+            extra=fields(event="disk-gets-on", directory=self._directory.path),
         )  # fmt: skip
         self.hangs_s = 0.0
         self._announcer.come_back()

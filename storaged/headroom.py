@@ -7,7 +7,7 @@ import os
 import resource
 from contextlib import suppress
 
-from storaged.store.base_directory import Directory
+from storaged.store.directory import Directory
 
 _DESCRIPTORS = "/proc/self/fd"
 

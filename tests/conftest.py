@@ -83,8 +83,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
 @pytest.fixture
 def only_flushes_sync(monkeypatch):
     """Have a segment store log nothing by the clock, and call `fdatasync` for each append."""
-    monkeypatch.setattr("storaged.replica.segment_flushing.TICK_S", 3600)
-    monkeypatch.setattr("storaged.engine.directory._direct_writer", lambda disk: None)
+    monkeypatch.setattr("storaged.store.store.TICK_S", 3600)
+    monkeypatch.setattr("storaged.store.opening._direct_writer", lambda disk: None)
 
 
 @pytest.fixture(autouse=True)

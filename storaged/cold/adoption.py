@@ -30,6 +30,7 @@ from sheepfs.core.room import NEARLY_FULL
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
+from storaged.replica import comparison
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.replica.segment_sharing import Check
@@ -38,6 +39,7 @@ from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
 from storaged.store.packed import PackLostError
 from storaged.store.patch import Difference, Patch, PatchBuilder
+from storaged.store.tables import places_of
 
 log = logging.getLogger(__name__)
 
@@ -73,10 +75,10 @@ class Adoption:
 
     async def places(self, oid: int) -> dict[int, Place]:
         """Return where each block of a good object lies."""
-        return await self._local.engine.places(oid)
+        return places_of(await self._local.store.table(oid))
 
     async def adopt(self, oid: int, wanted: Places, check: Check) -> None:
-        """See `BlockSharing.adopt`."""
+        """See `SegmentSharing.adopt`."""
         await self._rebaser.adopt(oid, wanted, check)
 
     async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
@@ -109,10 +111,10 @@ class Adoption:
 
         Blocks that are written meanwhile are among them.
         """
-        sums = SUMS[BLOCKS_PER_OBJECT].unpack(await self._local.engine.sums(oid))
+        sums = (await self._store.table(oid)).checksums
         others = (UNKNOWN_SUM if i in blocks else each for i, each in enumerate(sums))
         digests = SUMS[BLOCKS_PER_OBJECT].pack(*others)
-        return digests, await self._local.packs.read(self._local.engine.difference, oid, digests)
+        return digests, await self._local.packs.read(comparison.difference, oid, digests)
 
     async def unpack(self, oid: int, packs: Collection[int]) -> None:
         """Give an object its own copy of what it has in some packs, durably."""
@@ -131,7 +133,7 @@ class Adoption:
         Raises RetryableError: it names a pack that is new here, and is not whole.
         """
         peers = self._local.peers
-        flags = FLAG_PACKS | FLAG_ORIGINS * self._store.directory.superblock.has_segments
+        flags = FLAG_PACKS | FLAG_ORIGINS
         _, body = await peers.ask(peers.link(node), Op.LAYOUT, oid, flags=flags)
         layout = Layout.decode(body)
         packs = {place.base for place in layout.packed().values()}

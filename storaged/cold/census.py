@@ -59,7 +59,7 @@ class Census:
         self.count = ShardCount(replica.local, client)
         self._replica = replica
         self._gate = replica.gate
-        self._catalog = replica.store.directory.catalog
+        self._groups = replica.store.groups
         self._client = client
         self.strays: dict[Group, set[int]] = {}
         """The nodes that have reported strays of a group's stripe, until they list nothing."""
@@ -70,14 +70,14 @@ class Census:
         Raises SheepError: it cannot be taken now.
         """
         cluster_map = self._gate.map
-        before = set(self._catalog.packs_of_group(*group))
+        before = set(self._groups.packs(*group))
         everywhere = is_full_mesh(cluster_map, self._gate.node)
         shards, silent = await self._list(cluster_map, group, before, everywhere)
-        named = set(self._catalog.packs_of_group(*group))
+        named = set(self._groups.packs(*group))
         if not everywhere and _candidates(cluster_map, group, shards, named):
             # Strays that outlived their pack would be offered to the stripe again.
             shards, silent = await self._list(cluster_map, group, before, everywhere=True)
-            named = set(self._catalog.packs_of_group(*group))
+            named = set(self._groups.packs(*group))
         is_counted = False
         if not silent:
             with suppress(RetryableError):  # Freeing space must not wait for it.
@@ -199,12 +199,12 @@ class Census:
         stamp = gate.incarnation, sum(access.begun[child] for child in groups)
         if not packs:
             return Answer(stamp, frozenset())
-        named = set[int]().union(*(self._catalog.packs_of_group(*child) for child in groups))
+        named = set[int]().union(*(self._groups.packs(*child) for child in groups))
         is_member = any(gate.node in (*each.members, *each.away) for each in groups.values())
         if is_member and not named.issuperset(packs):
             await replica.durability.flush()
         # After the catalog: objects move from there to here.
-        named |= await replica.local.engine.kept_packs(
+        named |= await replica.store.quarantined_packs(
             lambda oid: (pool_of(oid), pg_of(oid, count)) == group
         )
         return Answer(stamp, frozenset(named.intersection(packs)))

@@ -55,7 +55,7 @@ from storaged.cold.policies import Policies
 from storaged.cold.shard_server import Frees
 from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
-from storaged.store.entry import ObjectInfo, sibling
+from storaged.store.entry import StoredObject, sibling
 from storaged.store.packed import PackLostError
 
 log = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class GroupPass:
             self._theirs[node] = {row.oid: set(row.packs) for row in rows}
         listed = await self._replica.local.list_group(*self._group)
         objects = [info for info in listed if not is_map_object(info.oid)]
-        users: dict[int, list[ObjectInfo]] = defaultdict(list)
+        users: dict[int, list[StoredObject]] = defaultdict(list)
         # Family by family: the store remembers who shares blocks for only some large ones.
         for info in _rotated(sorted(objects, key=lambda info: place_of(info.oid))):
             await turn.give_way()
@@ -165,7 +165,7 @@ class GroupPass:
         return self._outcome
 
     async def _try(
-        self, step: Callable[..., Awaitable[None]], *infos: ObjectInfo, **more: int
+        self, step: Callable[..., Awaitable[None]], *infos: StoredObject, **more: int
     ) -> None:
         if self._failures < FAILURES:
             try:
@@ -197,7 +197,7 @@ class GroupPass:
         self._failures += isinstance(error, RetryableError | ShortageError)
         self._outcome.waits = str(error)
 
-    async def _tend_object(self, info: ObjectInfo) -> None:
+    async def _tend_object(self, info: StoredObject) -> None:
         """Pack an object's own blocks and those charged to it, if they are many and old enough."""
         oid = info.oid
         if not self._sharing.most_charged(oid):
@@ -236,7 +236,7 @@ class GroupPass:
             if wanted := {i: p for i, p in packed.items() if own.get(i) == p.checksum}:
                 await self._adoption.adopt(oid, wanted, check)
 
-    async def _tend_pack(self, *infos: ObjectInfo, pack: int) -> None:
+    async def _tend_pack(self, *infos: StoredObject, pack: int) -> None:
         """Replace a pack that is in the wrong pool or stripe, little used, or short of shards."""
         policy = await self._policies.of_layer(layer_of(infos[0].oid))
         policy = policy or ColdPolicy(pool_of_pack(pack))
@@ -294,7 +294,7 @@ class GroupPass:
                 return base
         return 0
 
-    async def _users(self, pack: int, infos: Sequence[ObjectInfo]) -> dict[int, list[int]]:
+    async def _users(self, pack: int, infos: Sequence[StoredObject]) -> dict[int, list[int]]:
         """Return each object's blocks in a pack; one that has none left stops naming it."""
         users = {}
         for oid in (info.oid for info in infos):
@@ -340,7 +340,7 @@ class GroupPass:
         self._outcome.changes += 1
         return record
 
-    async def _align_others(self, info: ObjectInfo) -> None:
+    async def _align_others(self, info: StoredObject) -> None:
         oid, gate, peers = info.oid, self._replica.gate, self._replica.peers
         mine = set(self._store.packs_of(oid))
 

@@ -61,7 +61,7 @@ class Packer:
         self._gate = replica.gate
         self._pacer = replica.pacer
         self._store = replica.store
-        self._cluster = cluster_hash(replica.store.directory.superblock.cluster)
+        self._cluster = cluster_hash(replica.directory.superblock.cluster)
         self._client = client
         self._adoption = adoption
 

@@ -66,7 +66,7 @@ class ShardServer:
     """`on_damage` is called with each shard that turns out to be damaged; likewise `on_drop`."""
 
     def __init__(self, replica: Replica) -> None:
-        directory = replica.store.directory
+        directory = replica.directory
         self.cluster = cluster_hash(directory.superblock.cluster)
         self.store = ShardStore(directory.disk, directory.health, directory.space, self.cluster)
         self.on_damage: Callable[[ShardName], None] = lambda name: None

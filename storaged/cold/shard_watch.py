@@ -33,7 +33,7 @@ class ShardWatch:
         self._replica = replica
         self._store = store
         self._on_looked = on_looked
-        self._root = replica.store.directory.disk.root
+        self._root = replica.directory.disk.root
         self._times: dict[tuple[int, int], float | None] = {}
         self._began = self._rests_until = -inf
         self._done = trio.Event()

@@ -139,7 +139,7 @@ class Tiering:
         """Return this node's part of packing, for STATUS."""
         self._follow_map()
         now, groups, count = trio.current_time(), self._groups, self.census.count
-        catalog = self._replica.store.directory.catalog
+        stored = self._replica.store.groups
         record = self._replica.local.damage
         lost = Counter(each.group for each in record.final(LOST_PACK))
         # Only the census counts what the record has no room for.
@@ -159,7 +159,7 @@ class Tiering:
                 for stripe, packs in count.waiting.get(group, {}).items()
             ],
             "uncounted_groups": sum(
-                catalog.may_have_packs(*group) for group in groups.keys() - count.counted
+                stored.may_have_packs(*group) for group in groups.keys() - count.counted
             ),
             "groups_due": sum(chore.due <= now for chore in passes),
             "packing_waits": sorted({chore.waits for chore in passes} - {""})[:3],
@@ -187,7 +187,9 @@ class Tiering:
         """Do some work at each tick, and again at once if it says that there is more."""
         try:
             with suppress(ShortageError):  # Then it is recorded before the first adoption.
-                await self._replica.local.disk.write(self._replica.store.directory.allow_packs)
+                await self._replica.local.disk.write(
+                    self._replica.directory.raise_format, "has_packs"
+                )
             while True:
                 if not await work():
                     await sleep_about(TICK_S)
@@ -214,7 +216,7 @@ class Tiering:
         return (tended.is_written or tended.has_waste) and rested <= trio.current_time()
 
     async def _is_urgent(self, group: Group) -> bool:
-        has_packs = bool(self._replica.store.directory.catalog.packs_of_group(*group))
+        has_packs = bool(self._replica.store.groups.packs(*group))
         return has_packs and await self._pressure.is_high(group[1])
 
     async def _censuses(self) -> bool:
@@ -232,12 +234,12 @@ class Tiering:
     def _mine(self) -> Iterator[tuple[Group, _Tended]]:
         """Note what has happened, and yield each group while this node is its first member."""
         self._follow_map()
-        directory = self._replica.store.directory
-        released = directory.catalog.take_released() & self._groups.keys()
+        stored = self._replica.store.groups
+        released = stored.take_released() & self._groups.keys()
         for group in released:
             self._groups[group].census.wake()
         # What is left of a deleted object's pack may be worth repacking.
-        for group in released | (self._replica.store.take_written() & self._groups.keys()):
+        for group in released | (stored.take_written() & self._groups.keys()):
             self._groups[group].is_written = True
         for group, tended in self._groups.items():
             if self._gate.map.cold and self._gate.sync_members(*group)[:1] == (self._gate.node,):
@@ -290,7 +292,7 @@ class Tiering:
         chore, members = tended.packing, self._gate.map.pools[group[0]][group[1]]
         tended.passed, tended.is_written, tended.has_waste = trio.current_time(), False, False
         chore.begin()
-        if self.policies.setting.paused or not self._replica.store.has_group(*group):
+        if self.policies.setting.paused or not self._replica.store.groups.has_objects(*group):
             chore.end()
             return False
         if members.joining or members.away:

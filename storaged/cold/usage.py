@@ -30,6 +30,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.pack_usage import PAGE, PackSize, Remains, StripeUse
+from sheepfs.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
@@ -66,7 +67,7 @@ class PackUsage:
         self._store = replica.store
         self._server = server
         self._shards = server.store
-        self._root = replica.store.directory.disk.root
+        self._root = replica.directory.disk.root
         self._tallies: dict[tuple[int, int], _Tally] = {}
         self._bytes = 0
         self._counted_at_free = -1
@@ -177,28 +178,27 @@ class PackUsage:
         return found
 
     async def _remains(self, pool: int, epoch: int) -> list[Remains]:
-        gate, catalog = self._replica.gate, self._store.directory.catalog
+        gate, turn = self._replica.gate, Turn()
         if not gate.is_known or gate.map.epoch < epoch or pool not in gate.map.cold:
             raise RetryableError(f"node {gate.node} has another map")
-        in_catalog = (
-            pool_of_pack(pack) == pool
-            for copies, groups in gate.map.pools.items()
-            for pg in range(len(groups))
-            for pack in catalog.packs_of_group(copies, pg)
-        )
-        splits = gate.map.splits
-        named = await trio.to_thread.run_sync(lambda: sum(in_catalog))
+        splits, named = gate.map.splits, 0
+        for copies, pg in self._store.groups.occupied():
+            for pack in self._store.groups.packs(copies, pg):
+                named += pool_of_pack(pack) == pool
+                if turn.is_over:
+                    await turn.give_way()
+            await turn.give_way()
         if gate.map.splits != splits:
             raise RetryableError("groups were split meanwhile")
         # After the catalog: objects move from there to here. Their shards' nodes may be down.
-        quarantined = await self._replica.local.engine.kept_packs(lambda _: True)
+        quarantined = await self._replica.store.quarantined_packs(lambda _: True)
         named += sum(pool_of_pack(pack) == pool for pack in quarantined)
         shards = await trio.to_thread.run_sync(lambda: sum(1 for _ in self._shards.of_pool(pool)))
         return [Remains(named, shards)]
 
     def _pools(self) -> list[int]:
         """Return the pools that ever had a shard here, whether the map knows them or not."""
-        directory = self._store.directory
+        directory = self._replica.directory
         try:
             return [int(name) for name in directory.disk.listdir("packs") if name.isdecimal()]
         except FileNotFoundError:

@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 
 from sheepfs.core.errors import NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid, layer_of
-from storaged.engine.directory import reading_the_store
 from storaged.legacy import names, room
 from storaged.legacy.blocking_store import BlockingStore
 from storaged.legacy.hidden_records import NOTED, NOTES, STAGED, Note, former_file, is_placeholder
@@ -31,17 +30,18 @@ from storaged.legacy.inventory import OldFile, families
 from storaged.legacy.mending import Copy, mend
 from storaged.legacy.old_directory import Meta, OldDirectory
 from storaged.legacy.staging import ALL_BLOCKS, HOLE, Blocks, locate, staged_blocks, staged_record
-from storaged.segments.files import LOG
-from storaged.segments.keys import HIDDEN_NAMES, SHELF
-from storaged.segments.rows import Patch
+from storaged.segments.keys import HIDDEN_NAMES
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
-from storaged.segments.tasks import Inline
 from storaged.store import ballast, superblock
 from storaged.store.disk import Disk, DiskHealth, disk_error, opened
 from storaged.store.entry import sibling
 from storaged.store.format import MAX_BASES
+from storaged.store.opening import reading_the_store
 from storaged.store.reserve import SpaceGuard
+from storaged.store.rows import SHELF, Patch
+from storaged.store.superblock import LOST_LOG
+from storaged.store.workers import Inline
 
 log = logging.getLogger(__name__)
 _EMPTY_STORE = "log", "manifest", "manifest.second"
@@ -120,7 +120,7 @@ class _State:
         self.record(ended=())
 
     def note_loss(self, part: str, reason: str) -> None:
-        """Record that a part of the store is lost. `LOG` stands for any loss of flushed writes."""
+        """Record a lost part of the store. `LOST_LOG` stands for any loss of flushed writes."""
         log.error("%s: this node has lost data, and needs the copies of its peers", reason)
         with suppress(FileNotFoundError):
             self._disk.unlink("suspects")  # That note covers only an earlier loss.
@@ -158,7 +158,7 @@ def _begin(
         ) from error
     # Only now can a missing file be told from one that is converted.
     if vanished := old.count_vanished():
-        state.note_loss(LOG, f"{vanished} object files have vanished since the last stop")
+        state.note_loss(LOST_LOG, f"{vanished} object files have vanished since the last stop")
     if not old.was_clean:
         state.note_crash()
     state.record(has_segments=True, is_converting=True)
@@ -315,7 +315,7 @@ class _Converter:
         if name >= SHELF:  # Operators and notes know a copy in quarantine by its version.
             return copy._replace(version=meta.version) if copy else None
         if meta.lacks_flushes:
-            self._state.note_loss(LOG, f"{describe_oid(name)} may lack flushed writes")
+            self._state.note_loss(LOST_LOG, f"{describe_oid(name)} may lack flushed writes")
         if not copy or (copy.version, copy.lineage) != (meta.version, meta.lineage):
             self._state.note_crash()
         if not copy:

@@ -17,9 +17,8 @@ from typing import NamedTuple
 from sheepfs.core.stripes import is_pack
 from storaged.legacy.old_directory import LOST, NO_SOURCES, Meta
 from storaged.legacy.staging import ALL_BLOCKS, Blocks, shared_block
-from storaged.segments.keys import HIDDEN
-from storaged.segments.rows import Block, Contents, Stat, Table
 from storaged.store.format import UNKNOWN_SUM
+from storaged.store.rows import HIDDEN, Block, Contents, Stat, Table
 
 SUSPECT, DAMAGED, STAGED, NOTED = (kind * HIDDEN for kind in range(1, 5))
 """Added to a name, these give its two kinds of evidence, its staged record, and its note."""

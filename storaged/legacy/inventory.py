@@ -15,8 +15,8 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import format_oid, layer_of, place_of
 from storaged.legacy.names import stored_groups
-from storaged.segments.rows import quarantined
 from storaged.store.disk import Disk
+from storaged.store.rows import quarantined
 
 QUARANTINE = "quarantine"
 _OBJECT_FILE = re.compile(r"[0-9a-f]{16}(\.base)?")

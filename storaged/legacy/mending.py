@@ -26,8 +26,8 @@ from sheepfs.core.stripes import is_pack
 from storaged.legacy.headers import own_blocks
 from storaged.legacy.old_directory import LOST, NO_SOURCES, Meta
 from storaged.legacy.staging import ALL_BLOCKS, HOLE, Blocks
-from storaged.segments.rows import Block
 from storaged.store.format import SUMS
+from storaged.store.rows import Block
 
 _OLDEST_VERSION = 1
 """For a copy with blocks that no repair could verify, so that any other member's copy wins."""

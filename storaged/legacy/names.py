@@ -8,14 +8,28 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
+from typing import NamedTuple
 
-from sheepfs.core.geometry import RETIRED, format_oid
+from sheepfs.core.geometry import RETIRED, format_oid, object_path
 from storaged.store import superblock
 from storaged.store.disk import Disk, trusts_syncfs
-from storaged.store.entry import StoredObject
 
 log = logging.getLogger(__name__)
 MARKS, CHANGES, CLEAN, RUNNING = "dirty.log", "tmp/changes", "index", "tmp/running.index"
+
+
+class FileName(NamedTuple):
+    """What the path of an object's file tells. Only paths in quarantine have a `version`."""
+
+    oid: int
+    pool: int
+    pg: int
+    version: int = 0
+
+    @property
+    def path(self) -> str:
+        """The path of the object's file in the data directory."""
+        return object_path(self.oid, self.pool, self.pg)
 
 
 def sync_leftovers(disk: Disk, marked: AbstractSet[int] | None) -> None:
@@ -45,11 +59,11 @@ def _sync_file(disk: Disk, path: str) -> None:
         disk.close(fd)
 
 
-def object_files(disk: Disk) -> Iterator[StoredObject]:
+def object_files(disk: Disk) -> Iterator[FileName]:
     """Yield an entry for each object file, by its name alone (OSError)."""
     for pool, pg in stored_groups(disk):
         for oid in _objects_in(disk, (pool, pg)):
-            yield StoredObject(oid, pool, pg)
+            yield FileName(oid, pool, pg)
 
 
 def stored_groups(disk: Disk) -> Iterator[tuple[int, int]]:
@@ -65,7 +79,7 @@ def _objects_in(disk: Disk, group: tuple[int, int]) -> list[int]:
     return _numbers(disk, f"objects/{pool}/{pg:04x}", 16, 16, range(1 << 64))
 
 
-def quarantine_path(disk: Disk, entry: StoredObject) -> str:
+def quarantine_path(disk: Disk, entry: FileName) -> str:
     """Return a free name in quarantine for an object's file (OSError).
 
     It is found by probing: after a large delete there may be too many names to list.

@@ -24,11 +24,11 @@ from sheepfs.core.stripes import is_pack
 from storaged.legacy import headers, intent_format, names
 from storaged.legacy.index import Index, change_log, dirty_log
 from storaged.legacy.inventory import QUARANTINE, OldFile, list_files
+from storaged.legacy.names import FileName
 from storaged.legacy.replay import Replay
-from storaged.segments.rows import Block
 from storaged.store.disk import Disk, opened, prefetcher, read_around, read_error, read_if_good
-from storaged.store.entry import StoredObject
 from storaged.store.format import UNKNOWN_SUM, block_sums, cluster_hash
+from storaged.store.rows import Block
 from storaged.store.superblock import Superblock
 
 LOST = Block(None, UNKNOWN_SUM)
@@ -160,7 +160,7 @@ class OldDirectory:
             disk.fsync_dir("")
         if duplicates := list(self._duplicates()):
             for file in duplicates:
-                entry = StoredObject(file.oid, 0, 0, self.meta(file).version)
+                entry = FileName(file.oid, 0, 0, self.meta(file).version)
                 disk.rename(file.path, names.quarantine_path(disk, entry))
                 disk.fsync_dir(QUARANTINE)
                 disk.fsync_dir(file.folder)

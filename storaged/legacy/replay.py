@@ -50,8 +50,8 @@ from storaged.legacy.intent_format import (
     decode_frame,
     decode_label,
 )
+from storaged.legacy.names import FileName
 from storaged.store.disk import Disk, copies_on_write, fits, must_succeed, read_around, write_all
-from storaged.store.entry import StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
     SUMS,
@@ -126,9 +126,8 @@ class Replay:
 
         `marked`: the objects that may have been dirty; None: all.
         """
-        files: Iterable[StoredObject] = (
-            StoredObject(oid, entries[-1].pool, entries[-1].pg)
-            for oid, entries in self.objects.items()
+        files: Iterable[FileName] = (
+            FileName(oid, entries[-1].pool, entries[-1].pg) for oid, entries in self.objects.items()
         )
         if self.is_damaged:
             files = (
@@ -143,7 +142,7 @@ class Replay:
             if found is not None:
                 yield found
 
-    def _redo(self, file: StoredObject, fd: int) -> Redo:
+    def _redo(self, file: FileName, fd: int) -> Redo:
         meta = read_around(self._disk, fd, META_SIZE, META_OFFSET)[0].ljust(META_SIZE, b"\0")
         entries = self.objects.get(file.oid, [])
         if self.is_damaged:

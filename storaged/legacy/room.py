@@ -22,9 +22,9 @@ from storaged.legacy.mending import Copy
 from storaged.legacy.old_directory import Meta
 from storaged.legacy.staging import ALL_BLOCKS, HOLE, Blocks
 from storaged.segments.record import PAGE_SLOTS, PAGES
-from storaged.segments.rows import Patch, Row, Table, Write
 from storaged.segments.sizes import Sizes
 from storaged.store.entry import sibling
+from storaged.store.rows import Patch, Row, Table, Write
 
 BATCH_BYTES = 2 * OBJECT_SIZE
 BATCH_FILES = 64

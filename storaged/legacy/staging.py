@@ -15,8 +15,8 @@ from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of
 from sheepfs.core.stripes import is_pack
 from storaged.legacy.headers import LOST_SUM
 from storaged.legacy.old_directory import LOST, Meta
-from storaged.segments.rows import Block, Patch, Table
 from storaged.store.format import UNKNOWN_SUM
+from storaged.store.rows import Block, Patch, Table
 
 Blocks: TypeAlias = dict[int, Block]
 """An object's blocks by number, without its holes."""

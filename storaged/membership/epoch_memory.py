@@ -29,15 +29,11 @@ WRITE_EVERY_S = 1.0
 
 
 class Directory(Protocol):
-    """What a data directory knows of the past (storaged.store.base_directory.Directory)."""
+    """What a data directory knows of the past (storaged.store.directory.Directory)."""
 
     @property
     def epoch(self) -> int:
         """The highest recorded epoch in which it was served."""
-
-    @property
-    def last_layer(self) -> int:
-        """The highest serial of a layer that it has an object of; 0: none."""
 
     def highest_token(self) -> int:
         """Return the highest token of any VDI."""
@@ -46,13 +42,18 @@ class Directory(Protocol):
         """Record an epoch. Blocks. Raises ShortageError, DiskError."""
 
 
-def seen_by(directory: Directory, epoch: int = 0) -> HighestSeen:
-    """Return the highest numbers seen by a data directory, and by its daemon at `epoch`."""
+def seen_by(directory: Directory, epoch: int = 0, *, last_layer: int = 0) -> HighestSeen:
+    """Return the highest numbers seen by a data directory, and by its daemon at `epoch`.
+
+    `last_layer`: the highest serial of a layer that its store has an object of.
+    """
     token = directory.highest_token()
-    return HighestSeen(max(directory.epoch, epoch), token, directory.last_layer)
+    return HighestSeen(max(directory.epoch, epoch), token, last_layer)
 
 
-async def refuse_restored(store: Store, keys: Keys, directory: Directory, epoch: int = 0) -> None:
+async def refuse_restored(
+    store: Store, keys: Keys, directory: Directory, epoch: int = 0, *, last_layer: int = 0
+) -> None:
     """Compare what etcd knows with what a data directory has seen, and its daemon if it runs.
 
     Raises:
@@ -60,7 +61,7 @@ async def refuse_restored(store: Store, keys: Keys, directory: Directory, epoch:
         UnreachableError: etcd does not answer.
         ProtocolError: what it holds cannot be read.
     """
-    seen = seen_by(directory, epoch)
+    seen = seen_by(directory, epoch, last_layer=last_layer)
     await restored.refuse_restored(store, keys, [("this data directory", seen)])
 
 

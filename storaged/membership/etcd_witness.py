@@ -33,7 +33,7 @@ SAVE_AFTER_S = 1.0
 
 
 class Directory(Protocol):
-    """The small files of a data directory (storaged.store.base_directory.Directory)."""
+    """The small files of a data directory (storaged.store.directory.Directory)."""
 
     def note(self, name: str) -> bytes:
         """Return a note; empty if there is none. Blocks. Raises DiskError."""

@@ -24,14 +24,16 @@ from storaged.segments.files import TABLES, Files, extents
 from storaged.segments.index import Index
 from storaged.segments.keys import KEY, RECORD, name_in, record_key
 from storaged.segments.manifest import Manifest, Manifests
-from storaged.segments.record import Record, Slot
+from storaged.segments.record import Record
 from storaged.segments.ring import Ring
 from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
-from storaged.segments.tasks import Inline, Tasks
+from storaged.segments.tasks import Tasks
 from storaged.segments.tree import CHILD, decode_node
 from storaged.store.disk import Disk, DiskHealth, read_around
 from storaged.store.format import ZERO_BLOCK, block_sum
+from storaged.store.rows import Slot
+from storaged.store.workers import Inline
 
 _STEP = 256
 _CACHED_PAGES = 256

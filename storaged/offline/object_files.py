@@ -23,11 +23,12 @@ from storaged.legacy.headers import (
     unchecked_table,
 )
 from storaged.legacy.index import dirty_log
+from storaged.legacy.names import FileName
 from storaged.legacy.replay import Replay
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.stored_copy import StoredCopy
 from storaged.store.disk import read_around
-from storaged.store.entry import StoredObject, sibling
+from storaged.store.entry import sibling
 from storaged.store.format import SUMS, Sources, cluster_hash
 from storaged.store.superblock import Superblock
 
@@ -48,8 +49,8 @@ class ObjectFiles:
         self.marked = {oid for (oid,) in marks} | replay.objects.keys()
         marked = None if self.marks_lost else self.marked
         self._redone = {redo.path: redo for redo in replay.redo(marked)}
-        self._places: dict[int, StoredObject] = {}
-        self._more: dict[int, list[StoredObject]] = {}
+        self._places: dict[int, FileName] = {}
+        self._more: dict[int, list[FileName]] = {}
         """Further files with the same id, which a crash may leave."""
         for entry in names.object_files(disk):
             if entry.oid in self._places:
@@ -101,7 +102,7 @@ class ObjectFiles:
                 self._disk.close_if_open(fd)
         return found
 
-    def _read(self, entry: StoredObject) -> StoredCopy:
+    def _read(self, entry: FileName) -> StoredCopy:
         oid, path = entry.oid, entry.path
         version = lineage = blocks = 0
         sources: Sources | None = None

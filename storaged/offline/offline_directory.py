@@ -23,14 +23,13 @@ from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.segment_records import SegmentRecords
 from storaged.offline.shard_files import ShardFiles
 from storaged.offline.stored_copy import StoredCopy as StoredCopy
-from storaged.segments.files import LOG
 from storaged.store import superblock
 from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.format import (
     block_sum,
     cluster_hash,
 )
-from storaged.store.superblock import Superblock
+from storaged.store.superblock import LOST_LOG, Superblock
 from storaged.store.token_log import TokenLog
 
 _STEP = 256
@@ -59,7 +58,9 @@ class OfflineDirectory:
         # The superblock may be borrowed from a node with the other engine.
         has_tables = "tables" in disk.listdir("") and disk.listdir("tables")
         has_store = block.has_segments or has_tables
-        self._records = SegmentRecords(disk, has_lost_log=LOG in block.lost) if has_store else None
+        self._records = (
+            SegmentRecords(disk, has_lost_log=LOST_LOG in block.lost) if has_store else None
+        )
         self.clean = bool(block.ended) if self._records else stopped_cleanly(disk)
         # The old logs go with the last file.
         has_files = not self._records or next(names.object_files(disk), None) is not None

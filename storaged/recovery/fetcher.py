@@ -30,7 +30,7 @@ class Fetcher:
         """Resync an object in pieces, and hold it only at the end.
 
         If the pieces are of different versions, one more pull gets what changed meanwhile. Returns
-        False if the source lacks a change, or the object was replaced, or its group changed.
+        False if the source lacks a change, or the copy here changed, or its group changed.
         Raises SheepError: the source cannot serve it now.
         """
         replica, store = self._replica, self._replica.store
@@ -40,11 +40,11 @@ class Fetcher:
         async with replica.pacer.piece(replica.priority.work, REQUEST_COST):
             if store.get(oid) is None:
                 await replica.requests.until_free(oid)
-            before = store.get(oid)
+            before = self._version(oid)
             await transfer.begin()
 
         def is_wanted() -> bool:
-            return store.get(oid) is before and replica.local.joins.is_current(join)
+            return self._version(oid) == before and replica.local.joins.is_current(join)
 
         try:
             header, is_whole = await self._gather(transfer)
@@ -64,6 +64,10 @@ class Fetcher:
                     await transfer.remove_here()
             raise
         return False
+
+    def _version(self, oid: int) -> int | None:
+        entry = self._replica.store.get(oid)
+        return entry.version if entry else None
 
     async def _gather(self, transfer: Transfer) -> tuple[Header, bool]:
         """Ask for all pieces; return the last's header, and whether all are of one version."""

@@ -18,11 +18,13 @@ from sheepfs.core.errors import DiskError, ShortageError
 from sheepfs.core.outage import awaited, last_members
 from sheepfs.monitoring.logs import fields
 from sheepfs.turns import Turn
+from storaged.replica import comparison
 from storaged.replica.damage import DAMAGED
 from storaged.replica.local import Local
 from storaged.replica.replica import Replica
 from storaged.store.format import SUMS
 from storaged.store.patch import Patch
+from storaged.store.tables import sums_of
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +37,7 @@ class Losses:
     def __init__(self, local: Local, on_current: Callable[[], None]) -> None:
         self._local = local
         self._gate = local.gate
-        self._directory = local.store.directory
+        self._directory = local.directory
         self._on_current = on_current
         self._was_behind = self._directory.is_behind
 
@@ -97,7 +99,7 @@ async def accept_losses(replica: Replica) -> None:
     A node that is behind becomes current, but only if a group waits because of it. Blocks that an
     earlier release has tagged for the same reason become readable. Raises SheepError.
     """
-    gate, directory = replica.gate, replica.store.directory
+    gate, directory = replica.gate, replica.directory
     is_awaited = any(gate.node in awaited(gate.map, *group) for group in gate.map.unwritten)
     if directory.is_behind and (is_awaited or gate.peering):
         log.warning(
@@ -107,7 +109,7 @@ async def accept_losses(replica: Replica) -> None:
         await replica.local.disk.write(directory.mark_current)
     if directory.superblock.has_withheld:
         turn = Turn()
-        for oid in chain.from_iterable(directory.catalog.ids()):
+        for oid in chain.from_iterable(replica.store.ids()):
             await turn.give_way()
             async with replica.requests.holding(oid):
                 await _remove_tags(replica.local, oid)
@@ -116,8 +118,8 @@ async def accept_losses(replica: Replica) -> None:
 
 async def _remove_tags(local: Local, oid: int) -> None:
     entry = local.store.get(oid)
-    if entry is not None and (tagged := await local.packs.read(local.engine.tagged, oid)):
-        table = bytearray(await local.engine.sums(oid))
+    if entry is not None and (tagged := await local.packs.read(comparison.tagged, oid)):
+        table = bytearray(sums_of(await local.store.table(oid)))
         for block, checksum in tagged.items():
             SUMS[1].pack_into(table, block * SUMS[1].size, checksum)
         patch = Patch(entry.version, entry.lineage, bytes(table), frozenset(), (), damaged=False)

@@ -84,8 +84,8 @@ class PeerAnswers:
         count = len(gate.map.pools.get(header.pool, ()))
         if header.pg >= count:
             raise Refusal(Status.BAD_REQUEST, "there is no such group")
-        is_behind = store.directory.is_behind
-        copies = [] if is_behind else store.list(*group, count, least=header.prev, most=PIECE)
+        is_behind = self._replica.directory.is_behind
+        copies = [] if is_behind else store.list(*group, least=header.prev, most=PIECE)
         rows = [[copy.oid, copy.version, 0, *store.packs_of(copy.oid)] for copy in copies]
         serves = gate.node in gate.sync_members(*group)
         client.reply_json(header, [[0, [], is_behind], serves, rows])

@@ -49,9 +49,9 @@ from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
 from sheepfs.turns import Turn
-from storaged.engine.waiting import when_ready
 from storaged.recovery.peer_queries import Holdings, holdings_of
 from storaged.replica.replica import Replica
+from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class Peering:
     ) -> None:
         self._replica = replica
         self._gate = replica.gate
-        self._directory = replica.store.directory
+        self._directory = replica.directory
         self._peer_wait_s = peer_wait_s
         self._issued_fences = issued_fences
         self._pack_size = pack_size
@@ -306,7 +306,7 @@ class Peering:
         Packing changes no version, so versions do not show that this node has lost such a change.
         """
         dropped = set()
-        for pack in sorted(self._directory.catalog.packs_of_group(*group)):
+        for pack in sorted(self._replica.store.groups.packs(*group)):
             if any(pack not in holdings.packs for holdings in sources):
                 try:
                     if not await self._pack_size(group[1], pack):

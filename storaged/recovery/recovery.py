@@ -40,7 +40,6 @@ from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
-from storaged.engine.waiting import change_if
 from storaged.recovery.fetcher import Fetcher
 from storaged.recovery.peer_queries import peering_groups
 from storaged.recovery.progress import Progress
@@ -48,6 +47,7 @@ from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S
 from storaged.replica.replica import Replica
 from storaged.store.format import TABLE_SIZE
+from storaged.store.waiting import change_if
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class Recovery:
     ) -> None:
         self._record_position = record_position
         self._quarantined_at_record: int | None = None
-        """`SegmentObjects.quarantinings` when this run last recorded its log position."""
+        """`Store.quarantinings` when this run last recorded its log position."""
         self.progress = Progress()
         self.fetcher = Fetcher(replica)
         self._replica = replica
@@ -384,7 +384,7 @@ class Recovery:
     def _unproven(self, theirs: list[Listed]) -> list[int]:
         """Return the objects that need a resync even if their versions are equal."""
         store = self._replica.store
-        if store.directory.is_behind:
+        if self._replica.directory.is_behind:
             return [copy.oid for copy in theirs]
         hit = store.in_lost_segments
         return [
@@ -486,7 +486,7 @@ class Recovery:
         own = self._replica.store.get(oid)
         if own is not None and join.too_large.get(oid) != size_bytes:
             return True  # Only its patch tells whether it needs any.
-        missing = max(0, size_bytes - (own.info().allocated if own else 0))
+        missing = max(0, size_bytes - (own.allocated if own else 0))
         floor = self._local.resync_floor(join.group.pool, join.group.pg, oid)
         try:
             self._replica.store.check_room(missing + BLOCK_SIZE + TABLE_SIZE, floor)

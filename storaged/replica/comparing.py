@@ -23,7 +23,7 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
-from storaged.engine.waiting import when_ready
+from storaged.replica import comparison
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.layouts import Layout
@@ -36,6 +36,7 @@ from storaged.server import Client
 from storaged.store.doubts import Doubts
 from storaged.store.entry import StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE
+from storaged.store.tables import extents_of, sums_of
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ class Comparing:
 
     async def _stat_with_digest(self, client: Client, header: Header) -> None:
         """Reply with a digest of the data on disk, not of the table."""
-        digests = await self._local.packs.read(self._local.engine.digests, header.oid)
+        digests = await self._local.packs.read(comparison.digests, header.oid)
         entry = self._store.get(header.oid)
         version, lineage = (entry.version, entry.lineage) if entry else (0, 0)
         body = json.dumps({"digest": xxh3_128_hexdigest(digests), "lineage": lineage}).encode()
@@ -114,13 +115,12 @@ class Comparing:
         check_token(header, self._fences.tokens)
         self._gate.check_sync(header)
         oid = header.oid
-        entry = self._entry(oid)
+        entry, table = self._entry(oid), self._store.table_now(oid)
         if header.op == Op.LAYOUT:
-            origins = self._store.origins(oid) if header.flags & FLAG_ORIGINS else ()
-            layout = Layout(self._store.layout(oid), self._store.sums(oid), origins)
+            layout = Layout.of(table, with_origins=bool(header.flags & FLAG_ORIGINS))
             body = layout.encode(with_packs=bool(header.flags & FLAG_PACKS))
         else:
-            body = self._store.sums(oid) if header.op == Op.SUMS else self._store.extents(oid)
+            body = sums_of(table) if header.op == Op.SUMS else extents_of(table)
         client.reply(header, body, version=entry.version, span=entry.lineage)
 
     def pull(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -150,7 +150,7 @@ class Comparing:
         if 0 < most < header.span // BLOCK_SIZE:
             first, unpack = header.offset // BLOCK_SIZE, SUMS[BLOCKS_PER_OBJECT].unpack
             with suppress(CorruptError):  # The export tells.
-                ours = unpack(await self._local.engine.sums(header.oid))
+                ours = (await self._store.table(header.oid)).checksums
                 differs = map(ne, ours[first:], unpack(hashes)[first:])
                 starts = compress(range(0, header.span, BLOCK_SIZE), differs)
                 return header._replace(span=next(islice(starts, most, None), header.span))
@@ -161,9 +161,9 @@ class Comparing:
         first = header.offset // BLOCK_SIZE
         end = first + (header.span or OBJECT_SIZE) // BLOCK_SIZE
         salvage = bool(header.flags & FLAG_SALVAGE)
-
-        compare = self._local.engine.difference
-        found = await self._local.packs.read(compare, header.oid, hashes, first, end, salvage)
+        found = await self._local.packs.read(
+            comparison.difference, header.oid, hashes, range(first, end), salvage
+        )
         is_large = sum(map(len, found.blocks)) > SMALL
         body = await trio.to_thread.run_sync(found.encode) if is_large else found.encode()
         client.reply(
@@ -179,7 +179,7 @@ class Comparing:
             raise Refusal(Status.BAD_REQUEST, "an adoption carries the hashes of all blocks")
         if not self._gate.is_known or header.epoch > self._gate.map.epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._gate.map.epoch}")
-        if self._store.directory.is_behind:
+        if self._local.directory.is_behind:
             raise Refusal(Status.BUSY, "this node is behind, and so it is no source")
         self._requests.answer(client, header, self._hand_over, bytes(payload))
 
@@ -191,9 +191,8 @@ class Comparing:
             if hashes:
                 await self._export(client, header, hashes)
             else:
-                layout = Layout(await self._local.engine.layout(oid))
-                if header.flags & FLAG_ORIGINS:
-                    layout = layout._replace(origins=await when_ready(self._store.origins, oid))
+                table = await self._store.table(oid)
+                layout = Layout.of(table, with_origins=bool(header.flags & FLAG_ORIGINS))
                 client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -208,7 +207,7 @@ class Comparing:
         self._requests.answer(client, header, self._vouch_for, doubts)
 
     async def _vote(self, client: Client, header: Header) -> None:
-        found = await self._local.engine.ballot(header.oid)
+        found = await comparison.ballot(self._local.store, header.oid)
         # The header of a new object has the version of its first write, but not yet its blocks.
         if found is None or not found.blocks:
             client.reply(header, version=found.version if found else 0)
@@ -216,7 +215,7 @@ class Comparing:
             client.reply(header, found.table, version=found.version, span=found.lineage)
 
     async def _vouch_for(self, client: Client, header: Header, doubts: Doubts) -> None:
-        found = await self._local.packs.read(self._local.engine.vouch, header.oid, doubts)
+        found = await self._local.packs.read(comparison.vouch, header.oid, doubts)
         client.reply(header, found.encode(), version=found.version, span=found.lineage)
 
     def repair(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -260,7 +259,7 @@ class Comparing:
         async with self._lists:
             self._gate.check_sync(header)
             found = self._store.list(
-                header.pool, header.pg, len(self._gate.map.pools[header.pool]),
+                header.pool, header.pg,
                 layer=header.version, least=header.prev, most=header.span or None,
             )  # fmt: skip
             rows = [[o.oid, o.version, o.lineage, int(o.damaged), o.allocated] for o in found]

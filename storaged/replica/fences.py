@@ -30,7 +30,7 @@ class Fences:
     """
 
     def __init__(self, local: Local, requests: Requests, hearsay: Hearsay) -> None:
-        self.table = FenceTable(local.store.directory.tokens())
+        self.table = FenceTable(local.directory.tokens())
         self.tokens = self.table.tokens
         self.holders: dict[int, str] = {}
         self._unsaved: dict[int, int] = {}
@@ -60,7 +60,7 @@ class Fences:
         # In memory first, so that no stale write passes while the token is being synced.
         self.table.learn({key: header.token})
         self.holders[key] = client.name
-        await self._local.disk.write(self._local.store.directory.set_token, key, header.token)
+        await self._local.disk.write(self._local.directory.set_token, key, header.token)
         log.info(
             "VDI %d has a new holder: older ones are refused", header.vdi,
             extra=fields(event="fence", vdi=header.vdi, token=header.token),
@@ -96,7 +96,7 @@ class Fences:
         """Make learned fences durable. Raises DiskError, NoSpaceError: they stay unsaved."""
         while self._unsaved:
             learned = dict(self._unsaved)
-            await self._local.disk.write(self._local.store.directory.set_tokens, learned)
+            await self._local.disk.write(self._local.directory.set_tokens, learned)
             for vdi, token in learned.items():
                 if self._unsaved.get(vdi) == token:
                     del self._unsaved[vdi]

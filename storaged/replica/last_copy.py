@@ -21,6 +21,7 @@ from sheepfs.core.geometry import describe_oid
 from sheepfs.core.majority import majority
 from sheepfs.core.wire import Op
 from sheepfs.monitoring.logs import fields
+from storaged.replica import comparison
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.store.doubts import Doubts
 from storaged.store.format import TABLE_SIZE
@@ -68,9 +69,7 @@ class LastCopy:
             DiskError: it cannot be read.
         """
         store = self._local.store
-        doubts = await self._local.packs.read(
-            self._local.engine.doubts, oid, await self.outvoted_by(oid)
-        )
+        doubts = await self._local.packs.read(comparison.doubts, oid, await self.outvoted_by(oid))
         entry = store.get(oid)
         if doubts is None or entry is None:
             return None
@@ -100,7 +99,7 @@ class LastCopy:
         others = sorted({*group.members, *group.away} - {local.gate.node})
         if len(others) < 2:
             return b""
-        own = await local.engine.ballot(oid)
+        own = await comparison.ballot(local.store, oid)
         if own is None or not own.version:
             return b""
         tables, state = [own.table], (own.version, own.lineage)

@@ -16,6 +16,8 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.entry import Place
 from storaged.store.format import SUMS, TABLE_SIZE, Sources
+from storaged.store.rows import Table
+from storaged.store.tables import layout_of, origins_of, sums_of
 
 _COUNT = struct.Struct("<H")
 _ORIGINS = struct.Struct(f"<H{BLOCKS_PER_OBJECT}Q")
@@ -30,6 +32,11 @@ class Layout(NamedTuple):
     sources: Sources
     table: bytes = b""
     origins: Sequence[int] = ()
+
+    @classmethod
+    def of(cls, table: Table, *, with_origins: bool) -> Layout:
+        """Describe a copy of this node."""
+        return cls(layout_of(table), sums_of(table), origins_of(table) if with_origins else ())
 
     def names(self) -> Sequence[int]:
         """Return the layer or pack of each block; 0 for its own, and for holes."""

@@ -18,15 +18,16 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.segment_engine import SegmentEngine
 from storaged.replica.damage import DAMAGED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
 from storaged.replica.pack_access import PackAccess
-from storaged.store.entry import ObjectInfo
+from storaged.replica.patching import apply_patch
+from storaged.store.directory import Directory
+from storaged.store.entry import StoredObject
 from storaged.store.patch import Patch
+from storaged.store.store import Store
 
 TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.1
@@ -104,20 +105,21 @@ class Local:
 
     def __init__(
         self,
-        store: SegmentObjects,
+        directory: Directory,
+        store: Store,
         node: int,
         incarnation: int,
         router: Router,
         on_disk_error: Callable[[SheepError], None],
     ) -> None:
+        self.directory = directory
         self.store = store
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
-        self.engine = SegmentEngine(store, self.disk)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
-        self.packs = PackAccess(store, self.engine, self.gate, self.damage)
+        self.packs = PackAccess(store, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
         """Objects that are being resynced for their holder."""
@@ -125,9 +127,11 @@ class Local:
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Take a newer map."""
-        self.store.set_counts({pool: len(groups) for pool, groups in cluster_map.pools.items()})
+        self.store.groups.set_counts(
+            {pool: len(groups) for pool, groups in cluster_map.pools.items()}
+        )
         self.gate.set_map(cluster_map)
-        self.damage.follow_splits(cluster_map, self.store.directory.catalog.may_have_group)
+        self.damage.follow_splits(cluster_map, self.store.groups.may_have_objects)
         self.joins.current()  # It forgets all others.
         self.map_changed.set()
         self.map_changed = trio.Event()
@@ -142,14 +146,13 @@ class Local:
 
     async def list_group(
         self, pool: int, pg: int, least: int = 0, end: int | None = None
-    ) -> list[ObjectInfo]:
+    ) -> list[StoredObject]:
         """Return what this node has of a group, with ids from `least` to before `end`.
 
         Works in batches, like a list for a peer, so that the event loop does not stall.
         """
-        pg_count = len(self.gate.map.pools[pool])
-        found: list[ObjectInfo] = []
-        while piece := self.store.list(pool, pg, pg_count, least=least, most=PIECE):
+        found: list[StoredObject] = []
+        while piece := self.store.list(pool, pg, least=least, most=PIECE):
             least = piece[-1].oid + 1
             if end is not None and least > end:
                 return found + [info for info in piece if info.oid < end]
@@ -180,7 +183,7 @@ class Local:
 
     def resync_floor(self, pool: int, pg: int, oid: int | None = None) -> int:
         """Return the bytes above the reserve that copies of a group's objects must leave (I14)."""
-        space, join = self.store.directory.space, self.joins.of_group(pool, pg)
+        space, join = self.directory.space, self.joins.of_group(pool, pg)
         if oid in self.awaited and self.gate.node in self.gate.map.pools[pool][pg].sync:
             return space.holder_floor  # Until it is equal, no discard of it can make room.
         if not self.gate.map.writable(pool, pg) or (pool, pg) in self.gate.peering:
@@ -203,6 +206,6 @@ class Local:
             check()
             return self.resync_floor(*self.gate.place_of(oid), oid)
 
-        await self.engine.patch(oid, patch, floor)
+        await apply_patch(self.store, oid, patch, floor)
         if patch.damaged:
             self.damage.examine_soon(oid, DAMAGED)

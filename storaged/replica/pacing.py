@@ -20,8 +20,8 @@ from sheepfs.core.records import RecoveryRecord
 from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler, Turn
 from storaged.disk_queues import Sharing
 from storaged.replica.pace import Bandwidth
-from storaged.segments.store import SegmentStore
-from storaged.segments.tasks import LONE_SLICE_S, Chore
+from storaged.store.fast_path import FastPath
+from storaged.store.workers import LONE_SLICE_S, Chore
 
 PIECE = 512 << 10
 """How much data is moved at once by work that gives way."""
@@ -79,7 +79,7 @@ TERMS: dict[Work | Chore, Terms] = {
 class Pacer(Sharing):
     """Gives one node's background work its turns. It is also the store's `Pacing`."""
 
-    def __init__(self, scheduler: Scheduler, store: SegmentStore) -> None:
+    def __init__(self, scheduler: Scheduler, store: FastPath) -> None:
         super().__init__(scheduler)
         self.now = scheduler.now
         self.write_delay_s = store.write_delay_s

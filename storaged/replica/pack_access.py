@@ -15,11 +15,10 @@ from typing import TypeVar, TypeVarTuple
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.segment_engine import SegmentEngine
 from storaged.replica.damage import LOST_PACK, DamageRecord
 from storaged.replica.gate import Gate
 from storaged.store.packed import Fetched, Needs, PacksNeededError
+from storaged.store.store import Store
 
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
@@ -52,15 +51,12 @@ class PackAccess:
         begun, under_way: group -> how often `arriving` was entered, and is not left yet.
     """
 
-    def __init__(
-        self, store: SegmentObjects, engine: SegmentEngine, gate: Gate, damage: DamageRecord
-    ) -> None:
+    def __init__(self, store: Store, gate: Gate, damage: DamageRecord) -> None:
         self.fetch: Fetch = _no_cold_pools
         self.start_blocks: Callable[[Sequence[PackedRow], BlocksDone], None] = _hand_back
         self.begun = Counter[tuple[int, int]]()
         self.under_way = Counter[tuple[int, int]]()
         self._store = store
-        self._engine = engine
         self._gate = gate
         self._damage = damage
 
@@ -89,24 +85,22 @@ class PackAccess:
         with self._store.packed.lent(parts):
             yield
 
-    async def read_range(
-        self, oid: int, offset: int, length: int, needs: Needs
-    ) -> Sequence[Buffer]:
-        """Finish a read that has raised PacksNeededError. Raises as `SegmentEngine.read`."""
+    async def read_range(self, oid: int, offset: int, length: int, needs: Needs) -> bytes:
+        """Finish a read that has raised PacksNeededError. Raises as `Store.read`."""
         async with self.fetched(oid, needs):
-            return await self.read(self._engine.read, oid, offset, length)
+            return await self.read(Store.read, oid, offset, length)
 
     async def read(
         self,
-        work: Callable[[int, *_Arguments], Awaitable[_Result]],
+        work: Callable[[Store, int, *_Arguments], Awaitable[_Result]],
         oid: int,
         *arguments: *_Arguments,
     ) -> _Result:
-        """Run an operation of the engine on an object, with the packs that it needs."""
+        """Call `work(store, oid, ...)`, and fetch the packed blocks that it asks for."""
         async with AsyncExitStack() as loans:
             for _ in range(FETCHES):
                 try:
-                    return await work(oid, *arguments)
+                    return await work(self._store, oid, *arguments)
                 except PacksNeededError as error:
                     needs = error.needs
                 await loans.enter_async_context(self.fetched(oid, needs))

@@ -55,6 +55,6 @@ class PackedRequests:
         else:
             local.gate.check_sync(header)
             client.received_ns = received_ns
-            client.reply(header, b"".join(data))
+            client.reply(header, data)
         finally:
             client.hold(-header.span)

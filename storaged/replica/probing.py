@@ -48,10 +48,10 @@ class Probing:
         client.reply(header, bytes(size), version=self._work())
 
     async def _use_disk(self) -> None:
-        store = self._local.store
+        directory = self._local.directory
         self._running = running = trio.Event()
         try:
-            await self._local.disk.write(probe_disk, store.directory.disk, store.health)
+            await self._local.disk.write(probe_disk, directory.disk, directory.health)
         except DiskError as error:
             self._local.disk.failed(error)
         finally:

@@ -22,7 +22,7 @@ from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header
 from storaged.replica.gate import Refusal
 from storaged.server import Client
-from storaged.store.base_store import NotReadyError
+from storaged.store.waiting import NotReadyError
 
 log = logging.getLogger(__name__)
 

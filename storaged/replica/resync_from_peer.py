@@ -31,7 +31,7 @@ from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from storaged.engine.waiting import change_if, when_ready
+from storaged.replica import comparison
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
@@ -43,6 +43,7 @@ from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.entry import Place, StoredObject
 from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import PatchBuilder
+from storaged.store.waiting import change_if, when_ready
 
 log = logging.getLogger(__name__)
 
@@ -155,7 +156,7 @@ class Resyncer:
         """
         local = self._local
         builder = PatchBuilder(
-            await local.packs.read(local.engine.digests, oid, {} if unpack else None)
+            await local.packs.read(comparison.digests, oid, {} if unpack else None)
         )
         header, body = await self._peers.ask(
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
@@ -245,7 +246,7 @@ class Transfer:
         if self._store.packs_of(self.oid):
             with suppress(ObjectNotFoundError, CorruptError):  # PULL tells, too.
                 packed = (await self._layout()).packed()
-        digests = await self._local.engine.digests(self.oid, packed)
+        digests = await comparison.digests(self._local.store, self.oid, packed)
         self._builder = PatchBuilder(digests)
 
     async def ask(self, flags: int = 0, **part: int) -> tuple[Header, int]:

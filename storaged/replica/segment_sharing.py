@@ -17,26 +17,25 @@ from functools import partial
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid, is_map_object, layer_of
+from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
 from sheepfs.net.pack_usage import ObjectUse
 from sheepfs.turns import Turn
-from storaged.engine import patching
-from storaged.engine.comparison import BLOCKS, packed_among
-from storaged.engine.patching import Blocks
-from storaged.engine.waiting import ask, when_ready
+from storaged.replica import patching
+from storaged.replica.inventory import inventory
 from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
+from storaged.replica.patching import Blocks
 from storaged.replica.requests import Requests
 from storaged.replica.segment_flushing import SegmentFlushing
-from storaged.segments import rows
-from storaged.segments.kin import Holdings, positions
-from storaged.segments.record import MOST_PACKS
-from storaged.segments.rows import Block, Table
+from storaged.store import rows
 from storaged.store.entry import Place, sibling
 from storaged.store.format import EMPTY_TABLE, SUMS
 from storaged.store.patch import Patch
+from storaged.store.rows import MOST_PACKS, Block, Holdings, Table
+from storaged.store.tables import BLOCKS, packed_among
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +54,6 @@ class SegmentSharing:
         self._requests = requests
         self._flush = durability.flush
         self._store = local.store
-        self._kin = local.store.segments.kin
 
     # -- resync -----------------------------------------------------------------------------
 
@@ -65,7 +63,7 @@ class SegmentSharing:
             return EMPTY_TABLE, None
         sums = {n: place.checksum for n, place in first.packed().items()}
         sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
-        with self._store.segments.keep_addresses():
+        with self._store.keep_addresses():
             held = (await self._store.relatives(oid, sought)).held if sought else {}
             for holder, slots in held.items():
                 read = await patching.read_held(self._store, holder, slots)
@@ -104,10 +102,10 @@ class SegmentSharing:
         try:
             if (theirs := await _if_any(oid, layout)) is None:
                 return
-            origins, table = _origins(oid, theirs), await self._table(oid)
+            origins, table = _origins(oid, theirs), await self._store.table(oid)
             sent = {n: data for n, data in patch.content().items() if data and table.addresses[n]}
             blocks = {n: Block(data, table.checksums[n], origins[n]) for n, data in sent.items()}
-            with self._store.segments.keep_addresses():
+            with self._store.keep_addresses():
                 shared, like = await patching.from_relatives(self._store, oid, blocks)
                 renamed = (n for n in blocks if table.sources[n] == layer_of(oid) != origins[n])
                 if moved := {n: Block(source=origins[n], holder=oid) for n in renamed} | shared:
@@ -121,17 +119,17 @@ class SegmentSharing:
     def most_charged(self, oid: int) -> int:
         """Return at least the number of blocks in `charged`, without waiting."""
         entry = self._store.get(oid)
-        return entry.blocks if entry and len(self._store.packs_of(oid)) < MOST_PACKS else 0
+        return entry.blocks if entry and entry.pack_count < MOST_PACKS else 0
 
     async def charged(self, oid: int) -> tuple[dict[int, int], int]:
         """Return block -> checksum of what an object is to pack, and how many blocks that frees."""
-        table, blocks = await self._table(oid), positions((await self._holdings(oid)).owned)
+        table, blocks = await self._store.table(oid), set_bits((await self._holdings(oid)).owned)
         own = {n: table.checksums[n] for n in blocks if table.addresses[n]}
         return own, len(own)
 
     async def changed_at(self, oids: Sequence[int]) -> Mapping[int, float]:
         """Return when objects last changed, in seconds since 1970, as far as is known."""
-        found = await ask(self._kin.holdings, oids)
+        found = await self._store.holdings(oids)
         return {oid: each.changed for oid, each in found.items()}
 
     async def adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
@@ -140,12 +138,12 @@ class SegmentSharing:
         Its heirs go first. It forgets the packs that none of its blocks is in.
         Durability: all of it, on return. Ordering: each object is held while it is changed.
         """
-        with self._store.segments.keep_addresses():
+        with self._store.keep_addresses():
             await self._adopt(oid, wanted, check)
         await self._flush()
 
     async def _adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
-        store, table, has = self._store, await self._table(oid), await self._holdings(oid)
+        store, table, has = self._store, await self._store.table(oid), await self._holdings(oid)
         if moves := _to_packs(table, wanted):
             await self._allow_packs()
         # What it inherits from a base that is here goes when that base adopts.
@@ -158,7 +156,7 @@ class SegmentSharing:
             if has.owned >> n & 1 or table.sources[n] not in bases
         }
         origins, turn = {layer_of(oid), *map(table.sources.__getitem__, addresses)}, Turn()
-        heirs = await ask(self._kin.sharers, oid, origins, addresses) if addresses else []
+        heirs = await store.sharers(oid, origins, addresses) if addresses else []
         for heir in filter(oid.__ne__, heirs):
             await turn.give_way()
             try:
@@ -177,7 +175,7 @@ class SegmentSharing:
     ) -> None:
         """Move blocks to packs, and packed ones to relatives; or only those at some addresses."""
         async with self._requests.holding(oid):
-            table = await self._table(oid)
+            table = await self._store.table(oid)
             if addresses is not None:
                 wanted = {n: wanted[n] for n in addresses if table.addresses[n] == addresses[n]}
             moves = _to_packs(table, wanted)
@@ -196,11 +194,11 @@ class SegmentSharing:
 
         They must stem from a common origin: what a client wrote must reach no other object.
         """
-        table, origin = await self._table(oid), layer_of(base)
+        table, origin = await self._store.table(oid), layer_of(base)
         own = {n: Block(data, table.checksums[n], origin) for n, data in blocks.items()}
         # Or else two heirs that unpack at once would both find nothing to share.
         async with self._requests.holding(base):
-            with self._store.segments.keep_addresses():
+            with self._store.keep_addresses():
                 shared, like = await patching.from_relatives(self._store, oid, own)
                 await self._put(table, own | shared, like, check)
         await self._flush()
@@ -213,14 +211,14 @@ class SegmentSharing:
 
     async def uses(self, layers: Collection[int], after: int, count: int) -> list[ObjectUse]:
         """Return what the next objects of some layers have here and in packs."""
-        found, turn = await self._local.engine.inventory(layers, after, count, True), Turn()
+        found, turn = await inventory(self._store, layers, after, count, True), Turn()
         times, uses = await self.changed_at([oid for oid, _, own, _ in found if own]), []
         for oid, version, own, data in found:
             await turn.give_way()
             packs = dict.fromkeys(self._store.packs_of(oid), 0)
             use = ObjectUse(oid, version, own, data, times.get(oid, 0.0), packs)
             try:
-                sources = (await when_ready(self._store.table, oid)).sources if packs else ()
+                sources = (await self._store.table(oid)).sources if packs else ()
                 uses.append(use._replace(packed={pack: sources.count(pack) for pack in packs}))
             except SheepError as error:
                 in_doubt = bool(packs) and isinstance(error, RetryableError)
@@ -229,15 +227,12 @@ class SegmentSharing:
 
     # -- parts ------------------------------------------------------------------------------
 
-    async def _table(self, oid: int) -> Table:
-        return await when_ready(self._store.table, oid)
-
     async def _holdings(self, oid: int) -> Holdings:
-        return (await ask(self._kin.holdings, [oid])).get(oid, Holdings(0, 0, 0, 0))
+        return (await self._store.holdings([oid])).get(oid, Holdings(0, 0, 0, 0))
 
     async def _allow_packs(self) -> None:
-        if not self._store.directory.superblock.has_packs:
-            await self._local.disk.write(self._store.directory.allow_packs)
+        if not self._local.directory.superblock.has_packs:
+            await self._local.disk.write(self._local.directory.raise_format, "has_packs")
 
     async def _put(
         self, table: Table, blocks: Blocks, like: tuple[int, ...], check: Check = lambda: None

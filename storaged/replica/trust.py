@@ -25,9 +25,9 @@ from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.server import Client
-from storaged.store.base_store import NotReadyError
 from storaged.store.entry import sibling
 from storaged.store.packed import PackLostError, PacksNeededError
+from storaged.store.waiting import NotReadyError
 
 log = logging.getLogger(__name__)
 

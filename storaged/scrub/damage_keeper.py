@@ -125,7 +125,7 @@ class DamageKeeper:
     async def _round(self) -> None:
         shared, turn = _Round(), Turn()
         # Marks that were saved, or handed over, may be older than the map.
-        self._record.follow_splits(self._gate.map, self._replica.store.has_group)
+        self._record.follow_splits(self._gate.map, self._replica.store.groups.has_objects)
         for problem in map(self._regrouped, self._record):
             await turn.give_way()
             watch = self._watch(problem.oid, problem.what)
@@ -140,7 +140,7 @@ class DamageKeeper:
 
     def _regrouped(self, problem: Problem) -> Problem:
         """Move the entry of a pack from before a split to the child that names it."""
-        pack, named_by = problem.oid, self._replica.store.directory.catalog.names_pack
+        pack, named_by = problem.oid, self._replica.store.groups.names_pack
         if self._gate.map.splits and problem.group and self._record.get(pack, LOST_PACK) is problem:
             for group in groups_of_pack(self._gate.map, problem.group[1], pack):
                 if group != problem.group and named_by(*group, pack):
@@ -168,11 +168,14 @@ class DamageKeeper:
         """Return what changes whenever an examination may have another result."""
         pool, pg = self._entry(problem)[2:]
         at = stripe_of(self._gate.map, pg, problem.oid) if is_pack(problem.oid) else pg
-        objects = map(self._replica.store.get, watch.users or [problem.oid])
+        store = self._replica.store
+        objects = map(store.get, watch.users or [problem.oid])
         return (
             self._gate.sync_members(pool, pg),
             tuple(cold.stripes[at : at + 1] for cold in self._gate.map.cold.values()),
-            tuple(each and (each.version, each.damaged, each.bases) for each in objects),
+            tuple(
+                each and (each.version, each.damaged, store.packs_of(each.oid)) for each in objects
+            ),
         )
 
     def _entry(self, problem: Problem) -> Entry:

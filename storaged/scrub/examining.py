@@ -16,19 +16,21 @@ from sheepfs.core.withheld import is_intact
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import ALL_BLOCKS, BadBlocks
 from sheepfs.turns import Turn
+from storaged.replica import comparison
 from storaged.replica.damage import DAMAGED, LOST_PACK, Group
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
+from storaged.store.tables import places_of
 
 
 async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
     """Read an object, with its packs, and note any damage. Raises ObjectNotFoundError."""
     local, group = replica.local, replica.gate.place_of(oid)
     try:
-        places = await replica.local.engine.places(oid)
-        checked = await local.engine.check(oid)
+        places = places_of(await replica.store.table(oid))
+        checked = await local.store.check(oid)
     except CorruptError:
         local.damage.examine_soon(oid, DAMAGED)
         return BadBlocks(ALL_BLOCKS)
@@ -39,7 +41,8 @@ async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
         if lost := await _undecodable(replica, group, pack, places):
             local.damage.examine_soon(pack, LOST_PACK, group)
             packed |= lost
-    tagged = await local.packs.read(local.engine.tagged, oid)
+    may_have_tags = local.directory.superblock.has_withheld
+    tagged = await local.packs.read(comparison.tagged, oid) if may_have_tags else {}
     # A hole reads as zeros, whatever the file has there.
     return BadBlocks(_mask(places.keys() & checked.blocks), _mask(packed), _mask(tagged))
 
@@ -61,7 +64,7 @@ async def lost_blocks(replica: Replica, group: Group, pack: int, users: list[int
         with suppress(ObjectNotFoundError):
             used |= {
                 i: at
-                for i, at in (await replica.local.engine.places(oid)).items()
+                for i, at in (places_of(await replica.store.table(oid))).items()
                 if at.base == pack
             }
     return await _undecodable(replica, group, pack, used)

@@ -18,6 +18,7 @@ from sheepfs.core.stored_map import entry_holder, is_named, page_runs, read_page
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica
+from storaged.store.tables import extents_of
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +116,7 @@ class _Copy:
         raise problem
 
     async def _read_here(self, oid: int, op: int, offset: int, span: int) -> bytes:
-        engine = self._replica.local.engine
+        store = self._replica.store
         if op == Op.EXTENTS:
-            return await engine.extents(oid)
-        found = await engine.read(oid, offset, span)
-        return b"".join(found or ())
+            return extents_of(await store.table(oid))
+        return await store.read(oid, offset, span)

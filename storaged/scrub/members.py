@@ -25,10 +25,12 @@ from sheepfs.core.quoting import cause
 from sheepfs.core.wire import FLAG_FORWARD, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
-from storaged.engine.waiting import when_ready
+from storaged.replica import comparison
 from storaged.replica.replica import Replica
 from storaged.scrub.schedule import BAD, MISSING, Copy, CopyState
 from storaged.store.format import TABLE_SIZE
+from storaged.store.tables import sums_of
+from storaged.store.waiting import when_ready
 
 CALL_TIMEOUT_S = 10.0
 _WANT_DIGEST = 1
@@ -109,7 +111,7 @@ class Members:
         entry = store.get(oid)
         if entry is None:
             return MISSING
-        digest = xxh3_128_hexdigest(store.sums(oid)).encode()
+        digest = xxh3_128_hexdigest(sums_of(store.table_now(oid))).encode()
         return CopyState(entry.version, entry.lineage, digest)
 
     async def read(self, group: Group, oid: int, node: int, copy: Copy) -> Copy:
@@ -131,7 +133,7 @@ class Members:
     async def _read_here(self, oid: int) -> tuple[int, str]:
         """Return the version of this node's copy and the digest of its data, at one moment."""
         async with self._replica.requests.holding(oid):
-            digests = await self._replica.local.packs.read(self._replica.local.engine.digests, oid)
+            digests = await self._replica.local.packs.read(comparison.digests, oid)
             return self._replica.local.version(oid), xxh3_128_hexdigest(digests)
 
     async def repair(self, group: Group, oid: int, node: int, source: int) -> None:

@@ -196,7 +196,7 @@ class Scrubber:
             await trio.lowlevel.checkpoint()
             if self._replica.gate.map.splits != splits:
                 return  # The new groups have higher numbers, so they are still to come.
-        await trio.to_thread.run_sync(self._replica.store.directory.repair_tokens)
+        await trio.to_thread.run_sync(self._replica.directory.repair_tokens)
         self._finish(Kind.DEEP, number)
 
     async def _to_check(
@@ -266,7 +266,7 @@ class Scrubber:
     # -- what survives ----------------------------------------------------------------------
 
     async def _load(self) -> None:
-        data = await trio.to_thread.run_sync(self._replica.store.directory.note, NOTE)
+        data = await trio.to_thread.run_sync(self._replica.directory.note, NOTE)
         if not data:
             return
         try:
@@ -303,7 +303,7 @@ class Scrubber:
                 return True
             state = encode(self._schedule, self._findings, now, time.time())
             try:
-                await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
+                await trio.to_thread.run_sync(self._replica.directory.write_note, NOTE, state)
             except ShortageError as error:
                 log.debug("cannot save %s: %s", NOTE, error)
                 return False

@@ -81,7 +81,7 @@ class SelfCheck:
 
     async def _check_once(self, oid: int) -> Checked | None:
         try:
-            return await self._replica.local.engine.check(oid)
+            return await self._replica.store.check(oid)
         except ObjectNotFoundError:
             # Deleted meanwhile; if not, its group's comparison finds that it is missing.
             return None

@@ -30,10 +30,10 @@ from storaged.segments.draft import Draft, NoBlocksError
 from storaged.segments.journal import BacklogError, Journal
 from storaged.segments.listing import table_of
 from storaged.segments.planning import PLANS
-from storaged.segments.rows import Patch, Row, Table, Write
 from storaged.segments.state import State
 from storaged.segments.tasks import Reply, Task
-from storaged.store.base_store import NotReadyError, Retry
+from storaged.store.rows import Patch, Row, Table, Write
+from storaged.store.waiting import NotReadyError, Retry
 
 _MOST_ROWS = 64
 _Plans: TypeAlias = Mapping[type, Callable[[Draft, Any], None]]

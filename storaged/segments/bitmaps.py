@@ -20,8 +20,9 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.files import SEGMENT, TABLES, Files, extents
+from storaged.segments.files import TABLES, Files, extents
 from storaged.store.disk import FileDisk, fits, write_all
+from storaged.store.superblock import LOST_SEGMENT
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +64,7 @@ class Bitmaps:
         except FileNotFoundError:
             if not self._is_data:
                 raise
-            self._files.on_loss(f"{SEGMENT}{index}", f"segments/{index} is missing")
+            self._files.on_loss(f"{LOST_SEGMENT}{index}", f"segments/{index} is missing")
             self._files.open_segment(index, create=True)
 
     def mend(self, taken: Iterable[int]) -> set[int]:
@@ -81,7 +82,7 @@ class Bitmaps:
                 data = self.read(index)
                 end = max(ends.get(index, 0), int.from_bytes(data or b"", "little").bit_length())
                 if data is None or (end and not files.reaches(fd, end - 1)):
-                    path = f"{SEGMENT}{index}"
+                    path = f"{LOST_SEGMENT}{index}"
                     files.on_loss(path, f"{path} is cut short, stale or damaged")
                     self.allocate_again(range(index * files.span, index * files.span + self.head))
                     files.disk.truncate(fd, files.span * BLOCK_SIZE)

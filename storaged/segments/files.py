@@ -34,8 +34,6 @@ from storaged.store.extent_map import Extent
 TABLES = 1 << 48
 PIECE = 256
 """Room goes back to the file system in aligned runs of so many blocks."""
-LOG, SEGMENT = "log", "segments/"
-"""What a start can do without. A segment's number follows."""
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from sheepfs.core.runs import bit_ranges
-from storaged.segments.keys import SHELF
+from storaged.store.rows import SHELF
 
 _PER_BIT = 4
 

@@ -3,7 +3,7 @@
 | kind    | numbers                  | value                                         |
 | RECORD  | 0, shelf, oid            | the record                                    |
 | FAMILY  | place, shelf, oid        | none: finds all that can share blocks with it |
-| GROUP   | pool, bucket, oid        | none: finds the objects of a placement group  |
+| GROUP   | pool, bucket, oid        | none; obsolete, see `obsolete_keys`           |
 | RETIRED | place, serial number, 0  | shared blocks that their owner has dropped    |
 
 A *name* is `shelf << 64 | oid`. Objects are on shelf 0, and copies in quarantine on others, below
@@ -17,14 +17,13 @@ from __future__ import annotations
 import struct
 
 from sheepfs.core.geometry import pg_of, place_of, pool_of
+from storaged.store.rows import HIDDEN, SHELF
 
 KEY = struct.Struct(">BQQQ")
 RECORD, FAMILY, GROUP, RETIRED = range(4)
-SHELF = 1 << 64
-HIDDEN = SHELF << 61
 HIDDEN_NAMES = range(HIDDEN, 5 * HIDDEN)
 """For the records of an unfinished conversion. A store that serves has none."""
-BUCKETS = 256
+_BUCKETS = 256
 PRESENT = b"\1"
 
 
@@ -38,11 +37,15 @@ def name_in(key: bytes) -> int:
     return int.from_bytes(key[-16:])
 
 
-def listing_keys(name: int) -> list[bytes]:
-    """Return the keys that exist for as long as a record does."""
+def family_key(name: int) -> bytes:
+    """Return the key that lists a record in its family."""
     shelf, oid = divmod(name, SHELF)
-    family = KEY.pack(FAMILY, place_of(oid), shelf, oid)
-    return [family] if shelf else [family, KEY.pack(GROUP, pool_of(oid), pg_of(oid, BUCKETS), oid)]
+    return KEY.pack(FAMILY, place_of(oid), shelf, oid)
+
+
+def obsolete_keys(name: int) -> list[bytes]:
+    """Return the keys that release 64228979 wrote beside a record, and that no release reads."""
+    return [KEY.pack(GROUP, pool_of(name), pg_of(name, _BUCKETS), name)] if name < SHELF else []
 
 
 def family_range(place: int) -> tuple[bytes, bytes]:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from operator import eq
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of, place_of
@@ -26,17 +26,16 @@ from sheepfs.core.withheld import is_intact
 from storaged.segments import listing, lookup
 from storaged.segments.draft import RETIRED_BLOCK, Draft
 from storaged.segments.heirs import Heirs
-from storaged.segments.keys import KEY, RETIRED, SHELF
-from storaged.segments.record import BLOCK_BITS, PAGE_SLOTS, PAGES, SLOT, Record, Slot
+from storaged.segments.keys import KEY, RETIRED
+from storaged.segments.record import BLOCK_BITS, PAGE_SLOTS, PAGES, SLOT, Record
 from storaged.segments.state import State
 from storaged.segments.tasks import Reply, Task
 from storaged.store.entry import sibling
+from storaged.store.rows import SHELF, Found, Holdings, Slot, Sought
 
 _Result = TypeVar("_Result")
 _Owners: TypeAlias = dict[int, tuple[int, ...]]
 """Origin -> who may own blocks of it in its object's place; pack -> a record that names it."""
-Sought: TypeAlias = Mapping[int, tuple[int, int]]
-"""Block -> its origin or pack, and its checksum; 0: any."""
 
 REMEMBERED = 1 << 18
 """Origins and names in memory, of about 130 bytes each."""
@@ -45,22 +44,6 @@ _STEP = 16
 """Tables that are decoded without a pause."""
 _FEW_SLOTS = 64
 _FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
-
-
-class Holdings(NamedTuple):
-    """An object's time of change and its masks of blocks (record.py), which need no page."""
-
-    changed: int
-    private: int
-    owned: int
-    inherited: int
-
-
-class Found(NamedTuple):
-    """Holder -> block -> its slot there; and relatives whose pages may fit."""
-
-    held: dict[int, dict[int, Slot]]
-    like: tuple[int, ...]
 
 
 def positions(mask: int) -> list[int]:

@@ -1,32 +1,20 @@
-"""Lists of objects: by name, and so by layer; by placement group; and by family.
+"""Lists of objects: by name, and so by layer; and by family.
 
 Always holds: a list is made in steps (I16). It has every object that existed all the while.
 """
 
 from __future__ import annotations
 
-import heapq
 import struct
 from collections import deque
-from math import gcd
 
-from sheepfs.core.errors import ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pg_of, place_of
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
 from storaged.segments import lookup
-from storaged.segments.keys import (
-    BUCKETS,
-    FAMILY,
-    GROUP,
-    KEY,
-    SHELF,
-    family_range,
-    name_in,
-    record_key,
-)
+from storaged.segments.keys import FAMILY, KEY, family_range, name_in, record_key
 from storaged.segments.record import BLOCK_BITS, Record
-from storaged.segments.rows import Stat, Table
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
+from storaged.store.rows import SHELF, Stat, Table
 
 _STEP = 256
 _FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
@@ -92,37 +80,4 @@ def by_name(state: State, names: range, most: int) -> Task[list[Stat]]:
     found: list[Stat] = []
     while len(found) < most and (item := (yield from cursor.next())):
         found.append(stat_of(Record(name_in(item[0]), item[1])))
-    return found
-
-
-def by_group(state: State, oids: range, most: int, group: tuple[int, int, int]) -> Task[list[Stat]]:
-    """Like `by_name`, for one group: its pool, its number, and how many the pool has."""
-    pool, pg, pg_count = group
-    heads: list[tuple[int, _Cursor]] = []
-
-    def advance(cursor: _Cursor) -> Task[None]:
-        while item := (yield from cursor.next()):
-            if pg_of(oid := KEY.unpack(item[0])[3], pg_count) == pg:
-                heapq.heappush(heads, (oid, cursor))
-                return
-
-    # Group and bucket are remainders of one hash, so they agree modulo any common divisor.
-    stride = gcd(pg_count, BUCKETS)
-    for bucket in range(pg % stride, BUCKETS, stride):
-        start = KEY.pack(GROUP, pool, bucket, oids.start)
-        end = KEY.pack(GROUP, pool, *divmod(bucket * SHELF + min(oids.stop, SHELF), SHELF))
-        yield from advance(_Cursor(state, start, end))
-    found: list[Stat] = []
-    while heads and len(found) < most:
-        names: list[int] = []
-        while heads and len(names) < min(_STEP, most - len(found)):
-            oid, cursor = heapq.heappop(heads)
-            names.append(oid)
-            yield from advance(cursor)
-        for record in (yield from state.cache.each(state.record, names)):
-            if not isinstance(record, SheepError):
-                found.append(stat_of(record))
-            elif not isinstance(record, ObjectNotFoundError):
-                raise record
-        yield from state.tasks.pause()
     return found

@@ -13,17 +13,10 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid
 from sheepfs.core.segment_view import PLACED_SIZE, positions_in
 from sheepfs.core.segment_view import SLOT as REFERENCE
 from storaged.segments.cache import ColdError
-from storaged.segments.keys import KEY, RECORD, SHELF
-from storaged.segments.record import (
-    EMPTY_PAGE,
-    FIRST_PAGE,
-    HEAD,
-    LOST_PAGE,
-    PAGE_SLOTS,
-    SLOT,
-    Slot,
-)
+from storaged.segments.keys import KEY, RECORD
+from storaged.segments.record import EMPTY_PAGE, FIRST_PAGE, HEAD, LOST_PAGE, PAGE_SLOTS, SLOT
 from storaged.segments.state import State
+from storaged.store.rows import SHELF, Slot
 
 _SIZE = SLOT.size
 

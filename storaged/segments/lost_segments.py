@@ -17,11 +17,12 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments.files import TABLES
-from storaged.segments.keys import RECORD, SHELF, name_in
+from storaged.segments.keys import RECORD, name_in
 from storaged.segments.record import EMPTY_PAGE, FIRST_PAGE, PAGE_SLOTS, SLOT, Record
 from storaged.segments.state import State
 from storaged.segments.summaries import Walk
 from storaged.store.disk import disk_error
+from storaged.store.rows import SHELF
 
 log = logging.getLogger(__name__)
 _ADDRESSES = struct.Struct("<" + "Q16x" * PAGE_SLOTS)

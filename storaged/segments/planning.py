@@ -26,13 +26,25 @@ from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact
 from storaged.segments import plain_writes, reading
 from storaged.segments.draft import Draft
-from storaged.segments.keys import KEY, RECORD, SHELF, record_key
+from storaged.segments.keys import KEY, RECORD, record_key
 from storaged.segments.kin import share_pages
 from storaged.segments.listing import stat_of
-from storaged.segments.record import BLOCK_BITS, LOST_SLOT, MOST_PACKS, SLOT, Record, Slot
-from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write
+from storaged.segments.record import BLOCK_BITS, SLOT, Record
 from storaged.segments.state import State
 from storaged.store.format import block_sum
+from storaged.store.rows import (
+    LOST_SLOT,
+    MOST_PACKS,
+    NOTHING,
+    SHELF,
+    Block,
+    Delete,
+    Move,
+    Patch,
+    Repair,
+    Slot,
+    Write,
+)
 
 
 def _write(draft: Draft, row: Write) -> None:

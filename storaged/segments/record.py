@@ -18,15 +18,13 @@ from __future__ import annotations
 
 import struct
 from itertools import starmap
-from typing import TypeAlias
 
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.kernels import block_writes
 from storaged.segments.cache import Cache
-from storaged.store.format import UNKNOWN_SUM
+from storaged.store.rows import LOST_SLOT, Slot
 
-Slot: TypeAlias = tuple[int, int, int]
 SLOT = struct.Struct("<QQQ")
 PLACED_SLOT = struct.Struct(f"<H{SLOT.size}s")
 HOLE = bytes(SLOT.size)
@@ -35,10 +33,8 @@ FIRST_PAGE = BLOCKS_PER_OBJECT
 PAGES = range(FIRST_PAGE, FIRST_PAGE + -(-BLOCKS_PER_OBJECT // PAGE_SLOTS))
 """The positions of the pages' slots."""
 EMPTY_PAGE = bytes(BLOCK_SIZE)
-LOST_SLOT = 0, UNKNOWN_SUM, 0
 LOST_PAGE = (SLOT.pack(*LOST_SLOT) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
 BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
-MOST_PACKS = 255
 HEAD = block_writes.HEAD
 NEW = bytes(HEAD.size)
 spilled = kernels.pick(block_writes.spilled)

@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.errors import CorruptError
 from storaged.segments.checkpoints import Checkpoint
 from storaged.segments.effects import Effects
-from storaged.segments.files import LOG, Files
+from storaged.segments.files import Files
 from storaged.segments.manifest import Manifest, Manifests
 from storaged.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
 from storaged.segments.ring import Ring
@@ -25,6 +25,7 @@ from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
 from storaged.segments.watermark import Watermark
 from storaged.store.disk import make_directory
+from storaged.store.superblock import LOST_LOG
 
 log = logging.getLogger(__name__)
 FOLDERS = ("segments", "tables")
@@ -103,7 +104,7 @@ def _replay_for_good(
         raise CorruptError("both manifests are older than the log")
     # After a clean stop, the checkpoint has all that the log had.
     if mark != (tail, tail, ring.nonce) or end < recorded:
-        files.on_loss(LOG, str(losses[0]))
+        files.on_loss(LOST_LOG, str(losses[0]))
         # By whole rounds, so that the next append overwrites nothing that a replay needs.
         end += (max(recorded - end, 0) + _LEAP) // ring.size * ring.size
     ring.fill(bisect_left(range(ring.size), True, key=lambda at: not files.reaches(ring.fd, at)))

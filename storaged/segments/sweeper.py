@@ -23,10 +23,12 @@ from storaged.segments import listing, lookup
 from storaged.segments.admission import Admission
 from storaged.segments.draft import RETIRED_BLOCK, Draft
 from storaged.segments.keys import KEY, RETIRED, record_key
-from storaged.segments.record import LOST_SLOT, PAGES, SLOT
+from storaged.segments.record import PAGES, SLOT
 from storaged.segments.state import State
-from storaged.segments.tasks import Chore, Task
+from storaged.segments.tasks import Task
 from storaged.segments.tree import Items
+from storaged.store.rows import LOST_SLOT
+from storaged.store.workers import Chore
 
 _Retired: TypeAlias = tuple[int, int]
 """A position and an address."""

@@ -21,8 +21,8 @@ from sheepfs.core.geometry import describe_oid, layer_of, serial_of
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
-from storaged.engine.waiting import when_ready
 from storaged.replica.replica import Replica
+from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Leftovers:
         done, turn = True, Turn()
         for copies, pg in list(self._left(cluster_map)):
             await turn.give_way()
-            if not self._replica.store.has_group(copies, pg):
+            if not self._replica.store.groups.has_objects(copies, pg):
                 continue
             group = cluster_map.pools[copies][pg]
             if not is_whole(cluster_map, copies, group):
@@ -80,8 +80,7 @@ class Leftovers:
     def _left(self, cluster_map: ClusterMap) -> Iterator[tuple[int, int]]:
         if not self._gate.is_known:
             return  # The map describes an earlier run.
-        catalog = self._replica.store.directory.catalog
-        for copies, pg in catalog.possible_groups():
+        for copies, pg in self._replica.store.groups.occupied():
             if pg < len(cluster_map.pools.get(copies, ())) and self._has_left(copies, pg):
                 yield copies, pg
 

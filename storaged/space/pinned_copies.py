@@ -15,7 +15,7 @@ from typing import Any
 from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED
-from storaged.store.base_directory import Directory
+from storaged.store.directory import Directory
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 
 import trio
@@ -28,14 +28,15 @@ from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
 from storaged.cold.shard_quarantine import ShardQuarantine
-from storaged.engine.waiting import when_ready
 from storaged.replica.replica import Replica
 from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.families import FamilyReading
 from storaged.space.leftovers import Leftovers, is_whole
 from storaged.space.pinned_copies import PinnedCopies
-from storaged.store.base_store import PutAside
+from storaged.store.entry import PutAside
+from storaged.store.rows import Delete
+from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ class Quarantine:
         self._pinned = pinned
         self._shards = shards
         shards.keep_s = self._keep_s
-        replica.store.directory.space.free_spare = shards.make_room
+        replica.directory.space.free_spare = shards.make_room
         self._replica = replica
         self._catalog = catalog
         self._families = families
@@ -93,7 +94,7 @@ class Quarantine:
     async def run(self) -> None:
         """Check the quarantine periodically."""
         complaint = Complaint()
-        is_counted = not self._replica.store.directory.superblock.has_packs
+        is_counted = not self._replica.directory.superblock.has_packs
         while True:
             try:
                 if not is_counted:
@@ -142,19 +143,19 @@ class Quarantine:
         if removed:
             log.info("%d objects in quarantine are no longer needed: removed", len(removed))
 
-    async def _found(self) -> list[PutAside]:
+    async def _found(self) -> Sequence[PutAside]:
         """List the quarantine, and update the ages."""
-        store = self._replica.store
+        directory = self._replica.directory
         if self._saved is None:
-            self._saved = _parsed(await trio.to_thread.run_sync(store.directory.note, NOTE))
-        found = await self._replica.local.engine.put_aside()
+            self._saved = _parsed(await trio.to_thread.run_sync(directory.note, NOTE))
+        found = await self._replica.store.quarantined()
         now = trio.current_time()
         names = {item.name for item in found} | ({SHARDS} if len(self._shards) else set())
         self._ages.look(names, now, self._saved)
         ages = self._ages.encoded()
         if ages != self._saved and (now >= self._saved_at + SAVE_EVERY_S or not ages):
             await trio.to_thread.run_sync(
-                store.directory.write_note, NOTE, json.dumps({"format": FORMAT, **ages}).encode()
+                directory.write_note, NOTE, json.dumps({"format": FORMAT, **ages}).encode()
             )
             self._saved, self._saved_at = ages, now
         return found
@@ -217,7 +218,7 @@ class Quarantine:
         turn = Turn()
         removed = set()
         for item in items:
-            await when_ready(self._replica.store.remove_put_aside, item)
+            await when_ready(self._replica.store.change, Delete(item.store_name, item.version))
             removed.add(item.name)
             log.debug("%s: removed from quarantine", describe_oid(item.oid))
             await turn.give_way()

@@ -23,11 +23,12 @@ from sheepfs.core.restore import HELD
 from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
 from storaged.disk_queues import REMOVAL_COST
-from storaged.engine.waiting import change_if
+from storaged.replica.inventory import inventory
 from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.space.live import LiveIndexes, Order
+from storaged.store.waiting import change_if
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +97,7 @@ class Removal:
     async def _remove_dead(self, order: Order, turn: Turn) -> int:
         store, in_use, removed = self._replica.store, LiveIndexes(order.live), 0
         await turn.give_way()
-        for oids in store.of_layer(order.layer):
+        for oids in store.ids(layers=[order.layer]):
             for oid in _dead(oids, order, in_use):
                 with suppress(ShortageError):  # Removing the others makes room.
                     async with self._replica.pacer.piece(Work.RECLAIM, REMOVAL_COST):
@@ -108,7 +109,7 @@ class Removal:
     async def _count_dead(self, order: Order, turn: Turn) -> int:
         in_use, left = LiveIndexes(order.live), 0
         await turn.give_way()
-        for oids in self._replica.store.of_layer(order.layer):
+        for oids in self._replica.store.ids(layers=[order.layer]):
             left += sum(1 for _ in _dead(oids, order, in_use))
             await turn.give_way()
         return left
@@ -126,9 +127,8 @@ class Removal:
         self._replica.requests.answer(client, header, self._usage, layers or None)
 
     async def _usage(self, client: Client, header: Header, layers: set[int] | None) -> None:
-
-        engine, charges = self._replica.local.engine, not header.flags & FLAG_UNCHARGED
-        found = await engine.inventory(layers, header.oid or -1, USAGE_AT_ONCE, charges)
+        store, charges = self._replica.store, not header.flags & FLAG_UNCHARGED
+        found = await inventory(store, layers, header.oid or -1, USAGE_AT_ONCE, charges)
         client.reply(header, b"".join(starmap(USAGE.pack, found)))
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from heapq import nsmallest
 from typing import Any
@@ -26,16 +27,19 @@ from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.turns import Turn
-from storaged.engine.waiting import when_ready
+from storaged.replica import comparison
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
 from storaged.space.pinned_copies import PinnedCopies
-from storaged.store.base_store import PutAside, quarantined
+from storaged.store.entry import PutAside, quarantined
 from storaged.store.format import (
     EMPTY_TABLE,
 )
 from storaged.store.patch import Patch, PatchBuilder
+from storaged.store.rows import Delete
+from storaged.store.store import Store
+from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
 
@@ -72,24 +76,26 @@ class Restoring:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
     async def _list(self, client: Client, header: Header, after: str) -> None:
-        def piece(items: list[PutAside]) -> list[Any]:
+        def piece(items: Sequence[PutAside]) -> list[Any]:
             reported, listed = self._pinned.reported, self._pinned.listed
             return [
                 (*item, item[1:] in reported, item.was_newer or item[1:] in listed)
                 for item in nsmallest(LISTED_AT_ONCE, (i for i in items if i.name > after))
             ]
 
-        items = await self._local.engine.put_aside()
+        items = await self._local.store.quarantined()
         client.reply_json(header, await trio.to_thread.run_sync(piece, items))
 
     async def _release(self, client: Client, header: Header, copies: set[tuple[int, int]]) -> None:
         """Stop listing copies that an operator has restored or given up."""
         async with self._releasing:
-            items, turn = await self._local.engine.put_aside(), Turn()
+            items, turn = await self._local.store.quarantined(), Turn()
             for item in items:
                 await turn.give_way()
                 if item.was_newer and item[1:] in copies:
-                    await when_ready(self._replica.store.remove_put_aside, item)
+                    await when_ready(
+                        self._replica.store.change, Delete(item.store_name, item.version)
+                    )
             await self._replica.durability.flush()
             if self._pinned:
                 left = {item[1:] for item in items} - copies
@@ -108,19 +114,10 @@ class Restoring:
         if item is None:
             raise UsageError("not the name of a file in quarantine")
         if node == self._local.gate.node:
-            return await self._local.packs.read(self._read, item[0], what, name)
+            return await self._local.packs.read(_read_copy, item[0], what, PutAside(name, *item))
         keys = (what, "layout") if what == "origins" else (what,)
         peers, request = self._local.peers, json.dumps(dict.fromkeys(keys, name)).encode()
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
-
-    async def _read(self, oid: int, what: str, name: str) -> bytes:
-        engine = self._local.engine
-        if what != "read":
-            origins = await engine.kept_origins(oid, name) if what == "origins" else ()
-            return Layout(await engine.kept_layout(oid, name), b"", origins).encode(
-                with_packs=False
-            )
-        return (await engine.kept_content(oid, name)).encode()
 
     async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
         replica, oid = self._replica, header.oid
@@ -175,3 +172,12 @@ class Restoring:
         if not patches:
             raise CorruptError(f"{describe_oid(header.oid)}: no copy in quarantine can be read")
         return max(patches, key=lambda each: len(each[0].differs))
+
+
+async def _read_copy(store: Store, _oid: int, what: str, copy: PutAside) -> bytes:
+    """Answer `Restoring._ask` from this node's quarantine. Raises PacksNeededError."""
+    if what == "read":
+        whole = await comparison.difference(store, copy.store_name, EMPTY_TABLE, salvage=True)
+        return whole.encode()
+    table = await store.table(copy.store_name)
+    return Layout.of(table, with_origins=what == "origins").encode(with_packs=False)

@@ -1,1 +1,1 @@
-"""The object store of one node: files on one disk."""
+"""A node's data directory, and the `Store` that keeps its objects (docs/internals/engine.md)."""

@@ -532,11 +532,11 @@ class DiskHealth:
         make_room: frees something that the store can do without; returns whether it did.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, make_room: Callable[[], bool] = lambda: False) -> None:
         self.failed: DiskError | None = None
         self.cause: type[Exception] | None = None
         self.was_short = False
-        self.make_room: Callable[[], bool] = lambda: False
+        self.make_room = make_room
         self.unreadable = 0
         """Failed block reads. Approximate: threads count without a lock."""
         self._syncing = [threading.RLock() for _ in range(_SYNC_LOCKS)]

@@ -2,33 +2,49 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import struct
 from typing import NamedTuple
 
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     data_object,
+    format_oid,
     index_of,
     is_map_object,
     map_object,
-    object_path,
 )
 from sheepfs.core.stripes import is_pack
+from storaged.store import rows
+
+ENTRY = struct.Struct("<QQIHHB?H")
+"""A `StoredObject`, as the catalog and the file `summaries` keep it."""
+FIRST_NEWER = (1 << 61) - (1 << 40)
+"""Copies in quarantine with this number or a higher one were newer than their groups'."""
 
 
-class ObjectInfo(NamedTuple):
-    """An object as peers compare it.
+class StoredObject(NamedTuple):
+    """An object's entry in the catalog, at the moment when it was asked for.
 
     Attributes:
-        damaged: a block failed its checksum, and may not be repaired yet.
-        allocated: bytes in the blocks that it owns.
+        blocks: how many blocks the object owns.
+        bucket: its placement group before any split (group_index.py).
+        damaged: a block has failed its checksum, and may not be repaired yet.
+        pack_count: how many packs it names.
     """
 
     oid: int
     version: int
     lineage: int
+    blocks: int
+    bucket: int
+    pool: int
     damaged: bool
-    allocated: int
+    pack_count: int
+
+    @property
+    def allocated(self) -> int:
+        """Bytes in the blocks that the object owns."""
+        return self.blocks * BLOCK_SIZE
 
 
 class Place(NamedTuple):
@@ -55,43 +71,51 @@ class Checked(NamedTuple):
         return not self.blocks
 
 
-@dataclass(slots=True, eq=False)
-class StoredObject:
-    """An object that the store has.
+class Usage(NamedTuple):
+    """Space in bytes; `free` is what may still be written above the reserve."""
 
-    Attributes:
-        blocks: those that it owns.
-        bases: the packs that it names, perhaps more; set by the catalog.
-    """
+    total: int
+    free: int
+    used_by_objects: int
+    objects: int
+    quarantined: int
 
+
+class PutAside(NamedTuple):
+    """A copy in quarantine. Operators and peers know it by its `name`: "id.version.number"."""
+
+    name: str
     oid: int
-    pool: int
-    pg: int
-    version: int = 0
-    lineage: int = 0
-    blocks: int = 0
-    bases: tuple[int, ...] = ()
-    damaged: bool = False
+    version: int
+
+    @classmethod
+    def of(cls, stat: rows.Stat) -> PutAside:
+        """Describe a record in quarantine."""
+        number, oid = divmod(stat.name, rows.SHELF)
+        return cls(f"{format_oid(oid)}.{stat.version:016x}.{number}", oid, stat.version)
 
     @property
-    def directory(self) -> str:
-        """Directory of the object's file."""
-        return f"objects/{self.pool}/{self.pg:04x}"
+    def store_name(self) -> int:
+        """What the store's operations take in place of an object's id. Raises UsageError."""
+        return rows.quarantined(self.oid, self._number)
 
     @property
-    def path(self) -> str:
-        """Path of the object's file in the data directory."""
-        return object_path(self.oid, self.pool, self.pg)
+    def was_newer(self) -> bool:
+        """Whether its group had resumed with an older copy when this node returned."""
+        return self._number >= FIRST_NEWER
 
-    def info(self) -> ObjectInfo:
-        """Return what peers compare."""
-        return ObjectInfo(
-            self.oid,
-            self.version,
-            self.lineage,
-            self.damaged,
-            self.blocks * BLOCK_SIZE,
-        )
+    @property
+    def _number(self) -> int:
+        return int(self.name.rpartition(".")[2])
+
+
+def quarantined(name: str) -> tuple[int, int] | None:
+    """Parse the name of a copy in quarantine into (id, version); None if it is not ours."""
+    try:
+        oid, version, number = name.split(".")
+        return (int(oid, 16), int(version, 16)) if number.isdecimal() else None
+    except ValueError:
+        return None
 
 
 def sibling(oid: int, layer: int) -> int:

@@ -16,7 +16,7 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
 from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
 from sheepfs.core.map_log import is_logged
-from storaged.store.base_directory import Directory
+from storaged.store.directory import Directory
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class MapSaver:
         Raises ShortageError, DiskError.
         """
         if cluster_map.level > 0:
-            self._directory.allow_wide_ids()
+            self._directory.raise_format("has_wide_ids")
         deltas = deltas_since(cluster_map, self._base)
         with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.
             if deltas and len(deltas) <= self._credit_bytes:

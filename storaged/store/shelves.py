@@ -3,7 +3,7 @@
 Always holds:
 - The cost of an operation does not grow with the number of objects: a shelf holds at most 4,096
   neighbours of one layer, and an insert or removal moves only records on that shelf.
-- Records are as in the summaries (engine/saved_catalog.py), so a start loads them in bulk.
+- Records are as in the summaries (saved_catalog.py), so a start loads them in bulk.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from threading import get_ident
+from typing import TypeAlias
 
 from sheepfs.core.geometry import data_object, ids_of, kind_and_layer, layer_of
 from sheepfs.core.wire import Buffer
+from storaged.store.entry import ENTRY, StoredObject
 
-RECORD = struct.Struct("<QQIHHBBH")
-"""oid, version, lineage, blocks, pg, pool, 0, number of bases."""
+Update: TypeAlias = tuple[int, int, int, int, tuple[int, ...]]
+"""An object's id, and its new version, lineage, number of blocks and packs."""
 _VERSIONED = struct.Struct("<QQIH")
+"""The first fields of an entry, which a write changes."""
 _LAYER_IDS = data_object(1, 0)
 _SHELF_BITS = 12
 
@@ -31,11 +35,6 @@ class Shelf:
     oids: array[int]
     records: bytearray
 
-    def place(self, oid: int) -> int:
-        """Return where an object is, or -1."""
-        at = bisect_left(self.oids, oid)
-        return at if at < len(self.oids) and self.oids[at] == oid else -1
-
 
 class Shelves:
     """The records of all objects, by id. Not thread-safe."""
@@ -43,6 +42,7 @@ class Shelves:
     def __init__(self) -> None:
         self._layers: dict[int, dict[int, Shelf]] = {}
         """Kind and layer -> the upper bits of the ids on a shelf -> the shelf."""
+        self._thread = get_ident()
         self.count = 0
 
     def fill(self, oids: array[int], records: Buffer) -> None:
@@ -52,52 +52,62 @@ class Shelves:
         while start < len(oids):
             number = oids[start] >> _SHELF_BITS
             end = bisect_left(oids, (number + 1) << _SHELF_BITS, start)
-            packed = bytearray(view[start * RECORD.size : end * RECORD.size])
+            packed = bytearray(view[start * ENTRY.size : end * ENTRY.size])
             layer = self._layers.setdefault(kind_and_layer(oids[start]), {})
             layer[number] = Shelf(oids[start:end], packed)
             start = end
         self.count = len(oids)
 
-    def get(self, oid: int) -> tuple[int, ...] | None:
-        """Return the fields of an object's record."""
-        shelf = self._shelf(oid)
-        at = -1 if shelf is None else shelf.place(oid)
-        if shelf is None or at < 0:
-            return None
-        return RECORD.unpack_from(shelf.records, at * RECORD.size)
+    def get(self, oid: int) -> StoredObject | None:
+        """Return an object's entry. Most requests come here, so it calls no Python function."""
+        assert get_ident() == self._thread, "only the event loop may use the catalog"
+        layer = self._layers.get(oid // _LAYER_IDS)
+        if layer and (shelf := layer.get(oid >> _SHELF_BITS)):
+            at = bisect_left(shelf.oids, oid, 0, len(shelf.oids) - 1) * ENTRY.size
+            if (fields := ENTRY.unpack_from(shelf.records, at))[0] == oid:
+                return tuple.__new__(StoredObject, fields)
+        return None
 
-    def put(self, oid: int, *fields: int) -> None:
-        """Add an object's record, or replace it."""
+    def put(self, entry: StoredObject) -> None:
+        """Add an object's entry, or replace it."""
+        oid = entry.oid
         shelf = self._shelf(oid)
         if shelf is None:
             shelf = Shelf(array("Q"), bytearray())
             self._layers.setdefault(kind_and_layer(oid), {})[oid >> _SHELF_BITS] = shelf
         at = bisect_left(shelf.oids, oid)
-        start = end = at * RECORD.size
+        start = end = at * ENTRY.size
         if at < len(shelf.oids) and shelf.oids[at] == oid:
-            end += RECORD.size
+            end += ENTRY.size
         else:
             shelf.oids.insert(at, oid)
             self.count += 1
-        shelf.records[start:end] = RECORD.pack(oid, *fields)
+        shelf.records[start:end] = ENTRY.pack(*entry)
 
-    def advance(self, oid: int, version: int, lineage: int, blocks: int) -> tuple[int, ...] | None:
-        """Change these fields of an object's record, if it has one; return all former ones."""
-        layer = self._layers.get(oid // _LAYER_IDS)  # `_shelf`, without a call.
-        if layer and (shelf := layer.get(oid >> _SHELF_BITS)):
-            at = bisect_left(shelf.oids, oid, 0, len(shelf.oids) - 1) * RECORD.size
-            if (old := RECORD.unpack_from(shelf.records, at))[0] == oid:
-                _VERSIONED.pack_into(shelf.records, at, oid, version, lineage, blocks)
-                return old
-        return None
+    def advance(self, updates: Iterable[Update]) -> list[tuple[int, ...] | None]:
+        """Set each object's version, lineage and blocks; return its former fields, if it is here.
+
+        It takes a batch, and repeats the search of `get`, so that a write costs no Python call.
+        """
+        former: list[tuple[int, ...] | None] = []
+        for oid, version, lineage, blocks, _ in updates:
+            layer = self._layers.get(oid // _LAYER_IDS)
+            if layer and (shelf := layer.get(oid >> _SHELF_BITS)):
+                at = bisect_left(shelf.oids, oid, 0, len(shelf.oids) - 1) * ENTRY.size
+                if (fields := ENTRY.unpack_from(shelf.records, at))[0] == oid:
+                    _VERSIONED.pack_into(shelf.records, at, oid, version, lineage, blocks)
+                    former.append(fields)
+                    continue
+            former.append(None)
+        return former
 
     def remove(self, oid: int) -> None:
         """Remove the record of an object that is there."""
         layer = self._layers[kind_and_layer(oid)]
         shelf = layer[oid >> _SHELF_BITS]
-        at = shelf.place(oid)
+        at = bisect_left(shelf.oids, oid)
         del shelf.oids[at]
-        del shelf.records[at * RECORD.size : (at + 1) * RECORD.size]
+        del shelf.records[at * ENTRY.size : (at + 1) * ENTRY.size]
         self.count -= 1
         if not shelf.oids:
             del layer[oid >> _SHELF_BITS]

@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 NAME = "sheepfs.json"
 SECOND = "tmp/superblock.second"
 LOCK = "lock"
+LOST_LOG, LOST_INDEX, LOST_SEGMENT = "log", "index", "segments/"
+"""What `Superblock.lost` may name. A segment's number follows its prefix."""
 WITH_LOG = 3
 """The format of a directory that is as `FORMAT` says, and has an intent log."""
 WITH_PACKS = 4

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from fakes.stores import enter, remove
 from sheepfs.core import splitting
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.features import SCALE
@@ -14,7 +15,6 @@ from sheepfs.core.splitting import can_split, split_pool
 from sheepfs.core.stripes import Code, ColdPool, Stripe, copies_of_pack, doublings_of_pack, is_pack
 from sheepfs.core.unwritten import Unwritten
 from storaged.cold.pack_format import RANDOM_BITS, pack_id
-from storaged.store.disk import DiskHealth
 from storaged.store.object_catalog import ObjectCatalog
 
 STATES = {1: NodeState.ACTIVE, 2: NodeState.ACTIVE, 3: NodeState.DOWN}
@@ -78,18 +78,20 @@ def test_the_bits_of_a_packs_id(doublings, pack):
 
 
 def test_a_catalog_follows_splits_while_objects_come_and_go():
-    catalog, packs = ObjectCatalog(DiskHealth(), 4), {}
+    catalog, packs = ObjectCatalog(3), {}
+    groups = catalog.groups
     for turn, now in enumerate((FIRST, SECOND, THIRD, FIRST)):
-        catalog.set_counts(3, {3: len(now.pools[3])})
-        catalog.has_group(3, 0)  # One bucket is sorted before the changes, the others after them.
+        groups.set_counts({3: len(now.pools[3])})
+        groups.has_objects(3, 0)  # One bucket is sorted before the changes, the others after them.
         for oid in list(packs)[::3]:
-            catalog.remove(catalog.get(oid))
+            remove(catalog, oid)
             del packs[oid]
         packs |= {oid: pack_id(129, 3, oid + turn * 100) for oid in OIDS[turn::2]}
-        written = catalog.update([(oid, turn + 1, 0, 1, (packs[oid],)) for oid in packs], 3)
-        assert catalog.groups_in(written) >= set(map(now.place, packs))
+        for oid, pack in packs.items():
+            enter(catalog, oid, turn + 1, pack)
+        assert groups.take_written() >= set(map(now.place, packs))
         for pg in range(len(now.pools[3])):
             its = sorted(oid for oid in packs if now.place(oid) == (3, pg))
-            assert list(catalog.members(3, pg)) == its
-            assert list(catalog.packs_of_group(3, pg)) == sorted(map(packs.get, its))
-            assert catalog.has_group(3, pg) == catalog.may_have_packs(3, pg) == bool(its)
+            assert list(groups.members(3, pg)) == its
+            assert list(groups.packs(3, pg)) == sorted(map(packs.get, its))
+            assert groups.has_objects(3, pg) == groups.may_have_packs(3, pg) == bool(its)

@@ -26,7 +26,7 @@ async def test_a_take_over_waits_until_a_node_whose_disk_fails_is_voted_out(
 ) -> None:
     async with holding(tmp_path) as (cluster, router, _), trio.open_nursery() as nursery:
         failing = cluster.nodes[3]
-        failing.store.directory.set_token = failed
+        failing.directory.set_token = failed
         nursery.start_soon(fence_everywhere, router, VDI, 5)
         await wait_until(lambda: failing.disk_errors)
         failing.clean = False
@@ -44,7 +44,7 @@ async def test_a_node_does_not_leave_because_of_the_disk_of_a_peer_that_it_learn
     monkeypatch.setattr(resync, "PATIENCE_S", 0.1)
     async with holding(tmp_path) as (cluster, router, holder):
         await holder.create(OID, b"a" * BLOCK)
-        cluster.nodes[2].replica.local.engine.difference = failed
+        cluster.nodes[2].store.contents = failed
         link = router.link(1)
         assert link is not None
         with pytest.raises(RetryableError, match="node 2 leaves: Input/output error"):

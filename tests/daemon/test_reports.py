@@ -64,7 +64,7 @@ async def test_what_waits_for_the_disk_is_timed_from_its_receipt(tmp_path: Path)
         await mount.write(0, b"x" * 4096)  # It syncs the object's mark.
         gate, waiting = threading.Event(), set()
         for node in cluster.nodes.values():
-            disk = node.store.directory.disk
+            disk = node.directory.disk
 
             def slow(fd, /, real=disk.fdatasync, node=node):
                 waiting.add(id(node))

@@ -10,11 +10,11 @@ from pathlib import Path
 from fakes.drive import Drive, answer
 from sheepfs.core.errors import CorruptError
 from storaged.cold.pack_format import ShardHeader, decode_shard
-from storaged.engine.comparison import BLOCKS, packed_among
 from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.format import cluster_hash
+from storaged.store.tables import BLOCKS, packed_among
 
 
 def files_in(directories: Iterable[Path], *parts: str) -> list[Path]:

@@ -14,10 +14,10 @@ from sheepfs.core.errors import SheepError
 from storaged.replica.diskwork import DiskWork
 from storaged.segments import store as segments
 from storaged.segments.reading import Range
-from storaged.segments.rows import Write
 from storaged.segments.sizes import Sizes
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import DiskHealth, FileDisk
+from storaged.store.rows import Write
 
 
 def _raise(error: SheepError) -> NoReturn:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from legacy.serving import Work
 from store import helpers
 from store.packs import BASE, HEIR
 from xxhash import xxh3_64_intdigest
@@ -22,10 +21,9 @@ from e2e.power import LosableDisk, missing
 from e2e.soak import in_soak, slow
 from e2e.stamped_writer import Writer, check, until_fsyncs
 from e2e.test_former_cluster import SHA256
+from fakes.stores import open_store
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import open_store
-from storaged.engine.segment_engine import SegmentEngine
 from storaged.legacy.conversion import convert
 from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
@@ -124,10 +122,9 @@ async def convert_and_check(path, expected):
     list(convert(FileDisk(path)))
     store = open_store(path, "", 4)
     try:
-        engine = SegmentEngine(store, Work())
         assert not [*path.glob("objects/*/*/*")]
         for oid, digest in expected.items():
-            assert xxh3_64_intdigest(*await engine.read(oid, 0, 4 * MIB)) == digest
+            assert xxh3_64_intdigest(await store.read(oid, 0, 4 * MIB)) == digest
     finally:
         store.close(clean=False)
 
@@ -148,7 +145,7 @@ def test_a_drive_that_is_nine_tenths_full_converts_between_power_cuts(kind, tmp_
     try:
         expected = fill_nine_tenths(FileDisk(drive.path))
         monkeypatch.setenv(PREALLOCATE, "64")
-        monkeypatch.setattr("storaged.engine.directory._direct_writer", lambda _: None)
+        monkeypatch.setattr("storaged.store.opening._direct_writer", lambda _: None)
         monkeypatch.setattr(DiskHealth, "_sync", sync_or_cut)
         for _ in cuts:
             try:

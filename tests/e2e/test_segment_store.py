@@ -18,8 +18,8 @@ from e2e.soak import SOAK, gate_cases, slow
 from sheepfs import poller
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.rows import NOTHING, Delete, Write
 from storaged.store.disk import FileDisk, fits
+from storaged.store.rows import NOTHING, Delete, Write
 
 pytestmark = slow
 

@@ -9,7 +9,7 @@ from typing import NoReturn
 from fakes.drive import Drive
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
-from storaged.engine.objects import SegmentObjects
+from storaged.store.store import Store
 
 
 class BadSectors:
@@ -18,9 +18,9 @@ class BadSectors:
     `left`: their numbers. Wait for `Drive.is_in_place` first.
     """
 
-    def __init__(self, store: SegmentObjects, oid: int, *blocks: int) -> None:
+    def __init__(self, store: Store, oid: int, *blocks: int) -> None:
         self.left = set(blocks)
-        disk = store.directory.disk
+        disk = store._directory.disk
         drive = Drive(disk.root)
         self._spots = {n: drive.spots(oid, n)[0] for n in blocks}
         self._pread, self._pwrite = disk.pread, disk.pwrite

@@ -20,16 +20,15 @@ from fakes.small_store import SMALL_STORE
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
 from storaged.segments.effects import Effects
 from storaged.segments.files import TABLES
-from storaged.segments.keys import SHELF
 from storaged.segments.record import PAGES
-from storaged.segments.rows import Delete, Row, Table
 from storaged.segments.store import OBJECTS, QUARANTINE, ReadOnlyStore, SegmentStore
-from storaged.segments.tasks import Inline
 from storaged.store import superblock
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 from storaged.store.format import (
     block_sum,
 )
+from storaged.store.rows import SHELF, Delete, Row, Table
+from storaged.store.workers import Inline
 
 _ALL = 1 << 30
 

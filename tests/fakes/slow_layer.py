@@ -12,7 +12,7 @@ from sheepfs.core.geometry import data_object
 def slow_layer(node, layer):
     """Write much to a layer; yield an event that is set once the node waits for the drive."""
     store, begun, may_end = node.store, Event(), Event()
-    slow = store.segments._journal, "_write_durably"
+    slow = store._segments._journal, "_write_durably"
     real = getattr(*slow)
 
     def slowly(*arguments):

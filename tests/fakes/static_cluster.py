@@ -17,6 +17,7 @@ import trio
 
 from fakes.small_store import SMALL_STORE
 from fakes.store_probe import Probe
+from fakes.stores import open_store
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAX_SERIAL
@@ -24,8 +25,6 @@ from sheepfs.core.map_delta import record_delta
 from sheepfs.core.wire import MapRequest, Op
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import open_store
 from storaged.map_serving import answer_map_request
 from storaged.membership.hearsay import Hearsay
 from storaged.recovery.peer_queries import PeerAnswers
@@ -35,6 +34,7 @@ from storaged.replica.local import Local
 from storaged.replica.replica import Replica
 from storaged.segments.sizes import Sizes
 from storaged.server import Server
+from storaged.store.store import Store
 
 PG_COUNT = 4
 
@@ -62,7 +62,7 @@ class StaticNode:
         self.address = ""
         self.joined: list[JoinedGroup] = []
         self.disk_errors: list[SheepError] = []
-        self.store: SegmentObjects
+        self.store: Store
         self.replica: Replica
         self.scope: trio.CancelScope | None = None
         self._ended = trio.Event()
@@ -82,6 +82,7 @@ class StaticNode:
     def _open(self) -> None:
         with patch.object(Sizes, "of_drive", lambda _: SMALL_STORE):
             self.store = open_store(self.path, self.cluster.uuid, PG_COUNT, reserve_bytes=0)
+        self.directory = self.store._directory
         self.probe = Probe(self.store)
 
     @asynccontextmanager
@@ -110,7 +111,7 @@ class StaticNode:
             async with trio.open_nursery() as nursery:
                 self.router = Router(self.cluster.uuid, self.cluster.fetch, self.node)
                 local = Local(
-                    *(self.store, self.node, self.incarnation, self.router),
+                    *(self.directory, self.store, self.node, self.incarnation, self.router),
                     self.disk_errors.append,
                 )
                 self.replica = Replica(local, nursery, Credulous())
@@ -122,8 +123,8 @@ class StaticNode:
                     self.cluster.uuid,
                     {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},
                     lambda: {"node": self.node, "incarnation": self.incarnation},
-                    has_room=self.store.has_room,
-                    directory=self.store.directory.disk.root,
+                    has_room=self.store.fast.has_room,
+                    directory=self.directory.disk.root,
                 )
                 self.server.sift = self.replica.changes.sift
                 self.server.sharing = self.replica.pacer

@@ -8,22 +8,21 @@ from unittest.mock import patch
 from fakes.drive import Drive, answer
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.engine.waiting import ask
-from storaged.segments import rows
-from storaged.segments.tasks import Inline
-from storaged.store.base_store import NotReadyError
+from storaged.store import rows
+from storaged.store.waiting import NotReadyError, ask
+from storaged.store.workers import Inline
 
 
 class Probe:
     def __init__(self, store):
-        self._store, self._segments, self._state = store, store.segments, store.segments._state
+        self._store, self._segments, self._state = store, store._segments, store._segments._state
         self._withheld = []
-        self._space = store.directory.space
+        self._space = store._directory.space
 
     async def overwrite(self, oid, offset, data):
         """Change bytes within one block on the drive, and nothing else."""
         await self.put_in_place()
-        root = self._store.directory.disk.root
+        root = self._store._directory.disk.root
         for path, start in Drive(root).spots(oid, offset // BLOCK_SIZE):
             _put(Path(root, path), start + offset % BLOCK_SIZE, data)
 
@@ -42,7 +41,7 @@ class Probe:
             assert self._blocking(self._segments.apply, [row]) == [None]
 
     def read(self, oid, offset=0, length=BLOCK_SIZE):
-        self._store.good(oid)
+        self._store._check_present(oid)
         (data,) = self._blocking(self._segments.read, [(oid, offset, length)])
         if isinstance(data, SheepError):
             raise data

@@ -20,10 +20,10 @@ from sheepfs.core.withheld import withheld_sum
 from sheepfs.kernels import local_blocks
 from sheepfs.replication.local_segments import LocalNode
 from storaged.segments.keys import record_key
-from storaged.segments.rows import NOTHING, Block, Delete, Patch, Write
 from storaged.segments.store import SegmentStore, create
-from storaged.segments.tasks import Inline
 from storaged.store.disk import DiskHealth, FileDisk
+from storaged.store.rows import NOTHING, Block, Delete, Patch, Write
+from storaged.store.workers import Inline
 
 OID, HEIR, OTHER = (data_object(make_layer(n, 1, 3), 0) for n in (1, 2, 3))
 EPOCH = 7

@@ -1,4 +1,4 @@
-"""A data directory as a daemon opens it, with its engine, and without threads."""
+"""A data directory as a daemon opens it, but without threads."""
 
 from contextlib import asynccontextmanager
 from functools import partial
@@ -6,36 +6,22 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import pytest
-import trio
-
+from fakes.stores import open_store
 from legacy.rig import SIZES, converting
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.engine.directory import OldFormatError
-from storaged.engine.opening import open_store
-from storaged.engine.segment_engine import SegmentEngine
-from storaged.engine.waiting import ask, when_ready
-from storaged.segments.rows import NOTHING, Write
+from storaged.replica import comparison
+from storaged.replica.patching import apply_patch
 from storaged.segments.sizes import Sizes
-from storaged.segments.tasks import Inline
-from storaged.store.format import SUMS
+from storaged.store.directory import OldFormatError
 from storaged.store.patch import PatchBuilder
-
-
-class Work(Inline):
-    failed = staticmethod(pytest.fail)
-
-    async def read(self, work, *arguments):
-        await trio.lowlevel.checkpoint()
-        return work(*arguments)
-
-    write = read
+from storaged.store.rows import NOTHING, Write
+from storaged.store.waiting import when_ready
 
 
 class Node(NamedTuple):
     store: Any
-    engine: Any
+    directory: Any
 
     async def put(self, oid, offset, data, base=0, **options):
         """Write, or discard so many bytes."""
@@ -44,25 +30,24 @@ class Node(NamedTuple):
         await when_ready(lambda: self.store.write(row, **options))
 
     async def get(self, oid, first=0, count=1):
-        return b"".join(await self.engine.read(oid, first * BLOCK_SIZE, count * BLOCK_SIZE))
+        return await self.store.read(oid, first * BLOCK_SIZE, count * BLOCK_SIZE)
 
     async def commit(self):
-        await ask(self.store.segments.commit)
+        await self.store.flush()
 
     async def content(self, oid):
         """Return block -> data, or the class of its error, without holes."""
-        sums, found = SUMS[1024].unpack(await self.engine.sums(oid)), {}
+        sums, found = (await self.store.table(oid)).checksums, {}
         for n in (n for n, entry in enumerate(sums) if entry):
-            data = await outcome(self.engine.read(oid, n * BLOCK_SIZE, BLOCK_SIZE))
-            found[n] = data if isinstance(data, type) else b"".join(data)
+            found[n] = await outcome(self.store.read(oid, n * BLOCK_SIZE, BLOCK_SIZE))
         return found
 
 
 async def pull(node, oid, source):
-    builder = PatchBuilder(await node.engine.digests(oid))
-    found = await source.engine.difference(oid, builder.digests)
+    builder = PatchBuilder(await comparison.digests(node.store, oid))
+    found = await comparison.difference(source.store, oid, builder.digests)
     builder.add(found.encode())
-    await node.engine.patch(oid, builder.patch(found.version, found.lineage), int)
+    await apply_patch(node.store, oid, builder.patch(found.version, found.lineage), int)
 
 
 async def outcome(call):
@@ -76,7 +61,7 @@ def started(disk, sizes=SIZES, *, cluster="", reserve_bytes=0):
     """Return a `Node` that does nothing in the background."""
     with (
         patch.object(Sizes, "of_drive", lambda _: sizes),
-        patch("storaged.engine.directory._direct_writer", lambda _: None),  # Nobody would hear it.
+        patch("storaged.store.opening._direct_writer", lambda _: None),  # Nobody would hear it.
     ):
         opening = partial(open_store, Path("/nowhere"), cluster, 1, disk=disk)
         try:
@@ -84,7 +69,7 @@ def started(disk, sizes=SIZES, *, cluster="", reserve_bytes=0):
         except OldFormatError:
             list(converting(disk, sizes, reserve_bytes))
             store = opening(reserve_bytes=reserve_bytes)
-    return Node(store, SegmentEngine(store, Work()))
+    return Node(store, store._directory)
 
 
 @asynccontextmanager

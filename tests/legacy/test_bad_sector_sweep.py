@@ -15,12 +15,12 @@ from fakes.faulty_disk import BLOCK, SECTOR, FaultyDisk
 from legacy.serving import outcome, serving, started
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import data_object, make_layer, object_path
-from storaged.engine.waiting import when_ready
 from storaged.legacy.headers import META_OFFSET, META_SIZE
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.store import superblock
 from storaged.store.disk import FileDisk, read_file
+from storaged.store.waiting import when_ready
 
 BASE, MIDDLE, TOP = (data_object(make_layer(serial, 1, 3), 0) for serial in (1, 2, 3))
 PLACES = (0, 1, 2, 3, 600, 1023)
@@ -137,10 +137,10 @@ async def test_no_bad_sector_stops_a_node_unfences_a_holder_or_changes_a_byte(cl
         rescued = {oid: salvage.object(oid) for oid in CONTENT}
         async with serving(disk) as node:
             store = node.store
-            block = store.directory.superblock
+            block = store._directory.superblock
             assert (block.uuid, block.node, block.epoch) == ("ab", 7, 9), where
-            assert store.directory.tokens() == TOKENS, where
-            assert store.directory.note("scrub.json") == b"{}" or path == "scrub.json"
+            assert store._directory.tokens() == TOKENS, where
+            assert store._directory.note("scrub.json") == b"{}" or path == "scrub.json"
             assert not block.lost, where
             for oid, found in rescued.items():
                 is_hit = path == object_path(oid, 3, 0)

@@ -10,11 +10,14 @@ from legacy.rig import Converted, unpack
 from legacy.serving import serving
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
-from storaged.engine.directory import OldFormatError, SegmentDirectory
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
+from storaged.replica import comparison
 from storaged.segments.sizes import Sizes
+from storaged.store import opening
+from storaged.store.directory import Directory, OldFormatError
 from storaged.store.disk import FileDisk
+from storaged.store.tables import sums_of
 
 pytestmark = slow
 SIZES = Sizes(log=256, segment=4096, most_segments=8, pool=1024, reserve=0)
@@ -37,12 +40,12 @@ async def test_a_stored_directory_is_served_as_by_the_release(archive, tmp_path)
     assert before
     for theirs, ours in zip(before, after, strict=True):
         old = open_store(Disk(theirs.parent), cluster="")
-        async with serving(Disk(ours.parent), SIZES) as (new, engine):
+        async with serving(Disk(ours.parent), SIZES) as (new, directory):
             oids = [*chain(*old.directory.catalog.ids())]
-            assert [*chain(*new.directory.catalog.ids())] == oids != []
-            assert new.directory.tokens() == old.directory.tokens()
-            assert new.directory.ended == old.directory.ended
-            assert new.directory.superblock.node == old.directory.superblock.node
+            assert [*chain(*new.ids())] == oids != []
+            assert directory.tokens() == old.directory.tokens()
+            assert directory.ended == old.directory.ended
+            assert directory.superblock.node == old.directory.superblock.node
             for oid in oids:
                 assert new.get(oid).version == old.get(oid).version
                 assert set(new.packs_of(oid)) == set(old.packs_of(oid))
@@ -50,8 +53,8 @@ async def test_a_stored_directory_is_served_as_by_the_release(archive, tmp_path)
                     trust(old, oid)
                 else:
                     assert new.get(oid).lineage == old.get(oid).lineage
-                assert await engine.digests(oid, {}) == old.digests(oid, {})
-                assert await engine.sums(oid) == old.sums(oid)
+                assert await comparison.digests(new, oid, {}) == old.digests(oid, {})
+                assert sums_of(await new.table(oid)) == old.sums(oid)
         assert not [*ours.parent.glob("objects/*/*/*")]
         old.close(clean=False)
 
@@ -86,7 +89,7 @@ def test_what_64228979_began_is_rescued_and_finished(kind, tmp_path):
         assert rescued.outdated == (kind == "lost_intent_log")
         assert rescued.outdated or (rescued.blocks, rescued.unverified) == (model[unflushed], [1])
     with pytest.raises(OldFormatError):
-        SegmentDirectory.open(path)
+        opening.open_store(Directory.open(path), 1)
     converted = Converted(Disk(path), SIZES)
     found = converted.everything()
     assert found.pop(max(found)) == in_quarantine

@@ -156,7 +156,7 @@ async def test_a_directory_of_a_former_version_is_taken_over(tmp_path: Path, end
     _BREAKS[end](path)
     for _ in range(2):
         async with serving(FileDisk(path)) as node:
-            directory = node.store.directory
+            directory = node.directory
             assert (directory.superblock.node, directory.tokens()) == (2, {3: 44})
             seven, top = data_object(_LAYERS[0], 7), map_object(_LAYERS[0], 0)
             assert [info.oid for info in node.store.list(3, 0)] == [A, seven, B, top]

@@ -27,13 +27,13 @@ from legacy.serving import serving, started
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
 from sim.directories import copy_of
-from storaged.engine.waiting import ask
 from storaged.legacy import intent_format
 from storaged.legacy.intent_format import NAME, REVOKE, Entry, Frame
 from storaged.legacy.replay import Replay
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE
+from storaged.store.waiting import ask
 
 LAYER, LATER, OTHER = (make_layer(serial, 5, 3) for serial in (1, 2, 3))
 A, B, HEIR, C = (data_object(*at) for at in ((LAYER, 0), (LAYER, 4), (LATER, 0), (OTHER, 8)))
@@ -178,7 +178,7 @@ class Life:
         """A crash alone also leaves nothing that counts as stale or damaged."""
         store = node.store
         for oid, allowed in self.allowed.items():
-            assert not store.directory.superblock.lost
+            assert not store._directory.superblock.lost
             data = await node.get(oid, 0, BLOCKS)
             assert store.get(oid).version >= self.flushed[oid] - 1, "a torn file loses one"
             for i, letters in enumerate(allowed):
@@ -429,8 +429,8 @@ async def test_an_overlay_gets_its_logged_blocks_and_inherits_the_others():
     async with after_power_cut(disk) as node:
         assert await content(node, A) == blocks("caaa")
         assert await content(node, HEIR) == blocks("cd0a")
-        await ask(node.store.segments.settle)
-        assert node.store.segments.usage().data == (2 * BLOCKS + 1) * BLOCK_SIZE
+        await ask(node.store._segments.settle)
+        assert node.store._segments.usage().data == (2 * BLOCKS + 1) * BLOCK_SIZE
 
 
 async def test_a_log_that_fills_up_and_wraps_brings_nothing_back():

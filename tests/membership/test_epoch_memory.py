@@ -15,6 +15,7 @@ from trio.testing import MockClock
 from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.store_probe import Probe
+from fakes.stores import open_store
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
@@ -29,9 +30,8 @@ from sheepfs.core.records import LayerRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transfer import accept, propose_acceptance
 from storaged.daemon import Daemon, Machine, Options
-from storaged.engine.directory import SegmentDirectory
-from storaged.engine.opening import open_store
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored
+from storaged.store.directory import superblock_of
 
 KEYS = Keys("test")
 MESSAGE = "sheepctl metadata accept"
@@ -70,7 +70,9 @@ async def etcd_of(epoch: int = 10, layer: int = 20) -> FakeEtcd:
 async def test_a_directory_that_has_seen_no_more_than_etcd_knows_is_served() -> None:
     etcd = await etcd_of()
     await refuse_restored(etcd, KEYS, Known())
-    await refuse_restored(etcd, KEYS, Known(10, 20, {7: etcd.server.revision, 8: 1}), 10)
+    await refuse_restored(
+        etcd, KEYS, Known(10, 20, {7: etcd.server.revision, 8: 1}), 10, last_layer=20
+    )
     await refuse_restored(FakeEtcd(), KEYS, Known())
 
 
@@ -87,7 +89,7 @@ async def test_a_directory_that_has_seen_more_is_refused(
     known: Known, epoch: int, reason: str
 ) -> None:
     with pytest.raises(UsageError, match=reason) as caught:
-        await refuse_restored(await etcd_of(), KEYS, known, epoch)
+        await refuse_restored(await etcd_of(), KEYS, known, epoch, last_layer=known.last_layer)
     assert MESSAGE in str(caught.value)
 
 
@@ -95,7 +97,7 @@ async def test_an_etcd_that_lost_map_and_counter_knows_less() -> None:
     with pytest.raises(UsageError, match="epoch there is 0"):
         await refuse_restored(FakeEtcd(), KEYS, Known(epoch=1))
     with pytest.raises(UsageError, match="layer there is 0"):
-        await refuse_restored(FakeEtcd(), KEYS, Known(last_layer=1))
+        await refuse_restored(FakeEtcd(), KEYS, Known(), last_layer=1)
     etcd = await etcd_of()
     await put(etcd, KEYS.counter("layer"), b"many")
     with pytest.raises(ProtocolError, match="not a number"):
@@ -190,7 +192,7 @@ class OneNode:
     async def write_to_new_vdi(self) -> tuple[VdiRecord, int]:
         """Make a VDI and an object of it while the daemon does not run; give record and id."""
         made = await Catalog(self.server.client(), KEYS).vdis.create("late.raw", 1 << 30, copies=1)
-        store = open_store(self.path, SegmentDirectory.cluster_of(self.path), 4)
+        store = open_store(self.path, superblock_of(self.path).cluster, 4)
         oid = data_object(made.layer, 0)
         Probe(store).write(oid, 0, b"x", 1, create=True)
         store.close()
@@ -235,7 +237,7 @@ async def test_a_daemon_with_objects_of_layers_that_etcd_does_not_know_is_refuse
     node.server.restore(older, 1 << 30)
     etcd = node.server.client()
     # Even if the map were no older.
-    cluster = SegmentDirectory.cluster_of(node.path)
+    cluster = superblock_of(node.path).cluster
     await put(etcd, KEYS.map, ClusterMap(node.remembered(), cluster).encoded)
     assert "last layer" in await node.refused()
 

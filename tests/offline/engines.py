@@ -13,14 +13,14 @@ from released.storaged.store.objects import ObjectStore
 from segments.rig import checked
 from store.helpers import CLUSTER, flush
 
+from fakes.stores import open_store
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
-from storaged.engine.opening import open_store
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Write, quarantined
 from storaged.segments.sizes import Sizes
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
+from storaged.store.rows import NOTHING, Block, Delete, Move, Patch, Write, quarantined
 
 FILES, SEGMENTS = ENGINES = "files", "segments"
 PG = 2
@@ -39,16 +39,16 @@ class Node:
             self.store = ObjectStore(
                 DataDirectory.open(path, cluster=cluster, create=True, disk=disk)
             )
-        self.directory = self.store.directory
+        self.directory = self.store._directory if self.has_segments else self.store.directory
         self.directory.run = 1
 
     def call(self, operation, *arguments):
-        getattr(self.store.segments, operation)(*arguments, (replies := []).append)
+        getattr(self.store._segments, operation)(*arguments, (replies := []).append)
         while not replies:
             poll = select.poll()
-            poll.register(self.directory.direct, select.POLLIN)
+            poll.register(self.store._direct, select.POLLIN)
             assert poll.poll(60_000)
-            self.store.segments.hear()
+            self.store._segments.hear()
         return checked(*replies)
 
     def apply(self, *rows):
@@ -92,10 +92,11 @@ class Node:
     def adopt(self, oid, blocks, pack):
         """Move blocks into a pack."""
         sums = {n: block_sum(data) for n, data in blocks.items()}
-        self.directory.allow_packs()
         if self.has_segments:
+            self.directory.raise_format("has_packs")
             self.patch(oid, {n: Block(None, each, pack) for n, each in sums.items()})
         else:
+            self.directory.allow_packs()
             self.store.rebasing.prepare(oid, ())
             self.store.rebasing.rebase(oid, {n: Place(pack, each) for n, each in sums.items()})
             flush(self.store)

@@ -52,7 +52,7 @@ def put_shards(
 
 
 def shards_of(store: ObjectStore) -> ShardStore:
-    directory = store.directory
+    directory = store.directory if isinstance(store, ObjectStore) else store._directory
     kind = released_shards.ShardStore if isinstance(store, ObjectStore) else ShardStore
     return kind(directory.disk, directory.health, directory.space, cluster_hash(CLUSTER))
 

@@ -18,8 +18,8 @@ from offline.engines import node_at
 from offline.packed_directories import BASE, FROZEN, HEIR, MAP, OPEN, PACK, put_shards
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, map_object
 from sheepfs.core.withheld import withheld_sum
-from storaged.segments.rows import Block
 from storaged.store.format import block_sum
+from storaged.store.rows import Block
 
 ARCHIVE = Path(__file__).with_name("format_8") / "directories.tar.xz"
 WITHHELD, STRAY, LATE = (data_object(OPEN, index) for index in (1, 2, 3))

@@ -25,10 +25,10 @@ from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.segments.files import TABLES
-from storaged.segments.keys import HIDDEN, record_key
+from storaged.segments.keys import record_key
 from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
-from storaged.segments.rows import NOTHING, Block, Write
 from storaged.store.format import block_sum
+from storaged.store.rows import HIDDEN, NOTHING, Block, Write
 
 pytestmark = slow
 

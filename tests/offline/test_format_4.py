@@ -64,7 +64,7 @@ async def test_the_store_opens_it(nodes, tmp_path, has_index):
         for oid, blocks in ((BASE, MIXED), (HEIR, MIXED | WRITTEN)):
             assert list(node.store.packs_of(oid)) == [PACK]
             with pytest.raises(PacksNeededError):
-                await node.engine.read(oid, 0, BLOCK_SIZE)
+                await node.store.read(oid, 0, BLOCK_SIZE)
             with node.store.packed.lent([Fetched(PACK, MIXED)]):
                 assert await node.content(oid) == blocks
 

@@ -41,12 +41,12 @@ def check(node, content):
     (stray,) = node.call("list", QUARANTINE, 100)
     assert node.call("read", [(stray.name, 0, BLOCK_SIZE)]) == [block(4)]
     node.call("settle")
-    audit(node.store.segments._state)
+    audit(node.store._segments._state)
 
 
 def test_the_store_opens_it_whole(path):
     with node_at(path) as node:
-        assert node.directory.was_clean == (path.name == "clean")
+        assert bool(node.directory.ended) == (path.name == "clean")
         assert node.store.get(HEIR).version == (2 if path.name == "clean" else 6)
         assert list(node.store.packs_of(HEIR)) == [PACK]
         check(node, CONTENT[path.name])

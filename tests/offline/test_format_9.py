@@ -26,7 +26,7 @@ OIDS = [data_object(layer, 0) for layer in LAYERS]
 
 def make(path):
     with node_at(path, "segments") as node:
-        node.directory.allow_wide_ids()
+        node.directory.raise_format("has_wide_ids")
         node.put(OIDS[0], {0: block(1)}, 1)
         for n in range(1, len(OIDS)):
             node.write(OIDS[n], n * BLOCK_SIZE, block(n + 1), n + 1, OIDS[n - 1])
@@ -45,11 +45,11 @@ def test_it_opens_and_is_rescued_whole(path):
     assert out.read_bytes().startswith(b"".join(map(block, range(1, 5))))
     with node_at(path) as node:
         assert node.directory.superblock.format == 9
-        assert node.directory.catalog.last_layer == MAP
+        assert node.store._catalog.last_layer == MAP
         assert node.call("family", OIDS[0]) == OIDS
         assert node.call("table", OIDS[-1]).sources[:4] == LAYERS
         node.call("settle")
-        audit(node.store.segments._state)
+        audit(node.store._segments._state)
 
 
 def test_a_program_that_knows_only_format_8_refuses_it(path, monkeypatch):

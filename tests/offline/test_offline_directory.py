@@ -25,9 +25,9 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_o
 from storaged.legacy.headers import META_OFFSET
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage, Salvaged
-from storaged.segments.rows import Block, Patch
 from storaged.store import superblock
 from storaged.store.format import UNKNOWN_SUM
+from storaged.store.rows import Block, Patch
 from storaged.store.token_log import SECOND
 
 LAYER = make_layer(4, 1, 3)
@@ -122,7 +122,7 @@ def test_looking_changes_nothing_not_even_a_time(place: Path) -> None:
                 directory.verify(found)
     assert state() == before
     with node_at(place) as node:
-        assert node.directory.was_clean
+        assert node.directory.ended
 
 
 @BOTH
@@ -132,7 +132,7 @@ def test_a_directory_in_use_is_refused_and_a_daemon_is_kept_away(place: Path) ->
     with OfflineDirectory.open(place), OfflineDirectory.open(place), pytest.raises(UsageError):
         node_at(place).__enter__()
     with node_at(place) as node:
-        assert node.directory.was_clean
+        assert node.directory.ended
 
 
 @BOTH

@@ -4,7 +4,7 @@ from fakes.waiting import wait_until
 from replica.one_object import BLOCK
 from sheepfs.core.wire import Op
 from sheepfs.net.link import next_request
-from storaged.engine.waiting import ask
+from storaged.store.waiting import ask
 
 
 async def read_together(router, blocks):
@@ -24,11 +24,11 @@ async def read_together(router, blocks):
 async def put_in_place(*nodes):
     """Wait until nodes read their blocks from files."""
     for node in nodes:
-        await ask(node.store.segments.settle)
+        await ask(node.store._segments.settle)
 
 
 def make_cold(node, monkeypatch):
     def cold(*_):
         raise BlockingIOError
 
-    monkeypatch.setattr(node.store.directory.disk, "pread_nowait", cold)
+    monkeypatch.setattr(node.directory.disk, "pread_nowait", cold)

@@ -24,6 +24,7 @@ from sheepfs.net.router import Router
 from storaged.replica.joining import waves
 from storaged.replica.resync_from_peer import decode_layout
 from storaged.space.removal import Removal
+from storaged.store.tables import sums_of
 
 BLOCK = 4096
 OLD, OPEN, LATER = (make_layer(serial, 2, 3) for serial in (2, 3, 4))
@@ -97,7 +98,7 @@ def on_disk(node: StaticNode, oid: int, length: int = 4 * BLOCK) -> bytes:
 def own_bytes(node: StaticNode, oid: int) -> int:
     entry = node.store.get(oid)
     assert entry is not None
-    return entry.info().allocated
+    return entry.allocated
 
 
 async def test_a_copy_is_made_on_every_member_and_then_written_to(tmp_path: Path) -> None:
@@ -267,7 +268,10 @@ async def test_sums_layout_and_list_tell_what_is_shared(tmp_path: Path) -> None:
                 cluster.publish([1, 2, 3])
                 await wait_until(lambda: 1 in holder.router.links)
             header, sums = await holder.call(Op.SUMS, OID, node=1)
-            assert (header.version, sums) == (V + 2, cluster.nodes[2].store.sums(OID))
+            assert (header.version, sums) == (
+                V + 2,
+                sums_of(await cluster.nodes[2].store.table(OID)),
+            )
             header, body = await holder.call(Op.LAYOUT, OID, node=1)
             layout = decode_layout(body)
             assert (header.version, layout.layers) == (V + 2, (OLD,))
@@ -317,7 +321,7 @@ async def test_reclaim_removes_what_no_range_names_and_keeps_copies_whole(tmp_pa
         ):
             _, body = await holder.call(Op.RECLAIM, 0, live, node=1, version=OLD, flags=keep)
             assert json.loads(body) == answer
-        assert sorted(oid for oids in store.of_layer(OLD) for oid in oids) == [
+        assert sorted(oid for oids in store.ids(layers=[OLD]) for oid in oids) == [
             data_object(OLD, i) for i in (1, 2, 6)
         ]
         for index in range(8):

@@ -14,6 +14,7 @@ from replica.one_object import BLOCK, OID, OTHER, V, change, joined, read, repai
 from sheepfs.core.errors import CorruptError
 from sheepfs.net.router import Router
 from storaged.segments.record import PAGE_SLOTS
+from storaged.store.tables import sums_of
 
 
 async def lone(cluster: StaticCluster, router: Router, *others: int) -> None:
@@ -41,7 +42,7 @@ async def test_a_damaged_block_of_the_last_copy_is_handed_over_as_damaged(tmp_pa
         with pytest.raises(CorruptError):
             read(cluster, 3, OID, 3)
         assert read(cluster, 3, OTHER, 3) == b"a" * BLOCK
-        assert store.sums(OID) == cluster.nodes[1].store.sums(OID)
+        assert sums_of(await store.table(OID)) == sums_of(await cluster.nodes[1].store.table(OID))
         await change(cluster, router, OID, b"b" * 4 * BLOCK, V, V + 1)
         assert {read(cluster, node, OID, 3) for node in (1, 3)} == {b"b" * BLOCK}
 

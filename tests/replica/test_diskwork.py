@@ -44,7 +44,7 @@ async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object
         await node.start()
         cluster.publish([1])
         await wait_until(lambda: router.map.epoch == cluster.map.epoch and router.link(1))
-        disk = node.store.directory.disk
+        disk = node.directory.disk
         await node.probe.cool(OID)
         pread, readers = disk.pread, set()
         disk.pread_nowait = Mock(side_effect=BlockingIOError)  # The table is not cached.
@@ -66,7 +66,7 @@ async def test_a_daemon_that_stops_waits_for_the_last_flush(tmp_path: Path) -> N
     async with static_cluster(tmp_path, 1) as (cluster, router):
         await change(cluster, router, OID, b"a" * BLOCK, 0, V)  # So the next change needs no mark.
         node = cluster.nodes[1]
-        disk, begun, may_end, ended = node.store.directory.disk, Event(), Event(), Event()
+        disk, begun, may_end, ended = node.directory.disk, Event(), Event(), Event()
         sync = disk.fdatasync
 
         def slowly(fd: int, /) -> None:

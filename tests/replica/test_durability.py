@@ -75,9 +75,7 @@ async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) 
     async with static_cluster(tmp_path, 1) as (cluster, router):
         node, may_end = cluster.nodes[1], Event()
         node.probe.write(OID, 0, b"a" * BLOCK, 1, create=True)
-        with patch.object(
-            node.store.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)
-        ):
+        with patch.object(node.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)):
             async with trio.open_nursery() as nursery:
                 for _ in range(100):
                     nursery.start_soon(router.links[1].call, Op.FLUSH)

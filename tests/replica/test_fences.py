@@ -30,7 +30,7 @@ async def test_all_fences_are_learned_however_many_they_are(tmp_path: Path) -> N
         source.server.handlers[Op.LIST] = handle
         cluster.publish([1], [2])
         await wait_until(lambda: node.joined)
-        assert node.store.directory.tokens() == known
+        assert node.directory.tokens() == known
         assert asked == [0, 4, 8]
 
 
@@ -73,7 +73,7 @@ async def test_fences_that_are_learned_are_saved_together(
 ) -> None:
     async with static_cluster(tmp_path, 1, 1) as (cluster, _):
         replica = cluster.nodes[1].replica
-        disk = replica.store.directory.disk
+        disk = replica.directory.disk
         sync = disk.fdatasync
         synced: list[int] = []
 
@@ -85,5 +85,5 @@ async def test_fences_that_are_learned_are_saved_together(
         learned = {vdi: 1000 + vdi for vdi in range(2, 502)}
         replica.fences.learn(learned)
         await replica.fences.save()
-        assert replica.store.directory.tokens() == learned
+        assert replica.directory.tokens() == learned
         assert len(synced) == 2, "one for each of the two files"

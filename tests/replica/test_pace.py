@@ -9,8 +9,8 @@ from sheepfs.core.records import RecoveryRecord
 from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler
 from storaged.replica.pacing import BUSY_PIECE, PIECE, TERMS, Pacer, Work
 from storaged.segments import store
-from storaged.segments.tasks import Inline
 from storaged.store.disk import DiskHealth
+from storaged.store.workers import Inline
 
 MIB = 1 << 20
 

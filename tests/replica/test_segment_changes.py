@@ -20,7 +20,7 @@ from sheepfs.core.wire import (
     prepare_writes,
 )
 from sheepfs.net.link import next_request
-from storaged.engine.waiting import ask
+from storaged.store.waiting import ask
 
 
 class Holder:
@@ -68,17 +68,17 @@ async def test_creations_holes_and_overwrites_need_no_request_and_show_in_lists(
     async with holder_of(tmp_path) as holder:
         name, store = oid(2), holder.node.store
         del holder.node.replica.handlers[Op.WRITE]
-        store.take_written()
+        store.groups.take_written()
         for first in (0, 30):
             holder.write(
                 *[row(name, n, offset=n % 40 * BLOCK_SIZE) for n in range(first, first + 30)]
             )
         assert not any(await holder.answers())
-        assert store.take_written() == {group := (3, pg_of(name, PG_COUNT))}
-        assert store.list(*group)[-1] == (name, 60, 0, False, 40 * BLOCK_SIZE)
+        assert store.groups.take_written() == {group := (3, pg_of(name, PG_COUNT))}
+        assert store.list(*group)[-1] == (name, 60, 0, 40, group[1], 3, False, 0)
         assert store.usage().used_by_objects == 48 * BLOCK_SIZE
         wanted = b"".join(map(block, [*range(41, 61), *range(21, 41)]))
-        assert await ask(store.segments.read, [(name, 0, len(wanted))]) == [wanted]
+        assert await ask(store._segments.read, [(name, 0, len(wanted))]) == [wanted]
 
 
 async def test_an_unusual_row_leaves_the_others_of_its_frame_in_the_batch(tmp_path):
@@ -115,7 +115,7 @@ async def test_each_write_of_a_frame_is_checked_like_any_other(tmp_path, monkeyp
 
 async def test_a_flush_waits_for_cold_rows_but_not_for_a_held_object(tmp_path):
     async with holder_of(tmp_path) as holder:
-        segments = holder.node.store.segments
+        segments = holder.node.store._segments
         await ask(segments.settle)
         segments._state.cache.pages.clear()
         segments._state.files.read_cached = cold = Mock(return_value=b"")
@@ -137,8 +137,8 @@ def test_the_flushes_of_one_round_share_an_append(tmp_path, monkeypatch):
 
     async def main():
         async with holder_of(tmp_path) as holder:
-            await ask(holder.node.store.segments.settle)
-            ring = holder.node.store.segments._journal._ring
+            await ask(holder.node.store._segments.settle)
+            ring = holder.node.store._segments._journal._ring
             ring.encode = Mock(wraps=ring.encode)
             for index in range(3):
                 holder.write(row(oid(1, index), 1))

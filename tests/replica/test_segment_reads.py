@@ -34,7 +34,7 @@ def test_a_batch_in_the_ring_keeps_its_blocks_and_later_ones_see_memory(tmp_path
             await wait_until(lambda: started)
             await mount.write(BLOCK, new)
             settled = trio.Event()
-            node.store.segments.settle(lambda _: settled.set())
+            node.store._segments.settle(lambda _: settled.set())
             await mount.flush()
             await wait_until(lambda: not node.replica.local.disk.is_writing)
             assert not settled.is_set()
@@ -55,10 +55,10 @@ async def test_only_streams_are_read_ahead(tmp_path, monkeypatch):
     async with static_cluster(tmp_path, 1) as (cluster, router):
         await change(cluster, router, OID, b"a" * 300 * BLOCK, 0, V)
         await put_in_place(node := cluster.nodes[1])
-        node.store.table(OID)
+        node.store.table_now(OID)
         make_cold(node, monkeypatch)
         hinted = []
-        files = node.store.segments._state.files
+        files = node.store._segments._state.files
         monkeypatch.setattr(
             files, "prefetch", lambda runs: hinted.append(sum(b - a for a, b in runs))
         )

@@ -17,7 +17,7 @@ B, C = b"b" * BLOCK, b"c" * BLOCK
 @pytest.fixture(autouse=True)
 def no_timed_flush(monkeypatch):
     monkeypatch.setattr("sheepfs.volume.flusher.FLUSH_EVERY_S", 3600)
-    monkeypatch.setattr("storaged.replica.segment_flushing.TICK_S", 3600)
+    monkeypatch.setattr("storaged.store.store.TICK_S", 3600)
 
 
 @slow

@@ -253,14 +253,14 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
         while not (found := host.mount.held.objects.read_here(OID, 0, BLOCK)):
             assert await host.mount.read(0, BLOCK) == B
         assert found == B
-        assert host.node.store.segments._view.is_showing
+        assert host.node.store._segments._view.is_showing
 
 
 @pytest.mark.parametrize("view", [{"layout": 99}, {"name": "sheepfs-view-0"}, {"pid": "self"}])
 async def test_a_node_whose_view_is_of_no_use_is_asked(tmp_path, view):
     async with holding(tmp_path, **view) as host:
         assert (await host.burst(9, 4, 2), host.asked) == ([ZEROS, A, A], 1)
-        assert not host.node.store.segments._view.is_showing
+        assert not host.node.store._segments._view.is_showing
 
 
 @pytest.mark.parametrize("near", [0, 1, 3])

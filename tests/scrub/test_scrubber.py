@@ -187,7 +187,7 @@ async def test_a_lost_page_of_slots_is_mended(tmp_path: Path, is_cached: bool) -
         await whole.run(Kind.DEEP)
         assert whole.total("repaired") == 1
         await node.probe.cool(OID)
-        assert (await node.replica.local.engine.check(OID)).is_good
+        assert (await node.replica.store.check(OID)).is_good
         assert whole.contents(OID, PAGE_SLOTS * BLOCK) == {b"a" * PAGE_SLOTS * BLOCK}
 
 
@@ -213,7 +213,7 @@ async def test_the_bad_page_of_an_only_copy_is_written_anew_from_its_twin(tmp_pa
             drive.flip(page._replace(path=path))
             await whole.run(Kind.DEEP, 1)
             assert whole.status(1)["problems"] == []
-        assert (await whole.nodes[1].replica.local.engine.check(OID)).is_good
+        assert (await whole.nodes[1].replica.store.check(OID)).is_good
 
 
 async def test_members_that_are_damaged_in_different_places_mend_each_other(
@@ -492,7 +492,7 @@ async def test_unchanged_state_is_not_written_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scrubbed(tmp_path) as whole:
-        scrubber, directory = whole.scrubbers[1], whole.nodes[1].store.directory
+        scrubber, directory = whole.scrubbers[1], whole.nodes[1].directory
         await wait_until(lambda: bool(scrubber._saved))
         written: list[str] = []
         monkeypatch.setattr(directory, "write_note", lambda name, _: written.append(name))

@@ -10,9 +10,18 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, audit, block, checked, oid
 from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE, place_of
-from storaged.segments.keys import SHELF
-from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write, quarantined
 from storaged.segments.store import QUARANTINE
+from storaged.store.rows import (
+    NOTHING,
+    SHELF,
+    Block,
+    Delete,
+    Move,
+    Patch,
+    Repair,
+    Write,
+    quarantined,
+)
 
 FIRST, COUNT = 164, 12
 """The blocks in use: their slots lie in two pages."""

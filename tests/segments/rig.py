@@ -9,11 +9,11 @@ from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
 from sheepfs.core.runs import set_bits
 from storaged.segments import keys, store
 from storaged.segments.draft import RETIRED_BLOCK
-from storaged.segments.record import BLOCK_BITS, FIRST_PAGE, LOST_SLOT, PAGES, Record
-from storaged.segments.rows import NOTHING, Delete, Write
+from storaged.segments.record import BLOCK_BITS, FIRST_PAGE, PAGES, Record
 from storaged.segments.sizes import Sizes
 from storaged.segments.tree import CHILD, decode_node
 from storaged.store.disk import DiskHealth
+from storaged.store.rows import LOST_SLOT, NOTHING, Delete, Write
 
 SMALL = Sizes(
     log=64, segment=64, most_segments=256, pool=64, reserve=32,
@@ -165,5 +165,5 @@ def audit(state):
     assert sorted(owned + private) == sorted(used), "a block has two owners, or none"
     assert used >= named.keys(), "a free block is named"
     assert all(named[address] == 1 for address in private), "a private block is shared"
-    assert listed == {key for name in names for key in keys.listing_keys(name)}
+    assert listed.difference(*map(keys.obsolete_keys, names)) == set(map(keys.family_key, names))
     assert state.objects == sum(name < keys.SHELF for name in names)

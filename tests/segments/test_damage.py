@@ -11,7 +11,7 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments.files import TABLES
 from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
-from storaged.segments.rows import NOTHING, Block, Patch, Repair
+from storaged.store.rows import NOTHING, Block, Patch, Repair
 
 A, B = oid(1), oid(2)
 CONTENT = {A: [*range(1, 11)], B: [*range(21, 29), 30, 10]}

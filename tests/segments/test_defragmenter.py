@@ -8,15 +8,16 @@ import pytest
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
-from storaged.engine.patching import apply_patch
-from storaged.engine.waiting import ask
+from storaged.replica.patching import apply_patch
 from storaged.replica.segment_sharing import SegmentSharing
 from storaged.segments import defragmenter, lookup, relocation
 from storaged.segments.record import FIRST_PAGE
-from storaged.segments.rows import NOTHING, Move, quarantined
-from storaged.segments.tasks import Inline
 from storaged.store.format import SUMS
 from storaged.store.patch import Patch
+from storaged.store.rows import NOTHING, Move, quarantined
+from storaged.store.store import Store
+from storaged.store.waiting import ask
+from storaged.store.workers import Inline
 
 COUNT = 200
 BASE = oid(1)
@@ -60,7 +61,7 @@ def test_only_what_is_read_in_sequence_is_rewritten(rig):
     idle(rig)
     assert addresses(rig, BASE) == before
     wakes = []
-    rig.store.watch(wakes.append)
+    rig.store.watch(wakes.append, Mock())
     rig.read(BASE, 0, 32)
     assert wakes
     idle(rig)
@@ -177,7 +178,7 @@ def test_a_long_pause_needs_no_ticks_and_its_end_asks_for_them(rig):
     with rig.store.keep_addresses():
         rig.read(BASE, 0, COUNT)
         assert not rig.store.tick()
-        rig.store.watch(wakes.append)
+        rig.store.watch(wakes.append, Mock())
     assert wakes
     idle(rig)
     assert not breaks(rig, BASE)
@@ -208,12 +209,13 @@ async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
     heir, table = oid(2), rig.call("table", BASE)
     sums = SUMS[BLOCKS_PER_OBJECT].pack(*table.checksums)
     rig.write(heir, 0, block(1), NOTHING)
+    rig.call("settle")
     rig.read(BASE, 0, COUNT)
     rig.rest()
     rig.store.serve(Inline())
-    store = Mock(segments=rig.store, relatives=relatives)
-    store.table = rig.store.now.table
-    store.directory.space.reserve_bytes = 0
+    space = Mock(reserve_bytes=0)
+    store = Store(Mock(health=rig.health, space=space, lost_segments=()), rig.store, None, 4)
+    store.relatives = relatives
     sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
     if step == "at_hand":
         layout = Mock(packed=dict, names=lambda: table.sources)

@@ -5,9 +5,9 @@ import pytest
 from fakes.drive import Drive, answer
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from fakes.small_store import SMALL_STORE
-from storaged.engine.opening import open_store
-from storaged.segments.rows import NOTHING, Write
+from fakes.stores import open_store
 from storaged.segments.sizes import Sizes
+from storaged.store.rows import NOTHING, Write
 
 OID = 3 << 60 | 1 << 24
 
@@ -19,10 +19,10 @@ def test_damage_to_a_logged_block_survives_a_replay(is_real, tmp_path, monkeypat
     drive = Drive(disk or tmp_path)
 
     def opened():
-        return open_store(tmp_path, "c", 1, disk=disk).directory
+        return open_store(tmp_path, "c", 1, disk=disk)
 
-    directory = opened()
-    store = directory.segments
+    door = opened()
+    store = door._segments
     store._journal.hear(stops=True)
     assert answer(store.apply, [Write(OID, BLOCK, b"a" * 2 * BLOCK, 0, 7, NOTHING)]) == [None]
     answer(store.flush)
@@ -33,9 +33,9 @@ def test_damage_to_a_logged_block_survives_a_replay(is_real, tmp_path, monkeypat
     drive.rot(OID, 2)
     with pytest.raises(BlockingIOError):
         drive.lose(OID)
-    directory.close(clean=False)
-    directory = opened()
-    assert answer(directory.segments.verify, OID) == [2]
-    directory.close(clean=False)
+    door.close(clean=False)
+    door = opened()
+    assert answer(door._segments.verify, OID) == [2]
+    door.close(clean=False)
     drive.lose(OID)
     assert not drive.objects()

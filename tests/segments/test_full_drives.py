@@ -15,13 +15,13 @@ from store.test_no_free_byte import DELETED, KEPT, MIB, TRIMMED, drive, fill  # 
 from fakes.drive import answer
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
+from fakes.stores import open_store
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, make_layer, map_object
-from storaged.engine.opening import open_store
-from storaged.engine.waiting import when_ready
-from storaged.segments.rows import NOTHING, Write
 from storaged.segments.sizes import Sizes
 from storaged.store.disk import FileDisk
+from storaged.store.rows import NOTHING, Write
+from storaged.store.waiting import when_ready
 
 # ruff: noqa: F811
 ON_BLOCKS = pytest.mark.parametrize("drive", ["ext4", "xfs", "btrfs"], indirect=True)
@@ -30,7 +30,7 @@ ON_BLOCKS = pytest.mark.parametrize("drive", ["ext4", "xfs", "btrfs"], indirect=
 @pytest.fixture(autouse=True)
 def _small(monkeypatch):
     monkeypatch.setattr(Sizes, "of_drive", lambda _: SMALL_STORE)
-    monkeypatch.setattr("storaged.engine.directory._direct_writer", lambda _: None)  # Nobody polls.
+    monkeypatch.setattr("storaged.store.opening._direct_writer", lambda _: None)  # Nobody polls.
 
 
 def start(disk):
@@ -43,7 +43,7 @@ async def put(store, oid, offset, data):
 
 
 def get(store, oid, offset, length):
-    return bytes(*answer(store.segments.read, [(oid, offset, length)]))
+    return bytes(*answer(store._segments.read, [(oid, offset, length)]))
 
 
 async def used(disk):
@@ -52,13 +52,13 @@ async def used(disk):
     for oid in KEPT, TRIMMED, DELETED:
         await put(store, oid, 0, noise(0) * 1024)
     await put(store, KEPT, 0, noise(1))
-    answer(store.segments.commit)
+    answer(store._segments.commit)
     return store
 
 
 async def free_two(disk):
     store = start(disk)
-    store.directory.set_token(1, 6)
+    store._directory.set_token(1, 6)
     await put(store, TRIMMED, 0, OBJECT_SIZE)
     await when_ready(store.delete, DELETED)
     store.close()
@@ -67,7 +67,7 @@ async def free_two(disk):
 def check(disk):
     store = start(disk)
     assert get(store, KEPT, 0, 2 * BLOCK_SIZE) == noise(1) + noise(0)
-    assert (store.usage().used_by_objects, store.directory.tokens()) == (OBJECT_SIZE, {1: 6})
+    assert (store.usage().used_by_objects, store._directory.tokens()) == (OBJECT_SIZE, {1: 6})
     store.close()
 
 
@@ -95,9 +95,9 @@ async def test_overwrites_that_need_room_leave_some_for_discards():
 
 async def test_a_map_gets_the_last_of_the_reserve():
     store = await used(disk := FaultyDisk())
-    answer(store.segments.settle)
+    answer(store._segments.settle)
     disk.fill(MIB)
-    store.segments._state.data.pool.clear()
+    store._segments._state.data.pool.clear()
     with pytest.raises(NoSpaceError):
         await put(store, data_object(8, 1), 0, noise(0))
     await put(store, map_object(7, 0), 0, noise(1))
@@ -105,8 +105,8 @@ async def test_a_map_gets_the_last_of_the_reserve():
 
 async def test_a_map_gets_pages_when_new_objects_get_none():
     store = await used(disk := FaultyDisk())
-    answer(store.segments.settle)
-    tables, disk.capacity = store.segments._state.tables, 0
+    answer(store._segments.settle)
+    tables, disk.capacity = store._segments._state.tables, 0
     del tables.pool[SMALL_STORE.pool // 8 :]
     with pytest.raises(NoSpaceError):
         await put(store, data_object(8, 1), 0, noise(0))
@@ -117,12 +117,13 @@ async def discard_after_snapshots(disk, take_all, restarts):
     store, (first, *layers) = start(disk), [make_layer(serial, 1, 3) for serial in range(1, 5)]
     await put(store, base := data_object(first, 1), 0, noise(0) * 512)
     await put(store, map_object(first, 0), 0, noise(1))
-    answer(store.segments.settle)
+    answer(store._segments.settle)
     for size in 64, 1:
         with suppress(NoSpaceError):
             take_all()
             for index in count(size << 10):
                 await put(store, data_object(7, index), 0, noise(0) * size)
+    await store.flush()  # Or the crash would give the room of these objects back.
     for layer in layers:
         if restarts:
             store.close(clean=False)
@@ -131,7 +132,7 @@ async def discard_after_snapshots(disk, take_all, restarts):
         await when_ready(store.write, Write(data_object(layer, 1), 0, MIB, 1, 2, base))
         row = Write(map_object(layer, 0), 0, noise(layer), 1, 2, map_object(first, 0))
         await when_ready(store.write, row)
-        answer(store.segments.commit)
+        answer(store._segments.commit)
         assert get(store, row.name, 0, BLOCK_SIZE) == noise(layer)
         with pytest.raises(NoSpaceError):
             await put(store, data_object(layer, 9), 0, noise(0))
@@ -168,8 +169,8 @@ async def test_spare_files_go_before_a_write_is_refused():
         return True
 
     store = await used(disk := FaultyDisk())
-    disk.fill(store.directory.space.reserve_bytes)
-    store.directory.space.free_spare = free_spare
+    disk.fill(store._directory.space.reserve_bytes)
+    store._directory.space.free_spare = free_spare
     for index in range(3):
         await put(store, data_object(8, index), 0, noise(0) * 1024)
     assert store.usage().objects == 6
@@ -204,7 +205,7 @@ async def test_scattered_discards_give_their_room_back(drive):
     assert written > 20
     for index in range(written):
         await put(store, data_object(8, index), 0, MIB - 4 * BLOCK_SIZE)
-    answer(store.segments.settle)
+    answer(store._segments.settle)
     disk.syncfs()
     assert store.room().free > 0.8 * written * MIB
     assert await fill_up(9) > 0.8 * written

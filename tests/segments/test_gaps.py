@@ -17,9 +17,9 @@ from sheepfs.core.runs import set_bits
 from storaged.segments import compaction, relocation, space
 from storaged.segments.files import extents
 from storaged.segments.masks import Runs
-from storaged.segments.rows import NOTHING
 from storaged.store.disk import FileDisk
 from storaged.store.reserve import SpaceGuard
+from storaged.store.rows import NOTHING
 
 SIZES = MEDIUM._replace(pool=256, segment=1024, large=8)
 PIECE, BLOCKS, OBJECTS = 32, 128, 16
@@ -123,7 +123,7 @@ def test_gaps_go_back_to_the_file_system_when_something_else_has_taken_its_room(
     idle(rig)
     assert not rig.disk.punch.called
     rig.disk.fill(SIZES.reserve * BLOCK_SIZE)
-    rig.store.watch(wake := Mock())
+    rig.store.watch(wake := Mock(), lambda heir: None)
     rig.store.compact_if_short()
     assert wake.called
     idle(rig)

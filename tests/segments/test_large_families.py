@@ -10,9 +10,8 @@ from sheepfs.core.geometry import layer_of
 from storaged.replica.segment_sharing import _to_packs
 from storaged.segments import sweeper
 from storaged.segments.index import Index
-from storaged.segments.record import MOST_PACKS
-from storaged.segments.rows import NOTHING, Block, Patch
 from storaged.store.entry import Place
+from storaged.store.rows import MOST_PACKS, NOTHING, Block, Patch
 
 
 def hourly(rig, count):

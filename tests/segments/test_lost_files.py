@@ -10,8 +10,9 @@ from segments.test_damage import written
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of, put_file, remove_file
-from storaged.segments.files import LOG, Files
-from storaged.segments.rows import NOTHING, Repair
+from storaged.segments.files import Files
+from storaged.store.rows import NOTHING, Repair
+from storaged.store.superblock import LOST_LOG
 
 A, B = oid(1), oid(2)
 HOWS = "missing", "empty", "short", "stale"
@@ -86,7 +87,7 @@ def test_a_lost_log_leaves_the_checkpoint_which_has_all_after_a_stop(rig, how, i
         rig.rest()
         rig.store.stop()
     lose(rig, "log", how)
-    assert (losses(rig), losses(rig)) == (set() if is_stopped else {LOG}, set())
+    assert (losses(rig), losses(rig)) == (set() if is_stopped else {LOST_LOG}, set())
     assert rig.read(A, 0) == block(1)
     assert rig.used() == 10 + is_stopped
 
@@ -105,7 +106,7 @@ def test_a_log_that_goes_back_within_a_checkpoint_is_noticed(rig, blocks):
     rig.write(A, 0, block(2) * blocks)
     idle(rig)
     lose(rig, "log", "stale")
-    assert losses(rig) == {LOG}
+    assert losses(rig) == {LOST_LOG}
 
 
 def test_an_unreadable_last_header_is_noticed(rig):
@@ -113,7 +114,7 @@ def test_an_unreadable_last_header_is_noticed(rig):
     commit(rig)
     for position in head, head + 1:
         rig.disk.make_unreadable("log", position * BLOCK_SIZE)
-    assert losses(rig) == {LOG}
+    assert losses(rig) == {LOST_LOG}
 
 
 def test_a_flipped_bit_does_not_undo_the_last_flush(rig):

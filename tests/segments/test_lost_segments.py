@@ -8,9 +8,9 @@ from segments.test_damage import page_of
 from segments.test_lost_files import HOWS, lose, losses
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of
-from storaged.engine.waiting import ask
-from storaged.segments.rows import NOTHING, Repair, Write
 from storaged.store.disk import FileDisk
+from storaged.store.rows import NOTHING, Repair, Write
+from storaged.store.waiting import ask
 
 A = oid(1)
 
@@ -21,9 +21,9 @@ async def test_a_lost_segment_costs_only_its_objects_and_gets_their_room_again(t
     rows = [Write(oid(1, n), 0, block(1) * each, 0, 1, NOTHING) for n, each in enumerate(counts)]
     rows += [Write(oid(2, n), 0, 0, 1, 1, oid(1, n)) for n in range(len(counts))]
     async with serving(FileDisk(tmp_path), sizes=sizes) as node:
-        assert not any(await ask(node.store.segments.apply, rows))
-        await ask(node.store.segments.settle)
-        named = {(row.name, at) for row in rows for at in node.store.table(row.name).addresses}
+        assert not any(await ask(node.store._segments.apply, rows))
+        await ask(node.store._segments.settle)
+        named = {(row.name, at) for row in rows for at in node.store.table_now(row.name).addresses}
     hit, blocks = map(set, zip(*(each for each in named if each[1] // 256 == 1), strict=True))
     assert 4 <= len(hit) < len(rows)
     (path := tmp_path / "segments/1").unlink()

@@ -6,12 +6,14 @@ import pytest
 
 from segments.rig import MEDIUM, PACK, SMALL, Rig, block, oid
 from sheepfs.core.errors import CorruptError, DiskError, StaleObjectError, UsageError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of, pg_of
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of
 from sheepfs.core.withheld import withheld_sum
 from storaged.segments import store
-from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write, quarantined
+from storaged.segments.draft import Draft
+from storaged.segments.keys import PRESENT, obsolete_keys
 from storaged.store.format import block_sum
 from storaged.store.packed import Fetched, PackLostError, PacksNeededError
+from storaged.store.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write, quarantined
 
 A, B, C = oid(1), oid(2), oid(3)
 TEN = b"".join(map(block, range(1, 11)))
@@ -211,7 +213,7 @@ def test_a_block_that_was_damaged_at_the_source_is_damaged_until_repaired(rig):
     assert rig.read(A, 20) == block(5)
 
 
-def test_objects_are_listed_by_layer_and_by_group_for_any_number_of_groups():
+def test_objects_are_listed_by_layer():
     rig = Rig(SMALL._replace(log=512, pool=2048, segment=4096, cache=64))
     names = [oid(serial, index) for serial in (1, 2) for index in range(250)]
     rig.apply(*[Write(name, 0, b"", 0, 1, NOTHING) for name in names])
@@ -223,11 +225,26 @@ def test_objects_are_listed_by_layer_and_by_group_for_any_number_of_groups():
         return [each.name for each in rig.call("list", *arguments, **options)]
 
     assert listed(range(B, oid(2, 1000)), 999) == names[200:]
-    for count in (1, 6, 64, 1024):
-        group = 3, pg_of(names[0], count), count
-        members = [name for name in names if pg_of(name, count) == group[1]]
-        assert listed(store.OBJECTS, 999, group=group) == members
-        assert listed(range(members[1], C), 3, group=group) == members[1:4]
+
+
+def test_group_keys_are_not_written_but_go_with_their_objects(monkeypatch):
+    rig, add_name = Rig(SMALL), Draft.add_name
+
+    def as_in_64228979(draft, name):
+        add_name(draft, name)
+        draft.puts.update(dict.fromkeys(obsolete_keys(name), PRESENT))
+
+    def with_group_key():
+        rig.call("settle")
+        rig.call("list", store.OBJECTS, 9)  # Loads the only leaf.
+        return [name for name in (A, B) if rig.state.index.get(*obsolete_keys(name))]
+
+    rig.write(B, 0, block(1), NOTHING)
+    monkeypatch.setattr(Draft, "add_name", as_in_64228979)
+    rig.write(A, 0, block(1), NOTHING)
+    assert with_group_key() == [A]
+    rig.delete(A)
+    assert with_group_key() == []
 
 
 def test_ticks_free_space_and_then_end(rig):

@@ -8,20 +8,18 @@ import pytest
 import trio
 
 from fakes.faulty_disk import FaultyDisk
+from fakes.stores import open_store
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
 from storaged.cold.pack_format import pack_id
-from storaged.engine import saved_catalog
-from storaged.engine.directory import SegmentDirectory
-from storaged.engine.opening import open_store
-from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
 from storaged.segments.keys import record_key
-from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
 from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.segments.summaries import NAME, Walk
 from storaged.segments.tree import LostNodeError
-from storaged.store.disk import DiskHealth
+from storaged.store import saved_catalog
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.rows import NOTHING, Block, Move, Patch, Write, quarantined
+from storaged.store.saved_catalog import RENEW_EVERY_S, SavedCatalog
 
 COUNT = 700
 
@@ -44,12 +42,13 @@ def start(rig, pg_count=4):
     """Check the catalog of a start; return how many leaves it read."""
     rig.call("flush")
     rig.restart()
-    catalog, saved = ObjectCatalog(DiskHealth(), 10), SavedCatalog(rig.store, pg_count)
+    catalog, saved = ObjectCatalog(pg_count), SavedCatalog(rig.store, pg_count)
     walk = saved._walk(renew=True)
     saved._walk = lambda renew: walk
-    assert saved.load(catalog) == len(rig.call("list", QUARANTINE, COUNT))
+    saved.load(catalog)
+    assert catalog.quarantined == len(rig.call("list", QUARANTINE, COUNT))
     entries = [catalog.get(each) for oids in catalog.ids() for each in oids]
-    assert [(e.oid, e.version, e.lineage, e.blocks, e.bases) for e in entries] == [
+    assert [(e.oid, e.version, e.lineage, e.blocks, catalog.packs_of(e.oid)) for e in entries] == [
         (s.name, s.version, s.lineage, s.blocks, s.packs) for s in rig.call("list", OBJECTS, 9999)
     ]
     rig.disk.fsync_dir("")
@@ -85,7 +84,7 @@ def test_a_lost_leaf_that_summaries_hide_from_the_start_fails_the_store_when_it_
     (*_, (leaf, _)), _ = rig.state.index.path(record_key(oid(1, 5)))
     rig.state.files.sync(rig.state.files.write({leaf: block(9)}))
     rig.restart()
-    SavedCatalog(rig.store, 4).load(ObjectCatalog(DiskHealth(), 10))
+    SavedCatalog(rig.store, 4).load(ObjectCatalog(4))
     with pytest.raises(DiskError, match="page of the index"):
         rig.call(*use)
     assert rig.health.cause is LostNodeError
@@ -109,25 +108,27 @@ def test_a_start_is_refused_for_as_long_as_a_leaf_is_lost_that_has_failed_the_st
 
     monkeypatch.setattr(saved_catalog, "LEAST_OBJECTS", 1)
     disk = FaultyDisk()
-    (store := opened()).segments.apply([Write(oid(1), 0, block(1), 0, 1, NOTHING)], print)
+    (store := opened())._segments.apply([Write(oid(1), 0, block(1), 0, 1, NOTHING)], print)
     store.close()
-    root = (store := opened()).segments._state.index.root
-    store.segments._state.cache.pages.clear()
+    root = (store := opened())._segments._state.index.root
+    store._segments._state.cache.pages.clear()
     flip()
-    store.segments.verify(oid(1), print)
+    store._segments.verify(oid(1), print)
     store.close(clean=False)
-    monkeypatch.setattr(SegmentDirectory, "_refuse_hidden_records", lambda _: None)  # Reads it.
+    monkeypatch.setattr(
+        "storaged.store.opening._refuse_hidden_records", lambda _: None
+    )  # Reads it.
     for _ in range(2):
         with pytest.raises(DiskError, match=r"page of the index.*replace the drive"):
             opened()
     flip()
-    assert not opened().directory.superblock.lost
+    assert not opened()._directory.superblock.lost
 
 
 def test_a_full_drive_keeps_the_former_summaries(rig):
     start(rig)
     rig.disk.faults["pwrite"] = errno.ENOSPC
-    SavedCatalog(rig.store, 4).load(catalog := ObjectCatalog(DiskHealth(), 10))
+    SavedCatalog(rig.store, 4).load(catalog := ObjectCatalog(4))
     rig.disk.faults.clear()
     assert (len(catalog), rig.disk.listdir("tmp"), start(rig)) == (COUNT, [], 0)
 

@@ -6,7 +6,7 @@ from segments.rig import MEDIUM, SMALL, Rig, block, oid
 from segments.test_hot_path import calls_of
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments.files import extents
-from storaged.segments.rows import NOTHING, Write
+from storaged.store.rows import NOTHING, Write
 
 
 def with_objects(count, blocks, sizes=MEDIUM):

@@ -2,8 +2,8 @@
 
 import pytest
 
+from fakes.stores import open_store
 from sheepfs.core.errors import UsageError
-from storaged.engine.opening import open_store
 from storaged.segments.sizes import PREALLOCATE, Sizes
 
 

@@ -15,9 +15,9 @@ from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments import strings
 from storaged.segments.files import Files
-from storaged.segments.rows import NOTHING, Write
 from storaged.segments.tree import Rewrite, Root, find
 from storaged.store.disk import DiskHealth, FileDisk
+from storaged.store.rows import NOTHING, Write
 
 
 def fill(rig, data):

@@ -6,7 +6,7 @@ from segments.rig import Rig, block, oid
 from sheepfs.core.errors import CorruptError
 from sim.directories import copy_of, put_file
 from sim.planted import planted
-from storaged.segments.rows import NOTHING
+from storaged.store.rows import NOTHING
 
 
 @pytest.mark.parametrize("path", ["manifest", "manifest.second"])

@@ -8,10 +8,10 @@ import pytest
 from segments.rig import PACK, SMALL, Rig, block, oid
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.rows import NOTHING, Block, Patch, Write
-from storaged.store.base_store import NotReadyError
 from storaged.store.format import block_sum
 from storaged.store.packed import Fetched, PacksNeededError
+from storaged.store.rows import NOTHING, Block, Patch, Write
+from storaged.store.waiting import NotReadyError
 
 
 @pytest.mark.parametrize("borrow", [0, 1 / 2])

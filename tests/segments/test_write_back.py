@@ -6,9 +6,9 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments.checkpoints import REPLAY_S
-from storaged.segments.rows import NOTHING
-from storaged.segments.tasks import Unpaced
 from storaged.segments.write_back import requests_for, slices
+from storaged.store.rows import NOTHING
+from storaged.store.workers import Unpaced
 
 REQUEST_S = 0.01
 

@@ -33,7 +33,7 @@ from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
 from storaged.segments import kin, store
-from storaged.store import base_directory, streams, token_log
+from storaged.store import streams, token_log
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 WEEK_S = 600.0
@@ -42,7 +42,6 @@ RECLAIM_S = 0.1
 LIMITS = {
     (token_log, "_SLACK"): 32,
     (streams, "_MOST_STREAMS"): 8,
-    (base_directory, "_IN_USE"): 64,
     (accounts, "KEPT"): 16,
     (presence, "REMEMBERED"): 16,
     (reports, "MAX_VDIS"): 1,

@@ -9,7 +9,7 @@ from itertools import count
 from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
-from storaged.segments.rows import Block, Patch
+from storaged.store.rows import Block, Patch
 
 
 def copy_of(disk: FaultyDisk) -> FaultyDisk:

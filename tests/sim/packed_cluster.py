@@ -24,6 +24,7 @@ from sim.stored_blocks import data_blocks
 from sim.stories import MIB, change
 from sim.world import CLUSTER, POLL_S, SimNode, World, determined, down
 from storaged.cold import group_pass
+from storaged.store.store import Store
 
 POOL = POOLS[0]
 GROUP = (3, 0)
@@ -140,16 +141,16 @@ class PackedCluster(Packing):
         return self.at(node).replica.gate.node
 
     def objects(self, node):
-        infos = self.at(node).replica.store.list(*GROUP, 1)
+        infos = self.at(node).replica.store.list(*GROUP)
         return sorted(info.oid for info in infos if not is_map_object(info.oid))
 
     def packs_at(self, node):
-        return set(self.at(node).replica.store.directory.catalog.packs_of_group(*GROUP))
+        return set(self.at(node).replica.store.groups.packs(*GROUP))
 
     def hot_blocks(self, node):
         """Count the blocks of data that a node stores for its data objects."""
         store = self.at(node).replica.store
-        if store.segments._state.may_have_retired or store.segments._sweeper.is_running:
+        if store._segments._state.may_have_retired or store._segments._sweeper.is_running:
             return len(data_blocks(node.disk))  # Slow, but it sees blocks without an owner.
         return sum(store.get(oid).blocks for oid in self.objects(node))
 
@@ -175,12 +176,12 @@ class PackedCluster(Packing):
         content = self.content[DISK]
         for node in self.members:
             replica, (oid,) = self.at(node).replica, self.objects(node)
-            read = replica.local.engine.read
+            read = Store.read
             try:
-                pieces = await self.on(node, replica.local.packs.read, read, oid, 0, len(content))
+                data = await self.on(node, replica.local.packs.read, read, oid, 0, len(content))
             except SheepError as error:
                 raise AssertionError(f"a sync member has lost data: {error!r}") from error
-            is_right = b"".join(pieces) == content
+            is_right = data == content
             assert is_right, f"{node.name} has wrong bytes"
 
     @asynccontextmanager

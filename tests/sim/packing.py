@@ -32,7 +32,7 @@ from storaged.cold.pack_format import CHUNKS, decode_shard, pool_of_pack
 from storaged.cold.packing import rebuild, unpack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
-from storaged.engine import patching
+from storaged.replica import patching
 from storaged.replica.packed_requests import PackedRequests
 from storaged.store.disk import read_if_good
 from storaged.store.format import cluster_hash
@@ -138,13 +138,12 @@ class Packing:
 
     async def _putting(self, call, store, row, *_):
         await call()
-        if entry := store.directory.catalog.get(row.name):
-            self._check_new_packs(entry)
+        self._check_new_packs(row.name, store.packs_of(row.name))
 
-    def _check_new_packs(self, entry):
-        for pack in set(filter(is_pack, entry.bases)) - self._ever:
+    def _check_new_packs(self, oid, packs):
+        for pack in set(packs) - self._ever:
             self._ever.add(pack)
-            self.adopted[pack] = pg = pg_of(entry.oid, count_of_pack(self.world.map(), pack))
+            self.adopted[pack] = pg = pg_of(oid, count_of_pack(self.world.map(), pack))
             if missing := self._not_durable(pg, pack):
                 self._fail(f"C2: pack {pack:x} is adopted without its shards {missing}")
 
@@ -173,9 +172,7 @@ class Packing:
             for node in filter(None, map(self.node_of, groups[pg].sync)):
                 named = packs_of_group(node.disk, self.cluster, copies, pg, len(groups), packs)
                 if node.is_up and (services := self.services.get(node.name)):
-                    named.update(
-                        services.replica.store.directory.catalog.packs_of_group(copies, pg)
-                    )
+                    named.update(services.replica.store.groups.packs(copies, pg))
                 if (lost := packs & named) and node.disk not in self.world.restored:
                     self._fail(f"C5: pack {min(lost):x} is dropped while {node.name} names it")
         return call()

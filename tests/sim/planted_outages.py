@@ -1,11 +1,11 @@
 """Bugs in each of the five rules after an outage; `test_outages.py` finds them."""
 
 from sheepfs.core.unwritten import Unwritten
-from storaged.engine.directory import SegmentDirectory
-from storaged.engine.objects import SegmentObjects
 from storaged.membership.log_positions import LogPositions
 from storaged.recovery import peering
 from storaged.recovery.recovery import Recovery
+from storaged.store.directory import Directory
+from storaged.store.store import Store
 
 IN_OUTAGES = {}
 
@@ -34,7 +34,7 @@ def record_no_own_position(put):
 @bug
 def serve_although_behind(put):
     """Rule 2: a node that has lost its log is a source."""
-    put(SegmentDirectory, "is_behind", False)
+    put(Directory, "is_behind", False)
 
 
 @bug
@@ -71,4 +71,4 @@ def resume_with_one_of_three(put):
 @bug
 def overwrite_newer_copies(put):
     """Rule 5: a late member keeps nothing in quarantine."""
-    put(SegmentObjects, "keep_newer", lambda *_: None)
+    put(Store, "keep_newer", lambda *_: None)

@@ -49,7 +49,7 @@ async def test_old_and_wide_layers_share_blocks_through_packing_and_recovery(wor
     await cold.unpack()
     assert list(map(cold.hot_blocks, cold.members)) == [BLOCKS + 3] * 3
     await cold.check_reads()
-    assert {cold.at(n).replica.store.directory.superblock.format for n in world.nodes} == {9}
+    assert {cold.at(n).replica.directory.superblock.format for n in world.nodes} == {9}
 
 
 @told()

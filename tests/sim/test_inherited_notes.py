@@ -17,19 +17,19 @@ from sheepfs.core.withheld import withheld_sum
 from sim.lost_logs import content_after_start, listed, told
 from sim.outages import NEW, OLD, ZEROS, configure, content, end, health, oldest, prepare, start
 from sim.stories import change, tell
-from storaged.engine.directory import SegmentDirectory
-from storaged.segments.rows import Block, Patch, Write, quarantined
 from storaged.space.pinned_copies import PinnedCopies
 from storaged.store import superblock
+from storaged.store.directory import Directory
 from storaged.store.disk import replace_file
 from storaged.store.format import block_sum
+from storaged.store.rows import Block, Patch, Write, quarantined
 
 NOTE = b'{"format":1,"content":[[77,6,[true,false]]]}\nce1d535638e789cb\n'
 """As release 64228979 writes it."""
 
 
 def test_a_damaged_note_is_made_up_for_by_its_second_copy(tmp_path):
-    directory = SegmentDirectory.open(tmp_path, cluster="c", create=True)
+    directory = Directory.open(tmp_path, cluster="c", create=True)
     directory.write_note("diverged", NOTE.replace(b"77", b"76"))
     directory.write_note("diverged.second", NOTE)
     pinned = PinnedCopies(directory)

@@ -9,18 +9,19 @@ from sheepfs.callbacks import OperationError
 from sim.outages import NEW, OLD, ZEROS, content, end, oldest, start
 from sim.packed_cluster import noise, with_packs
 from sim.stories import MIB, change, tell
-from storaged.engine.waiting import ask
 from storaged.segments.record import PAGE_SLOTS
 from storaged.store.entry import sibling
+from storaged.store.tables import sums_of
+from storaged.store.waiting import ask
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
 
 async def lose_page(cold, node, oid):
     replica, drive = cold.at(node).replica, Drive(node.disk)
-    await cold.on(node, ask, replica.store.segments.settle)
+    await cold.on(node, ask, replica.store._segments.settle)
     drive.lose_page(oid)
-    assert not (await cold.on(node, replica.local.engine.check, oid)).is_good
+    assert not (await cold.on(node, replica.store.check, oid)).is_good
 
 
 @pytest.mark.parametrize("state", ["packed", "lost"])
@@ -33,12 +34,12 @@ def test_a_resync_takes_nothing_from_a_lost_page(state):
         node = world.nodes[2]
         source = next(each for each in cold.members if each is not node)
         replica, (oid,) = cold.at(node).replica, cold.objects(node)
-        sums = await cold.on(node, replica.local.engine.sums, oid)
+        sums = sums_of(await cold.on(node, replica.store.table, oid))
         await lose_page(cold, source, oid)
         if state == "lost":
             await lose_page(cold, node, oid)
         await cold.on(node, replica.resyncer.resync, oid)
-        is_whole = await cold.on(node, replica.local.engine.sums, oid) == sums
+        is_whole = sums_of(await cold.on(node, replica.store.table, oid)) == sums
         assert is_whole
         await cold.on(source, cold.at(source).replica.resyncer.resync, oid)
         for each in node, source:

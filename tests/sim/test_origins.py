@@ -13,12 +13,15 @@ from sim.packed_cluster import BLOCKS, DISK, GROUP, POOL, noise, told, with_pack
 from sim.stored_blocks import data_blocks
 from sim.test_shared_blocks import CLONES, clones_of_a_deleted_template
 from sim.world import down
-from storaged.engine.segment_engine import SegmentEngine
-from storaged.engine.waiting import ask, when_ready
+from storaged.replica import comparison
+from storaged.replica.inventory import inventory
 from storaged.replica.resync_from_peer import Transfer
 from storaged.segments.record import Record
-from storaged.segments.rows import NOTHING, Block, Patch, Write
 from storaged.segments.state import State
+from storaged.store.rows import NOTHING, Block, Patch, Write
+from storaged.store.store import Store
+from storaged.store.tables import layout_of, sums_of
+from storaged.store.waiting import ask, when_ready
 
 pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
@@ -39,7 +42,7 @@ async def make(cold, nodes, rows, deleted=()):
             await cold.on(node, when_ready, store.write, row)
         for oid in deleted:
             await cold.on(node, when_ready, store.delete, oid)
-        await cold.on(node, ask, store.segments.settle)
+        await cold.on(node, ask, store._segments.settle)
 
 
 def heir(serial, parent, block):
@@ -60,9 +63,11 @@ async def refill(world, cold, node):
 
 async def check_equal(cold, source, node):
     assert cold.objects(node) == cold.objects(source)
-    theirs, ours = (cold.at(each).replica.local.engine for each in (source, node))
+    theirs, ours = (cold.at(each).replica.store for each in (source, node))
     for oid in cold.objects(node):
-        assert await cold.on(node, ours.digests, oid) == await cold.on(source, theirs.sums, oid)
+        assert await cold.on(node, comparison.digests, ours, oid) == sums_of(
+            await cold.on(source, theirs.table, oid)
+        )
 
 
 def test_a_new_drive_shares_packs_and_unpacks_as_its_peers_do():
@@ -127,12 +132,12 @@ def test_a_layout_names_no_origin_that_is_no_ancestor(is_deleted):
                 heir(401, 299, 500),
                 Patch(ours, 0, 0, 1, 0, blocks | {299: Block(holder=cousin)}),
             ):
-                await cold.on(source, when_ready, store_at(cold, source).segments.now.change, row)
+                await cold.on(source, when_ready, store_at(cold, source)._segments.now.change, row)
         await make(cold, sources, [], [cousin] * is_deleted)
         await refill(world, cold, node)
         await check_equal(cold, sources[0], node)
         for each in sources[0], node:
-            layout = await cold.on(each, cold.at(each).replica.local.engine.layout, ours)
+            layout = layout_of(await cold.on(each, store_at(cold, each).table, ours))
             named = {
                 n: layout.layers[source - 1] for n, source in enumerate(layout.sources) if source
             }
@@ -154,7 +159,7 @@ async def test_each_clone_of_a_large_family_takes_few_lookups_and_no_pages(world
             State, "record", lambda self, name: lookups.append(self) or record(self, name)
         )
         await refill(world, cold, node)
-    ours, theirs = (store_at(cold, each).segments for each in (node, sources[0]))
+    ours, theirs = (store_at(cold, each)._segments for each in (node, sources[0]))
     assert lookups.count(ours._state) <= 25 * len(clones)
     await cold.on(node, ask, ours.settle)
     assert ours.usage().data == theirs.usage().data
@@ -186,7 +191,7 @@ async def test_equal_blocks_of_other_origins_are_neither_shared_nor_repaired(wor
     await cold.on(node, replica.resyncer.resync, member(2))
     Drive(node.disk).rot(member(0))
     await cold.on(node, replica.resyncer.resync, member(1))
-    found = [await cold.on(node, replica.local.engine.check, member(n)) for n in range(3)]
+    found = [await cold.on(node, replica.store.check, member(n)) for n in range(3)]
     assert [each.is_good for each in found] == [False, True, True]
 
 
@@ -211,8 +216,7 @@ async def test_usage_counts_a_deleted_base_once_and_reads_no_slot(world, cold):
         for name in "slot", "table":
             patch.delattr(Record, name)
         for charges, own in (True, 40), (False, 2):
-            inventory = cold.at(node).replica.local.engine.inventory
-            found = await cold.on(node, inventory, layers, -1, 9, charges)
+            found = await cold.on(node, inventory, store_at(cold, node), layers, -1, 9, charges)
             assert found == [(member(1), 2, own, 40), (member(2), 2, 1, 31)]
 
 
@@ -240,7 +244,7 @@ def test_a_census_sees_an_object_that_moves_to_quarantine_meanwhile(after):
             assert (await cold.on(node, answer, GROUP, world.map().epoch, packs)).named == packs
 
         async with trio.open_nursery() as nursery:
-            with cold.stopping(SegmentEngine, "kept_packs", node, after=after) as stop:
+            with cold.stopping(Store, "quarantined_packs", node, after=after) as stop:
                 nursery.start_soon(check_answer)
                 await cold.until_reached(stop)
                 await cold.on(

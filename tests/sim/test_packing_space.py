@@ -20,6 +20,7 @@ from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
+from storaged.store.tables import places_of
 
 pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
@@ -77,9 +78,9 @@ async def test_an_object_that_takes_writes_becomes_no_base_of_other_disks(world,
         await cold.set_policy(NO_POOL, name)
     await cold.until("all is unpacked", lambda: not any(map(cold.packs_at, cold.members)))
     for member in cold.members:
-        engine, oids = cold.at(member).replica.local.engine, cold.objects(member)
+        store, oids = cold.at(member).replica.store, cold.objects(member)
         for oid in oids:
-            places = await cold.on(member, engine.places, oid)
+            places = places_of(await cold.on(member, store.table, oid))
             assert {place.base for place in places.values()}.isdisjoint(oids)
     await cold.check_reads()
 

@@ -9,6 +9,7 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs, within
 from storaged.store.patch import Difference, PatchBuilder
+from storaged.store.tables import sums_of
 
 pytestmark = slow
 
@@ -84,7 +85,7 @@ async def test_a_discard_works_though_a_full_member_is_a_block_behind(world, col
     for node in cold.members[:2]:  # A dead mount's last write, which the third refused.
         local, (oid,) = cold.at(node).replica.local, cold.objects(node)
         builder, own = (
-            PatchBuilder(await cold.on(node, local.engine.sums, oid)),
+            PatchBuilder(sums_of(await cold.on(node, local.store.table, oid))),
             local.store.get(oid),
         )
         builder.add(Difference(0, 0, [256], [], {}, [noise(9)]).encode())

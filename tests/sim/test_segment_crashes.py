@@ -105,7 +105,7 @@ def test_a_stop_keeps_unflushed_writes():
             await completion(volume.flush)
         assert (await content(cluster))[0] == LATER
 
-    with patch("storaged.replica.segment_flushing.TICK_S", 60):
+    with patch("storaged.store.store.TICK_S", 60):
         tell(story, groups=1, nodes=1, as_it_is=True)
 
 

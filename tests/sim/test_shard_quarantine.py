@@ -64,4 +64,4 @@ async def test_no_write_fails_for_their_sake(world, cold):
     await cold.write(0, noise(0, 128))
     await drop_a_pack(world, cold)
     fill(world.nodes)
-    assert cold.at(world.nodes[0]).replica.store.directory.space.check(32 * BLOCK_SIZE) >= 0
+    assert cold.at(world.nodes[0]).replica.directory.space.check(32 * BLOCK_SIZE) >= 0

@@ -23,8 +23,8 @@ from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.stored_blocks import data_blocks
 from sim.world import down
-from storaged.engine.waiting import when_ready
 from storaged.recovery.recovery import Recovery
+from storaged.store.waiting import when_ready
 
 pytestmark = slow
 
@@ -98,9 +98,9 @@ class Family:
     async def check(self):
         await self.cold.check_reads()
         for node in self.nodes:
-            engine = self.cold.at(node).replica.local.engine
+            store = self.cold.at(node).replica.store
             for oid in self.cold.objects(node):
-                assert (await self.cold.on(node, engine.check, oid)).is_good, node.name
+                assert (await self.cold.on(node, store.check, oid)).is_good, node.name
 
 
 async def clones_of_a_deleted_template(cold):
@@ -174,7 +174,7 @@ async def test_a_recovery_counts_retired_bases_and_leaves_room_beside_them(world
     await trio.sleep(20)
     assert cold.at(node).recovery.progress.status(0)["bytes_left"] >= len(family.live) * BLOCK_SIZE
     store, floors = cold.at(node).replica.store, set()
-    space = store.directory.space
+    space = store._directory.space
     real = store.check_room
 
     def check(need_bytes, floor=0):

@@ -212,7 +212,7 @@ def packs_away_from_home(world, cold):
         pack: pg
         for pg, group in enumerate(world.map().pools[3])
         for node in map(cold.node_of, group.sync)
-        for pack in cold.at(node).replica.store.directory.catalog.packs_of_group(3, pg)
+        for pack in cold.at(node).replica.store.groups.packs(3, pg)
         if stripe_of(world.map(), pg, pack) != pg
     }
 

@@ -27,6 +27,7 @@ import trio
 from fakes.changing_maps import map_in
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
+from fakes.stores import open_store
 from sheepfs import turns
 from sheepfs.cluster import attachments
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -47,22 +48,19 @@ from sim.network import SimHost, SimNetwork
 from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import open_store
-from storaged.engine.segment_engine import SegmentEngine
 from storaged.leader import planner
 from storaged.membership import membership
 from storaged.recovery import recovery
-from storaged.replica import batched_reads, diskwork
+from storaged.replica import batched_reads, comparison, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
 from storaged.segments import files, kin
 from storaged.segments.audit import Audit
 from storaged.segments.sizes import Sizes
-from storaged.segments.tasks import Inline
 from storaged.store import token_log
 from storaged.store.disk import Disk
 from storaged.store.format import block_sum
+from storaged.store.store import Store
 
 CLUSTER = "sim"
 PORT = 7000
@@ -487,15 +485,15 @@ class World:
             await self.packing.check()
         found = self.map()
         assert found is not None
-        stores: dict[int, SegmentObjects] = {}
+        stores: dict[int, Store] = {}
         damaged = []
         for node in self.nodes:
             node.kept_down += 1
             await node.kill(power=False)
             store = open_store(Path("/sim"), "", self.pg_count, disk=node.disk)
-            store.set_counts({pool: len(groups) for pool, groups in found.pools.items()})
-            assert store.directory.superblock.node is not None
-            stores[store.directory.superblock.node] = store
+            store.groups.set_counts({pool: len(groups) for pool, groups in found.pools.items()})
+            assert store._directory.superblock.node is not None
+            stores[store._directory.superblock.node] = store
             if node is self.spoiled or node.name in self.salvaged:
                 damaged.append(store)
         lend = self.packing.lend if self.packing else nullcontext
@@ -503,9 +501,7 @@ class World:
             for number, group in enumerate(groups):
                 held = {
                     node: {
-                        info.oid
-                        for info in stores[node].list(copies, number, len(groups))
-                        if info.oid in named
+                        info.oid for info in stores[node].list(copies, number) if info.oid in named
                     }
                     for node in group.members
                 }
@@ -531,14 +527,12 @@ class World:
         raise AssertionError(f"not whole after {DEADLINE_S:g} s: {self.lacks()}")
 
 
-async def differ(
-    oid: int, sides: Sequence[SegmentObjects], damaged: Collection[SegmentObjects]
-) -> bool:
+async def differ(oid: int, sides: Sequence[Store], damaged: Collection[Store]) -> bool:
     """Return whether two stores give different data for a block of an object.
 
     Of those that may be damaged, a block that they refuse to give does not count.
     """
-    digests = [await SegmentEngine(store, Inline()).digests(oid) for store in sides]
+    digests = [await comparison.digests(store, oid) for store in sides]
     if digests[0] == digests[1]:
         return False
     for block, sums in enumerate(zip(*map(_DIGESTS.unpack, digests), strict=True)):
@@ -550,9 +544,8 @@ async def differ(
                 given.add(on_disk)
                 continue
             with suppress(CorruptError, RecoveringError):
-                engine = SegmentEngine(store, Inline())
-                data = await engine.read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
-                given.add(block_sum(b"".join(data)))
+                data = await store.read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
+                given.add(block_sum(data))
         if len(given) > 1:
             return True
     return False

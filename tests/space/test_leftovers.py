@@ -74,7 +74,7 @@ async def test_a_copy_of_what_is_known_to_be_damaged_at_a_member_is_kept_aside(
             put(cluster.nodes[node], OID, 5)
         await cluster.nodes[2].probe.spoil(OID)
         with pytest.raises(CorruptError):
-            await cluster.nodes[2].replica.local.engine.read(OID, 0, BLOCK)
+            await cluster.nodes[2].replica.store.read(OID, 0, BLOCK)
         assert await leftovers.look()
         assert cluster.nodes[1].store.usage().quarantined == 1
 

@@ -76,7 +76,7 @@ class Aside:
             Setting(store, "", QuarantineRecord(self.keep_s)),
             self._check_etcd,
             ShardServer(self.node.replica).store.dropped,
-            PinnedCopies(self.node.store.directory),
+            PinnedCopies(self.node.directory),
         )
 
     async def _check_etcd(self) -> None:
@@ -86,7 +86,7 @@ class Aside:
     async def is_kept(self) -> bool:
         """Look, and tell whether the object is still there."""
         await self.quarantine.look()
-        left = len(await self.node.replica.local.engine.put_aside())
+        left = len(await self.node.replica.store.quarantined())
         assert self.node.store.usage().quarantined == left
         return bool(left)
 
@@ -138,7 +138,7 @@ async def test_a_family_whose_map_cannot_be_read_keeps_nothing_of_others(tmp_pat
         birth = Put(KEYS.layer(LOST), LayerRecord(8, LOST).encode())
         found.etcd.commit(Transaction([], [birth]))
         assert await found.is_kept()
-        assert [item.oid for item in await found.node.replica.local.engine.put_aside()] == [oid]
+        assert [item.oid for item in await found.node.replica.store.quarantined()] == [oid]
 
 
 async def test_an_etcd_that_knows_too_little_removes_nothing(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
         outcomes = [await tell([order], {}) for order in told]
         assert sum(outcome.removed for outcome in outcomes) == COUNT - len(IN_USE)
         assert [await tell([order], {}) for order in told] == [Outcome()] * len(told)
-        data, (maps,) = node.store.of_layer(LAYER)
+        data, (maps,) = node.store.ids(layers=[LAYER])
         assert {index_of(oid) for oid in data} == IN_USE
         assert maps == map_object(LAYER, 0)
 

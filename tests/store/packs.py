@@ -83,5 +83,7 @@ def lent(
 ) -> AbstractContextManager[None]:
     """Lend all of some packs, by default of those that the catalog says the group needs."""
     sums = [block_sum(data.get(i) or ZERO_BLOCK) if i in data else 0 for i in range(1024)]
-    named = packs or set(store.directory.catalog.packs_of_group(3, 0))
+    is_released = isinstance(store, ObjectStore)
+    packs_of_group = store.directory.catalog.packs_of_group if is_released else store.groups.packs
+    named = packs or set(packs_of_group(3, 0))
     return store.packed.lent([Fetched(pack, data, sums) for pack in named])

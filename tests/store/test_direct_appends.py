@@ -10,9 +10,9 @@ from segments.rig import MEDIUM, Rig, block, oid
 
 from fakes.waiting import DEADLINE_S, becomes_readable
 from sheepfs.core.errors import DiskError
-from storaged.segments.rows import NOTHING
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import FileDisk
+from storaged.store.rows import NOTHING
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from e2e.soak import slow
 from fakes.drive import answer
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, UsageError, WrongClusterError
-from storaged.engine.directory import SegmentDirectory
-from storaged.segments.rows import NOTHING, Write
+from storaged.store.directory import Directory
 from storaged.store.disk import FileDisk
+from storaged.store.rows import NOTHING, Write
 from store.helpers import CLUSTER, DyingDisk, Killed
 from store.packs import BASE, NEW, plain
 
@@ -32,7 +32,7 @@ def test_a_foreign_directory_is_refused(tmp_path: Path) -> None:
 
 def test_a_directory_that_is_no_store_is_refused_without_create(tmp_path: Path) -> None:
     with pytest.raises(WrongClusterError):
-        SegmentDirectory.open(tmp_path)
+        Directory.open(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -41,7 +41,7 @@ def test_another_clusters_or_nodes_directory_is_refused(tmp_path: Path) -> None:
     with pytest.raises(WrongClusterError, match="decaf"):
         _open(tmp_path, cluster="decaf")
     with pytest.raises(WrongClusterError):
-        SegmentDirectory.open(tmp_path, node_uuid="somebody")
+        Directory.open(tmp_path, node_uuid="somebody")
     _open(tmp_path, cluster="").close()
 
 
@@ -79,10 +79,10 @@ def test_a_store_without_its_superblock_is_not_made_anew(tmp_path, is_old):
 
 def test_a_directory_keeps_its_node_and_loses_its_leftovers(tmp_path):
     with closing(_open(tmp_path)) as store:
-        store.directory.set_node_id(12)
+        store._directory.set_node_id(12)
     (tmp_path / "tmp/junk").write_bytes(b"x")
     with closing(_open(tmp_path)) as store, pytest.raises(UsageError, match="node 12"):
-        store.directory.set_node_id(13)
+        store._directory.set_node_id(13)
     assert not (tmp_path / "tmp/junk").exists()
 
 
@@ -100,7 +100,7 @@ async def test_a_power_cut_while_a_store_is_made_leaves_one_that_can_be_made(see
         async with serving(disk) as node:
             await node.put(BASE, 0, NEW)
             assert await node.content(BASE) == {0: NEW}
-            assert not node.store.directory.superblock.is_converting
+            assert not node.directory.superblock.is_converting
     assert cut > 20
 
 
@@ -109,12 +109,12 @@ def test_a_store_knows_which_runs_lost_nothing():
 
     def after(run, stop=lambda store: store.close()):
         store = started(disk).store
-        store.directory.run = run
-        answer(store.segments.apply, [Write(BASE + run, 0, b"x", 0, 1, NOTHING)])
+        store._directory.run = run
+        answer(store._segments.apply, [Write(BASE + run, 0, b"x", 0, 1, NOTHING)])
         stop(store)
         store = started(disk).store
         store.close()
-        return store.directory.ended
+        return store._directory.ended
 
     def fail(store) -> None:
         disk.faults["fdatasync"] = 5

@@ -13,8 +13,9 @@ from e2e.soak import always_or_in_soak, gate_cases, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.engine.waiting import ask, when_ready
 from storaged.store.disk import NoDescriptorsError, disk_error
+from storaged.store.rows import Delete
+from storaged.store.waiting import ask, when_ready
 from store.packs import noise
 
 pytestmark = slow
@@ -70,18 +71,18 @@ class Life:
         self.allowed = [block]
 
     def fence(self):
-        self.store.directory.set_token(1, 5)
+        self.store._directory.set_token(1, 5)
         self.token = 5
 
     async def empty_quarantine(self):
-        for item in await self.node.engine.put_aside():
-            await when_ready(self.store.remove_put_aside, item)
+        for item in await self.node.store.quarantined():
+            await when_ready(self.store.change, Delete(item.store_name, item.version))
 
     def steps(self, peer):
         yield self.open()
         node, store = self.node, self.store
         yield when_ready(self.fence)
-        yield when_ready(store.directory.set_epoch, 9)
+        yield when_ready(store._directory.set_epoch, 9)
         yield self.write(noise(3))
         for first in range(0, 288, 48):  # They need a further segment.
             yield node.put(NEW, first * BLOCK_SIZE, noise(4) * 48)
@@ -93,7 +94,7 @@ class Life:
         yield self.empty_quarantine()
         yield when_ready(store.delete, BASE)
         yield when_ready(store.delete, NEW)
-        yield ask(store.segments.settle)
+        yield ask(store._segments.settle)
         yield when_ready(store.close)
 
     async def run(self, peer):
@@ -114,7 +115,7 @@ class Life:
         node = started(self.disk)
         assert await node.get(KEPT) in self.allowed
         assert await node.get(HEIR, 0, 2) == noise(0) + noise(1)
-        assert node.store.directory.tokens().get(1, 0) >= self.token
+        assert node.directory.tokens().get(1, 0) >= self.token
 
 
 async def crashed():
@@ -122,7 +123,7 @@ async def crashed():
         for name in KEPT, BASE:
             await node.put(name, 0, noise(0) * 3)
         await node.put(HEIR, BLOCK_SIZE, noise(1), BASE)
-        await ask(node.store.segments.settle)
+        await ask(node.store._segments.settle)
         await node.put(KEPT, 0, noise(2))
         await node.commit()
     return disk

@@ -35,4 +35,4 @@ async def test_a_list_has_the_data_and_the_maps_of_its_layer():
 
 async def test_other_layers_cost_nothing():
     store = await filled()
-    assert len(store._catalog.members(3, 0, 0, LAYER)) == 3
+    assert len(store.groups.members(3, 0, 0, LAYER)) == 3

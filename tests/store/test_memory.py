@@ -23,23 +23,23 @@ from storaged.store.disk import FileDisk
 def test_the_highest_epoch_is_kept(epochs: list[int], node: int | None) -> None:
     disk = FaultyDisk()
     store = started(disk).store
-    assert store.directory.epoch == 0
+    assert store._directory.epoch == 0
     if node is not None:
-        store.directory.set_node_id(node)
+        store._directory.set_node_id(node)
     for number, epoch in enumerate(epochs, 1):
-        store.directory.set_epoch(epoch)
-        assert store.directory.epoch == max(epochs[:number])
-    identity = store.directory.superblock.uuid
+        store._directory.set_epoch(epoch)
+        assert store._directory.epoch == max(epochs[:number])
+    identity = store._directory.superblock.uuid
     disk.power_cut(random.Random(0))
-    again = started(disk).store
+    again = started(disk)
     assert (again.directory.superblock.uuid, again.directory.superblock.node) == (identity, node)
     assert again.directory.epoch == max(epochs, default=0)
-    again.close()
+    again.store.close()
 
 
 def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> None:
     store = started(FileDisk(tmp_path)).store
-    store.directory.set_epoch(7)
+    store._directory.set_epoch(7)
     store.close()
     path = tmp_path / "sheepfs.json"
     fields = json.loads(path.read_text())
@@ -48,8 +48,8 @@ def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> Non
     fields["check"] = xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
     path.write_text(json.dumps(fields))
     store = started(FileDisk(tmp_path)).store
-    assert store.directory.epoch == 0
-    store.directory.set_epoch(9)
+    assert store._directory.epoch == 0
+    store._directory.set_epoch(9)
     store.close()
     assert json.loads(path.read_text())["epoch"] == 9
 
@@ -57,24 +57,24 @@ def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> Non
 def test_a_full_disk_keeps_the_former_epoch() -> None:
     disk = FaultyDisk()
     store = started(disk).store
-    store.directory.set_epoch(7)
+    store._directory.set_epoch(7)
     disk.faults["pwrite"] = errno.ENOSPC
     with pytest.raises(NoSpaceError):
-        store.directory.set_epoch(8)
+        store._directory.set_epoch(8)
     disk.faults.clear()
-    assert store.directory.epoch == 7
-    store.directory.set_epoch(9)
+    assert store._directory.epoch == 7
+    store._directory.set_epoch(9)
     disk.faults["fdatasync"] = errno.EIO
     with pytest.raises(DiskError):
-        store.directory.set_epoch(10)
+        store._directory.set_epoch(10)
 
 
 async def test_the_last_layer_is_that_of_the_newest_object() -> None:
     node = started(disk := FaultyDisk())
-    assert node.store.directory.last_layer == 0
+    assert node.store.last_layer == 0
     for serial in (9, 4, 12, 5):
         await node.put(data_object(make_layer(serial, 63, 3), 5), 0, b"x")
     await node.put(map_object(make_layer(8, 1, 3), 0), 0, b"x")
-    assert node.store.directory.last_layer == 12
+    assert node.store.last_layer == 12
     node.store.close()
-    assert started(disk).store.directory.last_layer == 12
+    assert started(disk).store.last_layer == 12

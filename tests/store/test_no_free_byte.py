@@ -28,7 +28,7 @@ async def used(disk):
     node = started(disk, reserve_bytes=None)
     for oid in KEPT, TRIMMED, DELETED:
         await node.put(oid, 0, noise(0) * 8)
-    node.store.directory.set_token(1, 5)
+    node.directory.set_token(1, 5)
     await node.put(KEPT, 0, noise(1))
     await node.commit()
     return node
@@ -37,7 +37,7 @@ async def used(disk):
 async def check(disk):
     async with serving(disk) as node:
         assert await node.get(KEPT, 0, 2) == noise(1) + noise(0)
-        assert node.store.directory.tokens()[1] == 5
+        assert node.directory.tokens()[1] == 5
 
 
 @slow
@@ -66,10 +66,10 @@ async def test_a_full_disk_starts_without_its_second_copies():
 
 async def test_the_ballast_is_for_tokens_and_not_for_data():
     node = await used(disk := FaultyDisk())
-    node.store.directory.space.make_ballast()
+    node.directory.space.make_ballast()
     disk.fill(0)
     for vdi in range(2, 300):
-        node.store.directory.set_token(vdi, 1)
+        node.directory.set_token(vdi, 1)
     with pytest.raises(NoSpaceError):
         await node.put(KEPT, MIB, noise(2) * 128)
 
@@ -111,7 +111,7 @@ def fill(drive):
 async def test_a_full_btrfs_refuses_overwrites_of_what_a_snapshot_shares(drive):
     node = await used(FileDisk(drive / "data"))
     subprocess.run(["btrfs", "subvolume", "snapshot", drive, drive / "snapshot"], check=True)
-    node.store.directory.space.make_ballast()
+    node.directory.space.make_ballast()
     fill(drive)
     node.store.room()
     with pytest.raises(NoSpaceError):

@@ -9,8 +9,10 @@ from legacy.serving import outcome, started
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from storaged.engine.waiting import ask, when_ready
+from storaged.replica import comparison
 from storaged.store.format import bitmap
+from storaged.store.tables import extents_of
+from storaged.store.waiting import ask, when_ready
 from store.packs import BASE, HEIR
 
 DATA = random.Random(5).randbytes(20 * BLOCK_SIZE)
@@ -32,35 +34,35 @@ async def test_a_change_of_any_alignment_is_read_back_and_zeros_take_no_room(nod
         await node.put(BASE, offset, length if kind == "discard" else data)
         expected[offset : offset + length] = data
         assert await node.get(BASE, 0, 21) == expected + bytes(BLOCK_SIZE)
-        assert b"".join(await node.engine.read(BASE, offset, length)) == data
+        assert await node.store.read(BASE, offset, length) == data
     used = [n for n in range(20) if any(expected[n * BLOCK_SIZE :][:BLOCK_SIZE])]
-    assert await node.engine.extents(BASE) == bitmap(used)
+    assert extents_of(await node.store.table(BASE)) == bitmap(used)
     assert node.store.usage().used_by_objects == len(used) * BLOCK_SIZE
 
 
 @pytest.mark.parametrize(("offset", "length"), [(-1, 5), (OBJECT_SIZE - 1, 2)])
 async def test_ranges_outside_an_object_are_refused(node, offset, length):
-    assert await outcome(node.engine.read(BASE, offset, length)) is UsageError
+    assert await outcome(node.store.read(BASE, offset, length)) is UsageError
     for data in length, bytes(length):
         assert await outcome(node.put(BASE, offset, data)) is UsageError
 
 
 async def test_an_absent_object_is_not_zeros(node):
-    for question in node.get, node.engine.sums, node.engine.check:
+    for question in node.get, node.store.table, node.store.check:
         assert await outcome(question(HEIR)) is ObjectNotFoundError
 
 
 @pytest.mark.parametrize("harm", ["rot", "make_unreadable"])
 async def test_bad_blocks_are_named_and_only_replaced_as_a_whole(node, harm):
-    store, engine = node
-    await ask(store.segments.settle)
-    addresses = (await when_ready(store.table, BASE)).addresses
+    store, directory = node
+    await ask(store._segments.settle)
+    addresses = (await store.table(BASE)).addresses
     for n in (bad := (3, 4, 9)):
-        getattr(store.directory.disk, harm)("segments/0", addresses[n] * BLOCK_SIZE)
+        getattr(directory.disk, harm)("segments/0", addresses[n] * BLOCK_SIZE)
     with pytest.raises(CorruptError) as caught:
         await node.get(BASE, 0, 20)
-    assert caught.value.blocks == (await engine.check(BASE)).blocks == bad
-    assert await outcome(engine.difference(BASE, bytes(8192))) is CorruptError
+    assert caught.value.blocks == (await store.check(BASE)).blocks == bad
+    assert await outcome(comparison.difference(store, BASE, bytes(8192))) is CorruptError
     for data in b"a part", 10:
         assert await outcome(node.put(BASE, 3 * BLOCK_SIZE, data)) is CorruptError
     for n in bad:
@@ -70,18 +72,18 @@ async def test_bad_blocks_are_named_and_only_replaced_as_a_whole(node, harm):
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 async def test_after_a_failed_flush_every_call_fails_for_good(node, number):
-    store, engine = node
+    store, directory = node
     await node.put(BASE, 0, b"x")
-    store.directory.disk.faults["fdatasync"] = number
+    directory.disk.faults["fdatasync"] = number
     assert await outcome(node.commit()) is DiskError
-    store.directory.disk.faults.clear()
+    directory.disk.faults.clear()
     calls = [
-        *(question(BASE) for question in (node.get, engine.sums, engine.layout, engine.check)),
+        *(question(BASE) for question in (node.get, store.table, store.check)),
         *(when_ready(change, BASE) for change in (store.delete, store.quarantine)),
         node.put(BASE, 0, b"y"),
         node.commit(),
         when_ready(store.list, 3, 0),
-        when_ready(store.directory.set_token, 1, 1),
+        when_ready(directory.set_token, 1, 1),
         when_ready(store.close),
     ]
     assert {await outcome(call) for call in calls} == {DiskError}

@@ -10,9 +10,11 @@ from legacy.serving import started
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from storaged.replica import comparison
 from storaged.store.doubts import Doubts
 from storaged.store.format import SUMS
 from storaged.store.packed import Fetched, PackLostError, PacksNeededError
+from storaged.store.tables import sums_of
 from store.packs import (
     BASE,
     DATA,
@@ -76,7 +78,7 @@ async def test_whole_blocks_are_written_discarded_copied_and_flushed_without_a_f
     await node.put(HEIR, 2 * BLOCK_SIZE, NEW, BASE)
     await node.commit()
     node.store.close(clean=False)
-    node = started(node.store.directory.disk)
+    node = started(node.directory.disk)
     assert await content(node, BASE) == {0: NEW, 2: DATA[2], 1023: DATA[1023]}
     assert await content(node, HEIR) == {0: NEW, 2: NEW, 1023: DATA[1023]}
 
@@ -113,20 +115,23 @@ async def test_damage_beside_packed_blocks_is_found():
     with lent(node.store, data={0: None, 1: None}), pytest.raises(CorruptError):
         await node.get(BASE, 0, 3)
     assert node.store.get(BASE).damaged
-    assert (await node.engine.check(BASE)).blocks == (2,)
+    assert (await node.store.check(BASE)).blocks == (2,)
 
 
 async def test_a_peer_gets_packed_blocks_only_once_they_are_fetched(node):
-    store, engine = node
-    doubts = Doubts(0, 0, await engine.sums(BASE))
-    for work in partial(engine.vouch, BASE, doubts), partial(engine.difference, BASE, bytes(8192)):
+    store = node.store
+    doubts = Doubts(0, 0, sums_of(await store.table(BASE)))
+    for work in (
+        partial(comparison.vouch, store, BASE, doubts),
+        partial(comparison.difference, store, BASE, bytes(8192)),
+    ):
         assert await needs(work()) == {P: [0, 2, 600, 1023], Q: [1]}
         with lent(store):
             assert b"".join((await work()).blocks) == b"".join(DATA.values())
     with lent(store, data=dict.fromkeys(DATA)):
-        assert not (await engine.vouch(BASE, doubts)).differs
+        assert not (await comparison.vouch(store, BASE, doubts)).differs
 
 
 async def test_a_good_object_knows_its_checksums_without_a_fetch(node):
-    assert await node.engine.digests(BASE) == await node.engine.sums(BASE)
-    assert await node.engine.doubts(BASE, b"") is None
+    assert await comparison.digests(node.store, BASE) == sums_of(await node.store.table(BASE))
+    assert await comparison.doubts(node.store, BASE, b"") is None

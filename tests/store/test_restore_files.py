@@ -39,7 +39,7 @@ def stored(tmp_path):
 
 
 def test_a_saved_map_is_read_unless_it_is_damaged_or_newer(stored):
-    directory, data = started(FaultyDisk()).store.directory, (stored / NOTE).read_bytes()
+    directory, data = started(FaultyDisk()).directory, (stored / NOTE).read_bytes()
     newer = MAP.encoded.replace(b'"format":1', b'"format":2')
     newer += b"\n%b\n" % xxh3_64_hexdigest(newer).encode()
     for content, expected in (data, MAP), (data.replace(b'"z"', b'"y"'), None), (newer, None):
@@ -48,7 +48,7 @@ def test_a_saved_map_is_read_unless_it_is_damaged_or_newer(stored):
 
 
 def test_a_large_map_is_saved_as_deltas_and_seldom_whole():
-    directory = started(FaultyDisk()).store.directory
+    directory = started(FaultyDisk()).directory
     saver, current, bases = MapSaver(directory), large_map(3, 2048), set()
     for _ in range(16):
         record_delta(current, current := one_word_changed(current), chained=True)
@@ -59,7 +59,7 @@ def test_a_large_map_is_saved_as_deltas_and_seldom_whole():
 
 
 def test_a_full_drive_keeps_the_former_map():
-    directory = started(disk := FaultyDisk()).store.directory
+    directory = started(disk := FaultyDisk()).directory
     save_map(directory, MAP)
     disk.fill(0)
     save_map(directory, MAP.with_changes())

@@ -24,7 +24,7 @@ FIRST = data_object(7, 0)
 def test_a_reserve_of_inodes_is_kept() -> None:
     disk = FaultyDisk()
     disk.most_files = 100
-    directory = started(disk).store.directory
+    directory = started(disk).directory
     for number in range(directory.space.inodes().free):
         directory.space.check_inode()
         disk.open(f"tmp/{number}", create=True)
@@ -38,7 +38,7 @@ def test_the_default_reserve_is_five_percent() -> None:
     disk = FaultyDisk()
     disk.capacity = 1 << 30
     store = started(disk, reserve_bytes=None).store
-    free = disk.space().free + store.segments.pooled_bytes
+    free = disk.space().free + store._segments.pooled_bytes
     assert store.usage()[:2] == (1 << 30, free - (1 << 30) // 20)
 
 
@@ -75,6 +75,6 @@ def test_a_directory_is_synced_without_a_new_descriptor(
 
 def test_a_daemon_reports_its_descriptors(tmp_path: Path) -> None:
     store = started(FileDisk(tmp_path)).store
-    found = headroom(store.directory)["descriptors"]
+    found = headroom(store._directory)["descriptors"]
     store.close()
     assert 3 < found["open"] <= found["limit"]

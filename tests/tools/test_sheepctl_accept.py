@@ -15,12 +15,12 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER, Bench, Done
 from fakes.snapshot_taker import KEYS
 from fakes.store_probe import Probe
+from fakes.stores import open_store
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.geometry import data_object, make_layer
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import EPOCH_GAP, ID_GAPS
 from sheepfs.core.records import AliveRecord, ClusterConfig, FencingRecord
-from storaged.engine.opening import open_store
 
 
 @pytest.fixture(autouse=True)
@@ -45,8 +45,8 @@ def disk(tmp_path: Path) -> Path:
     store = open_store(tmp_path / "disk", CLUSTER, 1)
     oid = data_object(make_layer(41, 1, 3), 0)
     Probe(store).write(oid, 0, b"x", 1, create=True)
-    store.directory.set_token(9, 500)
-    store.directory.set_epoch(8)
+    store._directory.set_token(9, 500)
+    store._directory.set_epoch(8)
     store.close()
     return tmp_path / "disk"
 

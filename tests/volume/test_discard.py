@@ -62,7 +62,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
         await here.flush()
         for node in cluster.nodes.values():
             await node.probe.put_in_place()
-            disk = node.store.directory.disk
+            disk = node.directory.disk
             monkeypatch.setattr(disk, "punch", partial(slowly, disk.punch))
         longest_s = 0.0
         is_over = False

@@ -13,6 +13,7 @@ from sheepfs.core.errors import FencedError, RetryableError
 from sheepfs.core.geometry import data_object, pg_of
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import fence_everywhere
+from storaged.replica import comparison
 
 BLOCK = 4096
 OID = data_object(LAYER, 0)
@@ -58,7 +59,7 @@ async def test_a_joining_node_takes_nothing_from_a_holder_fenced_while_it_was_aw
         with pytest.raises(FencedError):
             await link.call(Op.WRITE, B, **change)
         assert first_blocks(cluster) == [A] * 3
-        assert cluster.nodes[3].store.directory.tokens() == {2: etcd.token + 1}
+        assert cluster.nodes[3].directory.tokens() == {2: etcd.token + 1}
 
 
 async def test_writes_go_on_while_a_node_joins(tmp_path: Path) -> None:
@@ -78,4 +79,12 @@ async def test_writes_go_on_while_a_node_joins(tmp_path: Path) -> None:
             count += 1
             await mount.write(BLOCK, bytes([count % 251]) * BLOCK)
         assert first_blocks(cluster) == [B] * 3
-        assert len({await n.replica.local.engine.digests(OID) for n in cluster.nodes.values()}) == 1
+        assert (
+            len(
+                {
+                    await comparison.digests(n.replica.local.store, OID)
+                    for n in cluster.nodes.values()
+                }
+            )
+            == 1
+        )

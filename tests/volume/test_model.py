@@ -23,6 +23,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object, object_c
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator
+from storaged.replica import comparison
 
 pytestmark = slow
 
@@ -426,8 +427,10 @@ class Model:
         found = [store.get(oid) for store in stores]
         versions = {entry.version if entry else None for entry in found}
         assert len(versions) == 1, f"{oid:x} of group {pg_of(oid, PG_COUNT)}: {versions}"
-        engines = [node.replica.local.engine for node in self.cluster.nodes.values()]
-        assert len({await engine.digests(oid) for engine in engines}) == 1, f"{oid:x} differs"
+        stores = [node.store for node in self.cluster.nodes.values()]
+        assert len({await comparison.digests(store, oid) for store in stores}) == 1, (
+            f"{oid:x} differs"
+        )
 
 
 @pytest.mark.parametrize("seed", always_or_at_full_length(range(1), range(1, 8)))

@@ -111,8 +111,9 @@ async def test_what_is_discarded_later_does_not_come_back(tmp_path: Path) -> Non
 
 async def test_a_write_waits_for_its_answer_when_a_node_is_full(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (cluster, mount):
-        store = cluster.nodes[1].store
-        store.directory.space.has_room = False
+        space = cluster.nodes[1].directory.space
+        space._early_room = 1 << 60  # Every tick of the store looks anew.
+        space.look()
         await mount.write_back(0, b"b" * BLOCK)  # Its answer says so.
         await mount.flush()
         with held_up(cluster) as go_on, pytest.raises(trio.TooSlowError):

@@ -13,6 +13,7 @@ import signal
 import subprocess
 import time
 import tracemalloc
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
@@ -32,8 +33,7 @@ from sheepfs.core.stripes import Code
 from sheepfs.service import argument_type
 from sheepfs.units import parse_count, parse_duration, parse_size
 from storaged.cold.pack_format import pack_id
-from storaged.store.disk import DiskHealth
-from storaged.store.entry import StoredObject
+from storaged.store.entry import ENTRY
 from storaged.store.object_catalog import ObjectCatalog
 
 LARGE_WRITE, LARGE_READ, DEEP_READ, DEEP_WRITE, COMMIT = (JOBS[n] for n in (0, 1, 3, 5, 6))
@@ -364,15 +364,16 @@ def _read_whole(disk: Path) -> None:
 
 
 def _catalog_bytes(*, with_packs: bool) -> int:
+    layer = make_layer(1, 1, COPIES)
+    oids = array("Q", (data_object(layer, index) for index in range(NAMES)))
+    entries = b"".join(
+        ENTRY.pack(oid, 1, 0, 0, oid % GROUPS, COPIES, False, with_packs) for oid in oids
+    )
+    packs = [(oid, pack_id(POOL, COPIES, n << 8)) for n, oid in enumerate(oids) if with_packs]
     tracemalloc.start()
     try:
-        # Few objects are in use, as on a large node: those cost the same however many there are.
-        catalog, layer = ObjectCatalog(DiskHealth(), in_use=16), make_layer(1, 1, COPIES)
-        for index in range(NAMES):
-            bases = (pack_id(POOL, COPIES, index << 8),) if with_packs else ()
-            catalog.add(
-                StoredObject(data_object(layer, index), COPIES, index % GROUPS, bases=bases)
-            )
+        catalog = ObjectCatalog(GROUPS)
+        catalog.load(oids, entries, packs, quarantined=0)
         return tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()

@@ -28,7 +28,8 @@ from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
-from storaged.engine.opening import open_store
+from storaged.store.directory import Directory
+from storaged.store.opening import open_store
 
 COPIES = 2
 GROUPS = 256
@@ -177,7 +178,7 @@ def start(directory: Path, is_clean: bool) -> dict[str, float]:
     """Open the data directory and leave it as asked; return seconds, objects, bytes for each."""
     before = _resident_bytes()
     began = time.monotonic()
-    store = open_store(directory, "", GROUPS)
+    store = open_store(Directory.open(directory), GROUPS)
     seconds = time.monotonic() - began
     taken = _resident_bytes() - before
     count = store.usage().objects
@@ -221,7 +222,9 @@ def starts(data: Path, count: int) -> dict[str, Any]:
 def measure(directory: Path, count: int, is_short: bool) -> dict[str, Any]:
     """Run it all; if `is_short`, only what needs no cluster."""
     if is_short:
-        open_store(directory, "growth", GROUPS).close(clean=False)
+        open_store(Directory.open(directory, cluster="growth", create=True), GROUPS).close(
+            clean=False
+        )
         return starts(directory, count)
     node = Node(directory)
     try:

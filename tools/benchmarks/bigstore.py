@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 
@@ -13,8 +13,11 @@ from sheepfs.core.geometry import (
     data_object,
     make_layer,
 )
-from storaged.engine.directory import SegmentDirectory
-from storaged.segments.rows import NOTHING, Write
+from storaged.segments.sizes import Sizes
+from storaged.segments.store import SegmentStore
+from storaged.store.directory import Directory
+from storaged.store.rows import NOTHING, Write
+from storaged.store.workers import Inline
 
 BYTES_OF_AN_OBJECT = 2 * BLOCK_SIZE
 """On the disk: one block of data, and at most as much of the index."""
@@ -34,15 +37,16 @@ def fill(path: Path, oids: Iterator[int]) -> None:
     block = b"growth".ljust(BLOCK_SIZE, b".")
     rows = (Write(oid, 0, block, 0, 1 << 40 | 1, NOTHING) for oid in oids)
     replies: list[list[SheepError | None] | SheepError] = []
-    directory = SegmentDirectory.open(path)
-    try:
+    directory = Directory.open(path)
+    # Below the `Store`: the segment store takes whole batches, and needs no event loop.
+    sizes = Sizes.of_drive(directory.disk.space().total)
+    with (
+        closing(directory),
+        closing(SegmentStore(directory.disk, directory.health, Inline(), sizes)) as segments,
+    ):
         while batch := list(islice(rows, 256)):
-            directory.segments.apply(batch, replies.append)
-            while directory.direct and not replies:  # The log is full, and no poller listens.
-                select.select([directory.direct], [], [])
-                directory.segments.hear()
+            segments.apply(batch, replies.append)
             reply = replies.pop()
             for error in filter(None, reply if isinstance(reply, list) else [reply]):
                 raise error
-    finally:
-        directory.close()
+        segments.stop()

@@ -1,22 +1,43 @@
-"""Where an object's blocks stem from, in the terms that peers and packing use. Pure."""
+"""What an object's `Table` says, in the terms that peers and packing use. Pure."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import compress
 
 from sheepfs.core.geometry import (
+    BLOCKS_PER_OBJECT,
     is_map_object,
     layer_of,
 )
 from sheepfs.core.stripes import is_pack
-from storaged.segments.keys import SHELF
-from storaged.segments.rows import Table
 from storaged.store.entry import Place, base_named
 from storaged.store.format import (
     MAX_BASES,
+    SUMS,
     Sources,
+    bitmap,
 )
+from storaged.store.rows import SHELF, Table
+
+BLOCKS = range(BLOCKS_PER_OBJECT)
+
+
+def sums_of(table: Table) -> bytes:
+    """Return the checksums of all blocks, as peers exchange them."""
+    return SUMS[BLOCKS_PER_OBJECT].pack(*table.checksums)
+
+
+def extents_of(table: Table) -> bytes:
+    """Return a bitmap of the blocks that hold data."""
+    return bitmap(compress(BLOCKS, table.checksums))
+
+
+def packed_among(table: Table, blocks: Iterable[int]) -> dict[int, int]:
+    """Return block -> pack, for those of some blocks that lie in one."""
+    packs, addresses, sources = table.stat.packs, table.addresses, table.sources
+    return {n: sources[n] for n in blocks if sources[n] in packs and not addresses[n]}
 
 
 def places_of(table: Table) -> dict[int, Place]:

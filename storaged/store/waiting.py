@@ -1,25 +1,37 @@
-"""How a trio task waits for the store, which knows only callbacks."""
+"""How callers wait when the store is not ready (docs/internals/engine.md#waiting)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeAlias, TypeVar, TypeVarTuple
 
 import trio
 
-from sheepfs.core.errors import SheepError
-from storaged.store.base_store import NotReadyError
+from sheepfs.core.errors import RetryableError, SheepError
 
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
+Retry: TypeAlias = Callable[[SheepError | None], None]
+"""Repeats a call at once, or gives it up with an error."""
+
+
+class NotReadyError(RetryableError):
+    """A call has changed nothing, because the drive has to do something first.
+
+    `prepare` starts that work. It calls back in the event loop when the call can be repeated.
+    """
+
+    def __init__(self, prepare: Callable[[Retry], None]) -> None:
+        super().__init__("the store is busy")
+        self.prepare = prepare
 
 
 async def ask(
     operation: Callable[[*_Arguments, Callable[[_Result | SheepError], None]], None],
     *arguments: *_Arguments,
 ) -> _Result:
-    """Return the reply to an operation, or raise it. Cancellation: the operation goes on."""
+    """Await the callback of a segment store's operation. Cancellation: the operation goes on."""
     send, receive = trio.open_memory_channel[_Result | SheepError](1)
     operation(*arguments, send.send_nowait)
     if isinstance(reply := await receive.receive(), SheepError):

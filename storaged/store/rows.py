@@ -11,8 +11,19 @@ from typing import NamedTuple, TypeAlias
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.wire import Buffer
-from storaged.segments.keys import HIDDEN, SHELF
+from storaged.store.format import UNKNOWN_SUM
 
+SHELF = 1 << 64
+"""Names below this are the ids of objects. Names from here to `HIDDEN` are in quarantine."""
+HIDDEN = SHELF << 61
+MOST_PACKS = 255
+"""How many packs one object can name."""
+Slot: TypeAlias = tuple[int, int, int]
+"""A block's address, checksum and source."""
+LOST_SLOT = 0, UNKNOWN_SUM, 0
+"""The slot of a block whose page of slots cannot be read."""
+Sought: TypeAlias = Mapping[int, tuple[int, int]]
+"""Block -> its origin or pack, and its checksum; 0: any."""
 NOTHING = -1
 """As a `parent`: the object begins as zeros, whatever it was."""
 
@@ -135,6 +146,22 @@ class Contents(NamedTuple):
     table: Table
     data: dict[int, bytes]
     found: dict[int, int]
+
+
+class Holdings(NamedTuple):
+    """An object's time of change, and masks with a bit for each block (segments/record.py)."""
+
+    changed: int
+    private: int
+    owned: int
+    inherited: int
+
+
+class Found(NamedTuple):
+    """Holder -> block -> its slot there; and relatives whose pages may fit."""
+
+    held: dict[int, dict[int, Slot]]
+    like: tuple[int, ...]
 
 
 class Usage(NamedTuple):

@@ -1,4 +1,4 @@
-"""Applying a resync's patch to the segment store, and moving blocks to relatives and packs.
+"""Applying a resync's patch to the store, and moving blocks to relatives and packs.
 
 Always holds:
 - Blocks, version and lineage change in one row, so no crash leaves half a patch.
@@ -17,13 +17,12 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from sheepfs.turns import Turn
-from storaged.engine.objects import SegmentObjects
-from storaged.engine.waiting import ask, when_ready
-from storaged.segments import rows
-from storaged.segments.record import Slot
-from storaged.segments.rows import Block, Contents, Stat, Table
+from storaged.store import rows
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
+from storaged.store.rows import Block, Contents, Slot, Stat, Table
+from storaged.store.store import Store
+from storaged.store.waiting import when_ready
 
 Blocks: TypeAlias = dict[int, Block]
 Floor: TypeAlias = Callable[[], int]
@@ -32,10 +31,10 @@ _NOTHING = (0,) * BLOCKS_PER_OBJECT
 _LARGE_BLOCKS = 256
 
 
-async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> None:
+async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> None:
     """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
-    table = await when_ready(lambda: store.table(oid) if store.has(oid) else absent)
+    table = await when_ready(lambda: store.table_now(oid) if store.has(oid) else absent)
     if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
         return
     turn = Turn()
@@ -44,13 +43,13 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended))
         blocks = {n: block for n, block in blocks.items() if n not in mended}
-    with store.segments.keep_addresses():
+    with store.keep_addresses():
         shared, like = await from_relatives(store, oid, blocks)
         if not patch.damaged and unsent.difference(shared):
             raise _changed(oid)
         stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
         await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
-    store.good(oid).damaged = patch.damaged
+    store.set_damaged(oid, patch.damaged)
 
 
 def _is_one_write(oid: int, patch: Patch) -> bool:
@@ -65,20 +64,19 @@ def _is_one_write(oid: int, patch: Patch) -> bool:
     )
 
 
-async def _create(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> bool:
+async def _create(store: Store, oid: int, patch: Patch, floor: Floor) -> bool:
     """Write an object by the clients' fast path: a `Patch` row stops the loop far longer.
 
     Returns False if relatives have some of its blocks, which it must share (I18).
     """
     data = await _joined(patch)
     sums, layer = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), layer_of(oid)
-    with store.segments.keep_addresses():
+    with store.keep_addresses():
         found = await store.relatives(oid, {n: (layer, s) for n, s in enumerate(sums) if s})
     if found.held:
         return False
     row = rows.Write(oid, min(patch.differs) * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
     await _change(store, row, floor, len(data) // BLOCK_SIZE)
-    store.segments.kin.note(oid)
     return True
 
 
@@ -96,21 +94,20 @@ async def _joined(patch: Patch) -> memoryview:
     return memoryview(data)
 
 
-async def put(store: SegmentObjects, row: rows.Patch, floor: Floor) -> None:
+async def put(store: Store, row: rows.Patch, floor: Floor) -> None:
     """Have a row for a held object accepted, if what it adds leaves the floor alone."""
-    has = (await ask(store.segments.kin.holdings, [row.name])).get(row.name)
+    has = (await store.holdings([row.name])).get(row.name)
     replaced = sum(1 << n for n, block in row.blocks.items() if block.holder != row.name)
     freed = (replaced & has.private).bit_count() if has else 0
     await _change(store, row, floor, sum(bool(b.data) for b in row.blocks.values()) - freed)
-    store.segments.kin.note(row.name)
 
 
-async def _change(store: SegmentObjects, row: rows.Row, floor: Floor = int, grows: int = 0) -> None:
+async def _change(store: Store, row: rows.Row, floor: Floor = int, grows: int = 0) -> None:
     def attempt() -> None:
-        least, reserve = floor(), max(1, store.directory.space.reserve_bytes)
+        least = floor()
         if grows > 0:
             store.check_room(grows * BLOCK_SIZE, least)
-        store.segments.now.change(row, max(0, -least) / reserve)
+        store.change(row, least)
 
     try:
         await when_ready(attempt)
@@ -118,10 +115,10 @@ async def _change(store: SegmentObjects, row: rows.Row, floor: Floor = int, grow
         raise _changed(row.name) from error
 
 
-async def read_held(store: SegmentObjects, holder: int, slots: Mapping[int, Slot]) -> Contents:
+async def read_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> Contents:
     """Read what `relatives` has found. Raises RetryableError if it is no longer there."""
     try:
-        read = await ask(store.segments.contents, holder, lambda _: slots)
+        read = await store.contents(holder, lambda _: slots)
     except ObjectNotFoundError as error:
         raise _changed(holder) from error
     _, addresses, checksums, sources = read.table
@@ -130,9 +127,7 @@ async def read_held(store: SegmentObjects, holder: int, slots: Mapping[int, Slot
     return read
 
 
-async def from_relatives(
-    store: SegmentObjects, oid: int, blocks: Blocks
-) -> tuple[Blocks, tuple[int, ...]]:
+async def from_relatives(store: Store, oid: int, blocks: Blocks) -> tuple[Blocks, tuple[int, ...]]:
     """Return the blocks that relatives have from the same source, as shared ones; and `like`."""
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
     if not sought:

@@ -14,13 +14,14 @@ import trio
 
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import pg_of, pool_of
-from storaged.segments.keys import RECORD, SHELF, name_in
+from storaged.segments.keys import RECORD, name_in
 from storaged.segments.listing import stat_of
 from storaged.segments.record import Record
 from storaged.segments.store import SegmentStore
-from storaged.store import shelves
 from storaged.store.disk import disk_error
+from storaged.store.entry import ENTRY
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.rows import SHELF
 
 LEAST_OBJECTS = 4096
 RENEW_EVERY_S = 900.0
@@ -40,8 +41,8 @@ class SavedCatalog:
         self._walk = partial(segments.walk, partial(_summarize, pg_count), _FORMAT << 32 | pg_count)
         self._renewed_at: float | None = None
 
-    def load(self, catalog: ObjectCatalog) -> int:
-        """Fill an empty catalog before any row; return the copies in quarantine. Blocks."""
+    def load(self, catalog: ObjectCatalog) -> None:
+        """Fill an empty catalog before the store takes any change. Blocks."""
         ids, records, pairs, quarantined = bytearray(), bytearray(), bytearray(), 0
         try:
             with closing(self._walk(renew=self._is_large())) as walk:
@@ -49,7 +50,7 @@ class SavedCatalog:
                     for summary in twig:
                         count, others = _COUNTS.unpack_from(summary)
                         middle = _COUNTS.size + count * _ID.size
-                        end = middle + count * shelves.RECORD.size
+                        end = middle + count * ENTRY.size
                         ids += summary[_COUNTS.size : middle]
                         records += summary[middle:end]
                         pairs += summary[end:]
@@ -57,8 +58,7 @@ class SavedCatalog:
         except OSError as error:
             raise disk_error(error, "the index") from error
         oids = array("Q", (oid for (oid,) in _ID.iter_unpack(ids)))
-        catalog.load(oids, records, _PAIR.iter_unpack(pairs))
-        return quarantined
+        catalog.load(oids, records, _PAIR.iter_unpack(pairs), quarantined)
 
     def _is_large(self) -> bool:
         return self._segments.usage().objects >= LEAST_OBJECTS
@@ -98,8 +98,8 @@ def _summarize(pg_count: int, keys: list[bytes], values: list[bytes]) -> bytes:
             quarantined += 1
             continue
         stat = stat_of(Record(oid, value))
-        rest = pg_of(oid, pg_count), pool_of(oid), 0, len(stat.packs)
+        rest = pg_of(oid, pg_count), pool_of(oid), False, len(stat.packs)
         ids.append(_ID.pack(oid))
-        records.append(shelves.RECORD.pack(oid, stat.version, stat.lineage, stat.blocks, *rest))
+        records.append(ENTRY.pack(oid, stat.version, stat.lineage, stat.blocks, *rest))
         pairs += [_PAIR.pack(oid, pack) for pack in stat.packs]
     return b"".join((_COUNTS.pack(len(ids), quarantined), *ids, *records, *pairs))

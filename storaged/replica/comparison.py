@@ -1,0 +1,179 @@
+"""Comparing this node's copy of an object with its own table, and with other copies.
+
+Functions that need the data of packed blocks raise PacksNeededError, so callers run them through
+`PackAccess.read`.
+
+Always holds: data that does not fit its slot is never passed on, nor is its checksum (S6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from itertools import compress
+
+from sheepfs.core.errors import (
+    CorruptError,
+    ObjectNotFoundError,
+)
+from sheepfs.core.geometry import (
+    BLOCKS_PER_OBJECT,
+    format_oid,
+)
+from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import is_tagged, withholds
+from storaged.store.doubts import Ballot, Doubts
+from storaged.store.entry import Place
+from storaged.store.format import (
+    EMPTY_TABLE,
+    SUMS,
+    UNKNOWN_SUM,
+    ZERO_BLOCK,
+    block_sum,
+)
+from storaged.store.packed import PackedBlocks, PackLostError
+from storaged.store.patch import Difference
+from storaged.store.rows import LOST_SLOT, Contents, Stat, Table
+from storaged.store.store import Store
+from storaged.store.tables import BLOCKS, packed_among, sums_of
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+
+
+async def digests(store: Store, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
+    """Return the checksums of what the drive really has; zeros for an absent object.
+
+    With a peer's packed blocks as `trusted`, a block in any other pack counts as unreadable.
+    """
+    try:
+        read = await store.contents(oid, lambda _: BLOCKS)
+    except ObjectNotFoundError:
+        return EMPTY_TABLE
+    return _ALL.pack(*_real_sums(read, trusted))
+
+
+async def difference(
+    store: Store, name: int, other: bytes, blocks: range = BLOCKS, salvage: bool = False
+) -> Difference:
+    """Return what a copy with the digests `other` lacks.
+
+    A damaged block raises CorruptError. With `salvage`, the result names it instead.
+    """
+    differing = partial(_differing, _ALL.unpack(other), blocks)
+    read = await store.contents(name, differing)
+    stat, _, entries, _ = table = read.table
+    wanted = differing(table)
+    good = _intact(read, wanted, store.packed)
+    if not salvage and (bad := [n for n in wanted if n not in good]):
+        problem = f"object {format_oid(name)}: {len(bad)} bad blocks"
+        if len(packed_among(table, bad)) == len(bad):
+            raise PackLostError(problem, bad)
+        store.set_damaged(name, True)
+        raise CorruptError(problem, bad)
+    named = {n: entries[n] for n in wanted if n not in good}
+    return _with(stat, good, named)
+
+
+async def ballot(store: Store, oid: int) -> Ballot | None:
+    """Return what this copy says that it holds; None if it is absent or has lost checksums."""
+    try:
+        table = await store.table(oid)
+    except (ObjectNotFoundError, CorruptError):
+        return None
+    if UNKNOWN_SUM in table.checksums:
+        return None
+    blocks = BLOCKS_PER_OBJECT - table.checksums.count(0)
+    return Ballot(table.stat.version, table.stat.lineage, sums_of(table), blocks)
+
+
+async def doubts(store: Store, oid: int, agreed: bytes) -> Doubts | None:
+    """Return the blocks of a whole object that do not fit its table, or a majority's."""
+    read = await store.contents(oid, lambda _: BLOCKS)
+    stat, found = read.table.stat, _real_sums(read)
+    table = _ALL.unpack(agreed) if agreed else read.table.checksums
+    wrong = {n for n in BLOCKS if found[n] == UNKNOWN_SUM or table[n] != found[n]}
+    if not wrong:
+        return None
+    flushed = _ALL.pack(*[(table[n] or UNKNOWN_SUM) if n in wrong else 0 for n in BLOCKS])
+    zeros = frozenset(n for n in wrong if not table[n])
+    return Doubts(stat.version, stat.lineage, flushed, _ALL.pack(*table), zeros)
+
+
+async def vouch(store: Store, oid: int, asked: Doubts) -> Difference:
+    """Return the doubted blocks that this copy can vouch for, and the checksums of the rest."""
+    read = await store.contents(oid, lambda _: asked.blocks)
+    stat = read.table.stat
+    wanted = _ALL.unpack(asked.flushed)
+    # The asker may have lost the checksums too. Those of the same version stand in for them.
+    is_same = (stat.version, stat.lineage) == (asked.version, asked.lineage)
+    good, others = {}, {}
+    for n, (data, found) in _intact(read, sorted(asked.blocks), store.packed).items():
+        if is_same or found == wanted[n]:
+            good[n] = data, found
+        elif found:
+            others[n] = found
+    return _with(stat, good, others)
+
+
+async def tagged(store: Store, oid: int) -> dict[int, int]:
+    """Return the real checksums of the blocks that an earlier release has made unreadable."""
+
+    def with_tags(table: Table) -> list[int]:
+        return list(compress(BLOCKS, map(is_tagged, table.checksums)))
+
+    read = await store.contents(oid, with_tags)
+    found = _as_found(read, with_tags(read.table), store.packed)
+    return {n: real for n, (_, real) in found.items() if withholds(read.table.checksums[n], real)}
+
+
+def _as_found(
+    read: Contents, blocks: Collection[int], packed: PackedBlocks
+) -> dict[int, tuple[Buffer, int]]:
+    """Return data and real checksum of some blocks, holes too, whether they are good or not."""
+    lent, found = packed.blocks(packed_among(read.table, blocks)), {}
+    for n in blocks:
+        data = lent.get(n) or read.data.get(n, ZERO_BLOCK)
+        found[n] = data, block_sum(data) if n in lent else read.found.get(n, 0)
+    return found
+
+
+def _intact(
+    read: Contents, blocks: Collection[int], packed: PackedBlocks
+) -> dict[int, tuple[Buffer, int]]:
+    """Like `_as_found`, for only the good ones."""
+    entries = read.table.checksums
+    return {n: each for n, each in _as_found(read, blocks, packed).items() if each[1] == entries[n]}
+
+
+def _differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
+    """Return the blocks whose entries are not those of another copy, or are lost.
+
+    A lost one equals nothing: `UNKNOWN_SUM` is also how that copy asks for a block.
+    """
+    _, addresses, entries, sources = table
+    return [
+        n
+        for n in blocks
+        if entries[n] != theirs[n]
+        or (entries[n] == UNKNOWN_SUM and (addresses[n], entries[n], sources[n]) == LOST_SLOT)
+    ]
+
+
+def _real_sums(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[int]:
+    """Return the real checksums of a whole object; `UNKNOWN_SUM` for what is damaged."""
+    sums = list(read.table.checksums)
+    packs = packed_among(read.table, BLOCKS)
+    for n in compress(BLOCKS, read.table.checksums):
+        if n not in packs:
+            if read.found.get(n, 0) != sums[n]:
+                sums[n] = UNKNOWN_SUM
+        elif trusted is not None:
+            is_same = n in trusted and trusted[n].base == packs[n]
+            sums[n] = trusted[n].checksum if is_same else UNKNOWN_SUM
+    return sums
+
+
+def _with(stat: Stat, sent: dict[int, tuple[Buffer, int]], named: dict[int, int]) -> Difference:
+    zeros = [n for n, (_, found) in sent.items() if not found]
+    blocks = [data for data, found in sent.values() if found]
+    return Difference(stat.version, stat.lineage, list(sent), zeros, named, blocks)
