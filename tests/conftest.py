@@ -17,7 +17,7 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.net import object_lists
 from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
-from storaged.segments.sizes import PREALLOCATE
+from storaged.store.segments.sizes import PREALLOCATE
 
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server

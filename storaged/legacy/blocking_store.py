@@ -8,9 +8,9 @@ from typing import TypeVar, TypeVarTuple
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
-from storaged.segments.store import SegmentStore
-from storaged.segments.tasks import Reply
 from storaged.store.rows import Contents, Delete, Row, Stat, Table
+from storaged.store.segments.store import SegmentStore
+from storaged.store.segments.tasks import Reply
 
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")

@@ -30,9 +30,6 @@ from storaged.legacy.inventory import OldFile, families
 from storaged.legacy.mending import Copy, mend
 from storaged.legacy.old_directory import Meta, OldDirectory
 from storaged.legacy.staging import ALL_BLOCKS, HOLE, Blocks, locate, staged_blocks, staged_record
-from storaged.segments.keys import HIDDEN_NAMES
-from storaged.segments.sizes import Sizes
-from storaged.segments.store import SegmentStore, create
 from storaged.store import ballast, superblock
 from storaged.store.disk import Disk, DiskHealth, disk_error, opened
 from storaged.store.entry import sibling
@@ -40,6 +37,9 @@ from storaged.store.format import MAX_BASES
 from storaged.store.opening import reading_the_store
 from storaged.store.reserve import SpaceGuard
 from storaged.store.rows import SHELF, Patch
+from storaged.store.segments.keys import HIDDEN_NAMES
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.store import SegmentStore, create
 from storaged.store.superblock import LOST_LOG
 from storaged.store.workers import Inline
 

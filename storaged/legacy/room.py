@@ -21,10 +21,10 @@ from storaged.legacy.inventory import OldFile
 from storaged.legacy.mending import Copy
 from storaged.legacy.old_directory import Meta
 from storaged.legacy.staging import ALL_BLOCKS, HOLE, Blocks
-from storaged.segments.record import PAGE_SLOTS, PAGES
-from storaged.segments.sizes import Sizes
 from storaged.store.entry import sibling
 from storaged.store.rows import Patch, Row, Table, Write
+from storaged.store.segments.record import PAGE_SLOTS, PAGES
+from storaged.store.segments.sizes import Sizes
 
 BATCH_BYTES = 2 * OBJECT_SIZE
 BATCH_FILES = 64

@@ -18,21 +18,21 @@ from typing import Any
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.withheld import is_intact
-from storaged.segments import startup
-from storaged.segments.cache import Cache, Reference
-from storaged.segments.files import TABLES, Files, extents
-from storaged.segments.index import Index
-from storaged.segments.keys import KEY, RECORD, name_in, record_key
-from storaged.segments.manifest import Manifest, Manifests
-from storaged.segments.record import Record
-from storaged.segments.ring import Ring
-from storaged.segments.sizes import Sizes
-from storaged.segments.state import State
-from storaged.segments.tasks import Tasks
-from storaged.segments.tree import CHILD, decode_node
 from storaged.store.disk import Disk, DiskHealth, read_around
 from storaged.store.format import ZERO_BLOCK, block_sum
 from storaged.store.rows import Slot
+from storaged.store.segments import startup
+from storaged.store.segments.cache import Cache, Reference
+from storaged.store.segments.files import TABLES, Files, extents
+from storaged.store.segments.index import Index
+from storaged.store.segments.keys import KEY, RECORD, name_in, record_key
+from storaged.store.segments.manifest import Manifest, Manifests
+from storaged.store.segments.record import Record
+from storaged.store.segments.ring import Ring
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.state import State
+from storaged.store.segments.tasks import Tasks
+from storaged.store.segments.tree import CHILD, decode_node
 from storaged.store.workers import Inline
 
 _STEP = 256

@@ -20,12 +20,12 @@ from storaged.legacy.hidden_records import NOTED, STAGED, SUSPECT, Fact, Note, i
 from storaged.legacy.inventory import quarantine_name
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.stored_copy import StoredCopy
-from storaged.segments.listing import stat_of
-from storaged.segments.record import Record
 from storaged.store.disk import Disk
 from storaged.store.entry import sibling
 from storaged.store.format import MAX_BASES, UNKNOWN_SUM, ZERO_BLOCK, Sources, block_sum
 from storaged.store.rows import HIDDEN, LOST_SLOT, SHELF, Slot
+from storaged.store.segments.listing import stat_of
+from storaged.store.segments.record import Record
 
 
 class SegmentRecords:

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from sheepfs.core.errors import CorruptError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
-from storaged.segments.store import SegmentStore
 from storaged.store.directory import Directory
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.segments.store import SegmentStore
 from storaged.store.streams import Streams
 
 Range: TypeAlias = tuple[int, int, int]

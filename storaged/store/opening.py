@@ -15,13 +15,13 @@ from functools import partial
 
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.keys import HIDDEN_NAMES
-from storaged.segments.sizes import Sizes
-from storaged.segments.store import SegmentStore, create
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.directory import Directory, OldFormatError
 from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error
 from storaged.store.rows import Stat
+from storaged.store.segments.keys import HIDDEN_NAMES
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.store import SegmentStore, create
 from storaged.store.store import Store, close_directory
 from storaged.store.superblock import LOST_INDEX, LOST_LOG
 from storaged.store.workers import Inline

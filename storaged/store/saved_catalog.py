@@ -14,14 +14,14 @@ import trio
 
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import pg_of, pool_of
-from storaged.segments.keys import RECORD, name_in
-from storaged.segments.listing import stat_of
-from storaged.segments.record import Record
-from storaged.segments.store import SegmentStore
 from storaged.store.disk import disk_error
 from storaged.store.entry import ENTRY
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.rows import SHELF
+from storaged.store.segments.keys import RECORD, name_in
+from storaged.store.segments.listing import stat_of
+from storaged.store.segments.record import Record
+from storaged.store.segments.store import SegmentStore
 
 LEAST_OBJECTS = 4096
 RENEW_EVERY_S = 900.0

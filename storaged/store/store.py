@@ -29,8 +29,6 @@ from sheepfs import poller
 from sheepfs.core.errors import CorruptError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, is_map_object, serial_of
 from sheepfs.core.room import Room
-from storaged.segments.store import TICK_S, SegmentStore
-from storaged.segments.tree import LostNodeError
 from storaged.store import rows
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.directory import Directory
@@ -40,6 +38,8 @@ from storaged.store.fast_path import FastPath
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.rows import HIDDEN, SHELF, Contents, Found, Holdings, Sought, Stat, Table
 from storaged.store.saved_catalog import SavedCatalog
+from storaged.store.segments.store import TICK_S, SegmentStore
+from storaged.store.segments.tree import LostNodeError
 from storaged.store.superblock import LOST_INDEX
 from storaged.store.waiting import ask, when_ready
 from storaged.store.workers import Pacing, Workers

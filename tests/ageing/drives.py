@@ -8,10 +8,10 @@ from pathlib import Path
 
 from ageing.site import Usage
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments import store
-from storaged.segments.files import Files
-from storaged.segments.manifest import Manifests
 from storaged.store.disk import Disk, DiskHealth, FileDisk
+from storaged.store.segments import store
+from storaged.store.segments.files import Files
+from storaged.store.segments.manifest import Manifests
 
 LOGS_MIB = {"tokens.log": 1, "tokens.second": 1}
 """They grow up to limits that would hide all else in a small cluster, so each has its own check."""

@@ -12,11 +12,11 @@ from segments.rig import Rig, block, oid
 
 from e2e.power import missing
 from e2e.soak import in_soak, slow
-from storaged.segments.files import TABLES, extents
-from storaged.segments.sizes import Sizes
-from storaged.segments.space import Space
 from storaged.store.disk import FileDisk
 from storaged.store.rows import NOTHING
+from storaged.store.segments.files import TABLES, extents
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.space import Space
 
 pytestmark = [pytest.mark.e2e, slow]
 SIZES = Sizes(log=2304, pool=1100, reserve=1024, most_segments=64)

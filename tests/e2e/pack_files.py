@@ -10,10 +10,10 @@ from pathlib import Path
 from fakes.drive import Drive, answer
 from sheepfs.core.errors import CorruptError
 from storaged.cold.pack_format import ShardHeader, decode_shard
-from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.format import cluster_hash
+from storaged.store.segments.store import OBJECTS, QUARANTINE
 from storaged.store.tables import BLOCKS, packed_among
 
 

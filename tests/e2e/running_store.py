@@ -12,12 +12,12 @@ import trio
 from sheepfs import poller
 from sheepfs.core.errors import SheepError
 from storaged.replica.diskwork import DiskWork
-from storaged.segments import store as segments
-from storaged.segments.reading import Range
-from storaged.segments.sizes import Sizes
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import Write
+from storaged.store.segments import store as segments
+from storaged.store.segments.reading import Range
+from storaged.store.segments.sizes import Sizes
 
 
 def _raise(error: SheepError) -> NoReturn:

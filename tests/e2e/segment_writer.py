@@ -10,7 +10,7 @@ import trio
 
 from e2e.running_store import segment_store
 from sheepfs import poller
-from storaged.segments import files
+from storaged.store.segments import files
 
 
 async def main(path, sizes, rows, seed):

@@ -9,7 +9,7 @@ from fakes.drive import BLOCK, Drive
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
-from storaged.segments.files import TABLES
+from storaged.store.segments.files import TABLES
 
 
 class Copy(NamedTuple):

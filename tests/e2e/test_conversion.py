@@ -25,8 +25,8 @@ from fakes.stores import open_store
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
 from storaged.legacy.conversion import convert
-from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
+from storaged.store.segments.sizes import PREALLOCATE
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
 MIB = 1 << 20

@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from fakes.small_store import SMALL_STORE
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
-from storaged.segments.effects import Effects
-from storaged.segments.files import TABLES
-from storaged.segments.record import PAGES
-from storaged.segments.store import OBJECTS, QUARANTINE, ReadOnlyStore, SegmentStore
 from storaged.store import superblock
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 from storaged.store.format import (
     block_sum,
 )
 from storaged.store.rows import SHELF, Delete, Row, Table
+from storaged.store.segments.effects import Effects
+from storaged.store.segments.files import TABLES
+from storaged.store.segments.record import PAGES
+from storaged.store.segments.store import OBJECTS, QUARANTINE, ReadOnlyStore, SegmentStore
 from storaged.store.workers import Inline
 
 _ALL = 1 << 30

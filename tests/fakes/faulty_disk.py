@@ -18,8 +18,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, TypeVar
 
 from sheepfs.core.wire import Buffer
-from storaged.segments.files import extents
 from storaged.store.disk import Activity, DiskSpace, Inodes
+from storaged.store.segments.files import extents
 
 BLOCK = 4096
 UNFILLED = 1 << 40

@@ -32,8 +32,8 @@ from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
 from storaged.replica.replica import Replica
-from storaged.segments.sizes import Sizes
 from storaged.server import Server
+from storaged.store.segments.sizes import Sizes
 from storaged.store.store import Store
 
 PG_COUNT = 4

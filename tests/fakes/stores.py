@@ -2,10 +2,10 @@
 
 import struct
 
-from storaged.segments.keys import record_key
-from storaged.segments.record import NEW, Record
 from storaged.store import opening
 from storaged.store.directory import Directory
+from storaged.store.segments.keys import record_key
+from storaged.store.segments.record import NEW, Record
 
 
 def open_store(path, cluster, pg_count, *, recorded=0, **options):

@@ -12,7 +12,7 @@ import pytest
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import block_writes as twin
-from storaged.segments.record import NEW, PAGES, SLOT, Record
+from storaged.store.segments.record import NEW, PAGES, SLOT, Record
 
 DATA = memoryview(random.Random(0).randbytes(1100 * BLOCK_SIZE) + bytes(2 * BLOCK_SIZE))
 

@@ -19,10 +19,10 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
 from sheepfs.core.withheld import withheld_sum
 from sheepfs.kernels import local_blocks
 from sheepfs.replication.local_segments import LocalNode
-from storaged.segments.keys import record_key
-from storaged.segments.store import SegmentStore, create
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import NOTHING, Block, Delete, Patch, Write
+from storaged.store.segments.keys import record_key
+from storaged.store.segments.store import SegmentStore, create
 from storaged.store.workers import Inline
 
 OID, HEIR, OTHER = (data_object(make_layer(n, 1, 3), 0) for n in (1, 2, 3))

@@ -15,10 +15,10 @@ from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from storaged.legacy.conversion import convert
 from storaged.legacy.inventory import quarantine_name
-from storaged.segments.keys import HIDDEN_NAMES
-from storaged.segments.sizes import Sizes
-from storaged.segments.store import ReadOnlyStore
 from storaged.store import superblock
+from storaged.store.segments.keys import HIDDEN_NAMES
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.store import ReadOnlyStore
 
 SIZES = Sizes(log=64, segment=256, most_segments=64, pool=64, reserve=16, large=4)
 NAMES = [oid(serial) for serial in range(1, 7)]

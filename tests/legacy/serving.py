@@ -12,10 +12,10 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.replica import comparison
 from storaged.replica.patching import apply_patch
-from storaged.segments.sizes import Sizes
 from storaged.store.directory import OldFormatError
 from storaged.store.patch import PatchBuilder
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments.sizes import Sizes
 from storaged.store.waiting import when_ready
 
 

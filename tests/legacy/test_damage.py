@@ -12,10 +12,10 @@ from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from storaged.legacy import intent_format, room
 from storaged.legacy.headers import HEADER_SIZE, META_OFFSET
 from storaged.legacy.inventory import quarantine_name
-from storaged.segments.store import QUARANTINE
 from storaged.store.disk import read_file, replace_file
 from storaged.store.format import block_sum
 from storaged.store.packed import Fetched
+from storaged.store.segments.store import QUARANTINE
 
 HEIRS = DATA | {1: NEW}
 HEIR_PATH = object_path(HEIR, 3, 0)

@@ -13,10 +13,10 @@ from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.replica import comparison
-from storaged.segments.sizes import Sizes
 from storaged.store import opening
 from storaged.store.directory import Directory, OldFormatError
 from storaged.store.disk import FileDisk
+from storaged.store.segments.sizes import Sizes
 from storaged.store.tables import sums_of
 
 pytestmark = slow

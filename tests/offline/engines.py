@@ -17,10 +17,10 @@ from fakes.stores import open_store
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.segments.sizes import Sizes
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
 from storaged.store.rows import NOTHING, Block, Delete, Move, Patch, Write, quarantined
+from storaged.store.segments.sizes import Sizes
 
 FILES, SEGMENTS = ENGINES = "files", "segments"
 PG = 2

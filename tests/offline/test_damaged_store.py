@@ -24,11 +24,11 @@ from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.segments.files import TABLES
-from storaged.segments.keys import record_key
-from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
 from storaged.store.format import block_sum
 from storaged.store.rows import HIDDEN, NOTHING, Block, Write
+from storaged.store.segments.files import TABLES
+from storaged.store.segments.keys import record_key
+from storaged.store.segments.record import FIRST_PAGE, PAGE_SLOTS
 
 pytestmark = slow
 

@@ -15,8 +15,8 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
-from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.store.packed import Fetched
+from storaged.store.segments.store import OBJECTS, QUARANTINE
 
 CONTENT = {"clean": CLEAN, "crashed": CRASHED}
 

@@ -13,7 +13,7 @@ from fakes.waiting import wait_until
 from replica.one_object import BLOCK, OID, OTHER, V, change, joined, read, repair
 from sheepfs.core.errors import CorruptError
 from sheepfs.net.router import Router
-from storaged.segments.record import PAGE_SLOTS
+from storaged.store.segments.record import PAGE_SLOTS
 from storaged.store.tables import sums_of
 
 

@@ -8,8 +8,8 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler
 from storaged.replica.pacing import BUSY_PIECE, PIECE, TERMS, Pacer, Work
-from storaged.segments import store
 from storaged.store.disk import DiskHealth
+from storaged.store.segments import store
 from storaged.store.workers import Inline
 
 MIB = 1 << 20

@@ -28,8 +28,8 @@ from storaged.scrub import agreement, selfcheck
 from storaged.scrub import scrubber as scrub
 from storaged.scrub.schedule import Kind
 from storaged.scrub.scrubber import Scrubber
-from storaged.segments.record import PAGE_SLOTS
 from storaged.settings import Setting
+from storaged.store.segments.record import PAGE_SLOTS
 
 pytestmark = pytest.mark.usefixtures("short_pieces")
 

@@ -10,7 +10,6 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, audit, block, checked, oid
 from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE, place_of
-from storaged.segments.store import QUARANTINE
 from storaged.store.rows import (
     NOTHING,
     SHELF,
@@ -22,6 +21,7 @@ from storaged.store.rows import (
     Write,
     quarantined,
 )
+from storaged.store.segments.store import QUARANTINE
 
 FIRST, COUNT = 164, 12
 """The blocks in use: their slots lie in two pages."""

@@ -7,13 +7,13 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
 from sheepfs.core.runs import set_bits
-from storaged.segments import keys, store
-from storaged.segments.draft import RETIRED_BLOCK
-from storaged.segments.record import BLOCK_BITS, FIRST_PAGE, PAGES, Record
-from storaged.segments.sizes import Sizes
-from storaged.segments.tree import CHILD, decode_node
 from storaged.store.disk import DiskHealth
 from storaged.store.rows import LOST_SLOT, NOTHING, Delete, Write
+from storaged.store.segments import keys, store
+from storaged.store.segments.draft import RETIRED_BLOCK
+from storaged.store.segments.record import BLOCK_BITS, FIRST_PAGE, PAGES, Record
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.tree import CHILD, decode_node
 
 SMALL = Sizes(
     log=64, segment=64, most_segments=256, pool=64, reserve=32,

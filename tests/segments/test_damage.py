@@ -9,9 +9,9 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, audit, block, oid
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.files import TABLES
-from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
 from storaged.store.rows import NOTHING, Block, Patch, Repair
+from storaged.store.segments.files import TABLES
+from storaged.store.segments.record import FIRST_PAGE, PAGE_SLOTS
 
 A, B = oid(1), oid(2)
 CONTENT = {A: [*range(1, 11)], B: [*range(21, 29), 30, 10]}

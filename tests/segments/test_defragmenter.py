@@ -10,11 +10,11 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.replica.patching import apply_patch
 from storaged.replica.segment_sharing import SegmentSharing
-from storaged.segments import defragmenter, lookup, relocation
-from storaged.segments.record import FIRST_PAGE
 from storaged.store.format import SUMS
 from storaged.store.patch import Patch
 from storaged.store.rows import NOTHING, Move, quarantined
+from storaged.store.segments import defragmenter, lookup, relocation
+from storaged.store.segments.record import FIRST_PAGE
 from storaged.store.store import Store
 from storaged.store.waiting import ask
 from storaged.store.workers import Inline

@@ -6,8 +6,8 @@ from fakes.drive import Drive, answer
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from fakes.small_store import SMALL_STORE
 from fakes.stores import open_store
-from storaged.segments.sizes import Sizes
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments.sizes import Sizes
 
 OID = 3 << 60 | 1 << 24
 

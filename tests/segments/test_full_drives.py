@@ -18,9 +18,9 @@ from fakes.small_store import SMALL_STORE
 from fakes.stores import open_store
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, make_layer, map_object
-from storaged.segments.sizes import Sizes
 from storaged.store.disk import FileDisk
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments.sizes import Sizes
 from storaged.store.waiting import when_ready
 
 # ruff: noqa: F811
@@ -157,7 +157,7 @@ async def test_a_start_whose_sync_lacks_room_condemns_no_drive(monkeypatch):
 
     (await used(disk := FaultyDisk())).close(clean=False)
     with monkeypatch.context() as patch:
-        patch.setattr("storaged.segments.files.Files.sync_file", sync_without_room)
+        patch.setattr("storaged.store.segments.files.Files.sync_file", sync_without_room)
         with pytest.raises(NoSpaceError):
             start(disk)
     assert get(start(disk), KEPT, 0, BLOCK_SIZE) == noise(1)

@@ -14,12 +14,12 @@ from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.runs import set_bits
-from storaged.segments import compaction, relocation, space
-from storaged.segments.files import extents
-from storaged.segments.masks import Runs
 from storaged.store.disk import FileDisk
 from storaged.store.reserve import SpaceGuard
 from storaged.store.rows import NOTHING
+from storaged.store.segments import compaction, relocation, space
+from storaged.store.segments.files import extents
+from storaged.store.segments.masks import Runs
 
 SIZES = MEDIUM._replace(pool=256, segment=1024, large=8)
 PIECE, BLOCKS, OBJECTS = 32, 128, 16

@@ -10,10 +10,10 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, audit, block, checked, oid
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.replica.diskwork import DiskWork
-from storaged.segments import store
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments import store
 
 OBJECTS, BATCH = 256, 32
 

@@ -8,10 +8,10 @@ from e2e.soak import SOAK, slow
 from segments.rig import MEDIUM, PACK, Rig, block, oid
 from sheepfs.core.geometry import layer_of
 from storaged.replica.segment_sharing import _to_packs
-from storaged.segments import sweeper
-from storaged.segments.index import Index
 from storaged.store.entry import Place
 from storaged.store.rows import MOST_PACKS, NOTHING, Block, Patch
+from storaged.store.segments import sweeper
+from storaged.store.segments.index import Index
 
 
 def hourly(rig, count):

@@ -10,8 +10,8 @@ from segments.test_damage import written
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of, put_file, remove_file
-from storaged.segments.files import Files
 from storaged.store.rows import NOTHING, Repair
+from storaged.store.segments.files import Files
 from storaged.store.superblock import LOST_LOG
 
 A, B = oid(1), oid(2)

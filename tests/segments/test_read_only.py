@@ -7,9 +7,9 @@ import pytest
 from segments.model import SIZE, START, Story
 from segments.rig import SMALL, Rig, block, checked, oid
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.segments.store import QUARANTINE, ReadOnlyStore
 from storaged.store.disk import FileDisk
 from storaged.store.rows import NOTHING
+from storaged.store.segments.store import QUARANTINE, ReadOnlyStore
 
 CHANGES = "pwrite punch truncate fdatasync fsync_dir syncfs rename unlink mkdir"
 

@@ -8,12 +8,12 @@ from segments.rig import MEDIUM, PACK, SMALL, Rig, block, oid
 from sheepfs.core.errors import CorruptError, DiskError, StaleObjectError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of
 from sheepfs.core.withheld import withheld_sum
-from storaged.segments import store
-from storaged.segments.draft import Draft
-from storaged.segments.keys import PRESENT, obsolete_keys
 from storaged.store.format import block_sum
 from storaged.store.packed import Fetched, PackLostError, PacksNeededError
 from storaged.store.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write, quarantined
+from storaged.store.segments import store
+from storaged.store.segments.draft import Draft
+from storaged.store.segments.keys import PRESENT, obsolete_keys
 
 A, B, C = oid(1), oid(2), oid(3)
 TEN = b"".join(map(block, range(1, 11)))

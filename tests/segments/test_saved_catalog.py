@@ -12,14 +12,14 @@ from fakes.stores import open_store
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
 from storaged.cold.pack_format import pack_id
-from storaged.segments.keys import record_key
-from storaged.segments.store import OBJECTS, QUARANTINE
-from storaged.segments.summaries import NAME, Walk
-from storaged.segments.tree import LostNodeError
 from storaged.store import saved_catalog
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.rows import NOTHING, Block, Move, Patch, Write, quarantined
 from storaged.store.saved_catalog import RENEW_EVERY_S, SavedCatalog
+from storaged.store.segments.keys import record_key
+from storaged.store.segments.store import OBJECTS, QUARANTINE
+from storaged.store.segments.summaries import NAME, Walk
+from storaged.store.segments.tree import LostNodeError
 
 COUNT = 700
 

@@ -5,8 +5,8 @@ import pytest
 from segments.rig import MEDIUM, SMALL, Rig, block, oid
 from segments.test_hot_path import calls_of
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.files import extents
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments.files import extents
 
 
 def with_objects(count, blocks, sizes=MEDIUM):

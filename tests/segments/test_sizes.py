@@ -4,7 +4,7 @@ import pytest
 
 from fakes.stores import open_store
 from sheepfs.core.errors import UsageError
-from storaged.segments.sizes import PREALLOCATE, Sizes
+from storaged.store.segments.sizes import PREALLOCATE, Sizes
 
 
 def taken_mib(path):

@@ -13,11 +13,11 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, block, oid, walk
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments import strings
-from storaged.segments.files import Files
-from storaged.segments.tree import Rewrite, Root, find
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments import strings
+from storaged.store.segments.files import Files
+from storaged.store.segments.tree import Rewrite, Root, find
 
 
 def fill(rig, data):

@@ -9,10 +9,10 @@ import pytest
 
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
-from storaged.segments.store import SegmentStore
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import FileDisk
 from storaged.store.rows import NOTHING
+from storaged.store.segments.store import SegmentStore
 
 
 @pytest.mark.parametrize("number", [0, errno.EINVAL, errno.EIO])

@@ -5,9 +5,9 @@ import pytest
 from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.segments.checkpoints import REPLAY_S
-from storaged.segments.write_back import requests_for, slices
 from storaged.store.rows import NOTHING
+from storaged.store.segments.checkpoints import REPLAY_S
+from storaged.store.segments.write_back import requests_for, slices
 from storaged.store.workers import Unpaced
 
 REQUEST_S = 0.01

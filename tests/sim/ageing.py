@@ -32,8 +32,8 @@ from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
-from storaged.segments import kin, store
 from storaged.store import streams, token_log
+from storaged.store.segments import kin, store
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 WEEK_S = 600.0

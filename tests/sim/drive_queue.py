@@ -17,8 +17,8 @@ from typing import NamedTuple
 import trio
 
 from fakes.faulty_disk import BLOCK
-from storaged.segments.files import extents
 from storaged.store.disk import Activity
+from storaged.store.segments.files import extents
 
 DEPTH = 128
 LARGEST_REQUEST = 512 << 10

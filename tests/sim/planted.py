@@ -31,9 +31,9 @@ from storaged.leader.decision import Groups
 from storaged.recovery import peering, recovery
 from storaged.replica import diskwork, gate
 from storaged.replica import joining as catchup
-from storaged.segments.checkpoints import Checkpoints
 from storaged.space import reclaim
 from storaged.store import disk
+from storaged.store.segments.checkpoints import Checkpoints
 
 Put = Callable[[Any, str, Any], None]
 

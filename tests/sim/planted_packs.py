@@ -30,7 +30,7 @@ from storaged.recovery.recovery import Recovery
 from storaged.replica import segment_sharing
 from storaged.replica.comparing import Comparing
 from storaged.replica.segment_sharing import SegmentSharing
-from storaged.segments import planning
+from storaged.store.segments import planning
 
 Put = Callable[[Any, str, Any], None]
 

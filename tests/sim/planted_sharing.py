@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from sheepfs.core.geometry import place_of
-from storaged.segments.sweeper import Sweeper
 from storaged.store.rows import Block, Patch
+from storaged.store.segments.sweeper import Sweeper
 from storaged.store.store import Store
 
 

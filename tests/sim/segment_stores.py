@@ -9,11 +9,11 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
-from storaged.segments import draft, relocation, startup
-from storaged.segments.cache import ColdError
-from storaged.segments.checkpoints import Checkpoints
-from storaged.segments.journal import Journal
-from storaged.segments.sizes import Sizes
+from storaged.store.segments import draft, relocation, startup
+from storaged.store.segments.cache import ColdError
+from storaged.store.segments.checkpoints import Checkpoints
+from storaged.store.segments.journal import Journal
+from storaged.store.segments.sizes import Sizes
 
 _SIZES = {
     # Only family seeds have objects of over 64 blocks.

@@ -19,8 +19,8 @@ from sheepfs.core.geometry import (
 from sheepfs.core.stripes import is_pack
 from sim.directories import copy_of
 from storaged.legacy.headers import META_SIZE, decode_header
-from storaged.segments import keys
-from storaged.segments.draft import RETIRED_BLOCK
+from storaged.store.segments import keys
+from storaged.store.segments.draft import RETIRED_BLOCK
 
 _NAMES = range(4 * keys.HIDDEN), 1 << 30
 

@@ -9,8 +9,8 @@ from sheepfs.callbacks import OperationError
 from sim.outages import NEW, OLD, ZEROS, content, end, oldest, start
 from sim.packed_cluster import noise, with_packs
 from sim.stories import MIB, change, tell
-from storaged.segments.record import PAGE_SLOTS
 from storaged.store.entry import sibling
+from storaged.store.segments.record import PAGE_SLOTS
 from storaged.store.tables import sums_of
 from storaged.store.waiting import ask
 

@@ -13,7 +13,7 @@ from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_driv
 from sim.promises import PROMISES, QUIET
 from sim.scenario import Size, run
 from sim.world import RESTART_S, down
-from storaged.segments.journal import Journal
+from storaged.store.segments.journal import Journal
 
 BUSY_BYTES = 64 * MIB
 LOG_BLOCKS = 16384

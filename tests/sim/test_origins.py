@@ -16,9 +16,9 @@ from sim.world import down
 from storaged.replica import comparison
 from storaged.replica.inventory import inventory
 from storaged.replica.resync_from_peer import Transfer
-from storaged.segments.record import Record
-from storaged.segments.state import State
 from storaged.store.rows import NOTHING, Block, Patch, Write
+from storaged.store.segments.record import Record
+from storaged.store.segments.state import State
 from storaged.store.store import Store
 from storaged.store.tables import layout_of, sums_of
 from storaged.store.waiting import ask, when_ready

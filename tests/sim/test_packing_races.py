@@ -26,7 +26,7 @@ from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_server import ShardServer
 from storaged.recovery.recovery import Recovery
 from storaged.replica.local import Local
-from storaged.segments.store import SegmentStore
+from storaged.store.segments.store import SegmentStore
 
 pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 

@@ -54,12 +54,12 @@ from storaged.recovery import recovery
 from storaged.replica import batched_reads, comparison, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
-from storaged.segments import files, kin
-from storaged.segments.audit import Audit
-from storaged.segments.sizes import Sizes
 from storaged.store import token_log
 from storaged.store.disk import Disk
 from storaged.store.format import block_sum
+from storaged.store.segments import files, kin
+from storaged.store.segments.audit import Audit
+from storaged.store.segments.sizes import Sizes
 from storaged.store.store import Store
 
 CLUSTER = "sim"

@@ -48,7 +48,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
     # Segments give back whole pieces of 1 MiB after a checkpoint, but first refill their pool.
-    monkeypatch.setattr("storaged.segments.store._CHECKPOINT_TICKS", 3)
+    monkeypatch.setattr("storaged.store.segments.store._CHECKPOINT_TICKS", 3)
     freed_by = []
 
     def slowly(free, *arguments) -> None:

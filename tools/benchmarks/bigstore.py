@@ -13,10 +13,10 @@ from sheepfs.core.geometry import (
     data_object,
     make_layer,
 )
-from storaged.segments.sizes import Sizes
-from storaged.segments.store import SegmentStore
 from storaged.store.directory import Directory
 from storaged.store.rows import NOTHING, Write
+from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.store import SegmentStore
 from storaged.store.workers import Inline
 
 BYTES_OF_AN_OBJECT = 2 * BLOCK_SIZE

@@ -34,7 +34,7 @@ from storaged.cold import group_pass
 from storaged.leader import rooms
 from storaged.membership.log_positions import LogPositions
 from storaged.scrub import agreement, selfcheck
-from storaged.segments import store
+from storaged.store.segments import store
 
 PEER_WAIT_S = 4.0
 OUT_AFTER_S = 12.0

@@ -1,0 +1,105 @@
+"""Pages and single blocks, for code in the loop, which must not wait for the drive (S9).
+
+Such code raises `ColdError` before it changes anything. `Cache.each` loads what was missing, and
+calls it again.
+
+Always holds:
+- What a call had to wait for stays at hand until it ends, so it ends however small the cache is.
+- A page is cached under its address and checksum, and never changes: nothing is invalidated.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import SheepError
+from storaged.store.segments.files import TABLES, Files
+from storaged.store.segments.tasks import Task, Tasks
+from storaged.store.segments.tree import LostNodeError
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+Reference: TypeAlias = tuple[int, int]
+"""An address, and the checksum of what is there."""
+Loaded: TypeAlias = dict[Reference, bytes | None]
+
+
+class ColdError(Exception):
+    """The drive must be read first. The argument is a `Reference`."""
+
+
+class Cache:
+    """Keeps up to `size` pages, in front of the kernel's page cache."""
+
+    def __init__(self, files: Files, tasks: Tasks, size: int) -> None:
+        self.unwritten: dict[int, bytes] = {}
+        """The accepted blocks and pages that are not in place yet (S8)."""
+        self.pages: OrderedDict[Reference, Any] = OrderedDict()
+        """Oldest first. The hottest loops look here before they call `get`."""
+        self.at_hand: Loaded = {}
+        """What was loaded for the running task, which sets this after each wait."""
+        self._files = files
+        self._tasks = tasks
+        self._size = size
+
+    def get(self, reference: Reference, decode: Callable[[bytes | None], Any] | None = None) -> Any:
+        """Return a verified page (None if lost), through `decode`; or a block, unverified."""
+        if found := self.unwritten.get(reference[0]) or self.pages.get(reference):
+            return found
+        if reference in self.at_hand:
+            data = self.at_hand[reference]
+        else:
+            data = self._files.read_cached(reference[0], 1)
+            if not data or xxh3_64_intdigest(data) != reference[1]:
+                raise ColdError(reference)
+        if data is None and decode and not self._files.is_read_only:
+            # Only the index is decoded. No peer can repair it, and a start may not have read it.
+            raise self._files.health.fail(LostNodeError(), "segment store")
+        found = decode(data) if decode else data
+        if data and reference[0] >= TABLES:
+            self.pages[reference] = found
+            if len(self.pages) > self._size:
+                self.pages.popitem(last=False)
+        return found
+
+    def each(
+        self,
+        call: Callable[[_Item], _Result],
+        items: Sequence[_Item],
+        loaded: Loaded | None = None,
+    ) -> Task[list[_Result | SheepError]]:
+        """Return the result or error of a call for each item, all as of the moment of return."""
+        loaded = {} if loaded is None else loaded
+        while True:
+            self.at_hand = loaded
+            results: list[_Result | SheepError] = []
+            missing = set()
+            for item in items:
+                try:
+                    results.append(call(item))
+                except ColdError as cold:
+                    missing.add(cold.args[0])
+                except SheepError as error:
+                    results.append(error)
+            if not missing:
+                return results
+            loaded |= yield from self._tasks.read(self._load, missing)
+
+    def one(self, call: Callable[..., _Result], *arguments: object) -> Task[_Result]:
+        """Return the result of one call, or raise its error."""
+        (result,) = yield from self.each(lambda given: call(*given), [arguments])
+        if isinstance(result, SheepError):
+            raise result
+        return result
+
+    def _load(self, missing: Collection[Reference]) -> Loaded:
+        self._files.prefetch([[address, address + 1] for address, _ in missing])
+        files = self._files
+        return {
+            each: files.load(*each) if each[0] >= TABLES else files.read(each[0], 1)
+            for each in missing
+        }

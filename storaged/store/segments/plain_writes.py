@@ -1,0 +1,106 @@
+"""The usual rows: writes of whole blocks, into encoded records. Small ones share a draft.
+
+Always holds:
+- A row has the effects that `planning` would give it. The first for which that takes more than
+  replacing slots ends the batch, and leaves no trace in the draft.
+- Each row sees the earlier ones. Slots spill only after the last, since no lookup finds new pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from sheepfs import kernels
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, layer_of, map_object
+from sheepfs.core.wire import Buffer
+from sheepfs.kernels import block_writes
+from storaged.store.rows import NOTHING, SHELF
+from storaged.store.segments.cache import ColdError
+from storaged.store.segments.draft import Draft
+from storaged.store.segments.keys import KEY
+from storaged.store.segments.record import (
+    NEW,
+    PAGES,
+    Record,
+)
+
+Fields: TypeAlias = tuple[int, int, Buffer | int, int, int, int]
+"""Those of a `Write`."""
+_store = kernels.pick(block_writes.store)
+_IDS = data_object(1, 0)
+_PLAIN = map_object(0, 0)
+"""Below this, `layer_of` needs no call."""
+_VERSION_BYTES = 12
+"""A record begins with them."""
+
+
+def plan(draft: Draft, rows: Iterable[Fields]) -> int:
+    """Add the first rows to an empty draft; return how many. Raises as `Draft.save`."""
+    state, puts, logged = draft.state, draft.puts, draft.logged
+    index, sizes, cache, now = state.index, state.sizes, state.cache, int(state.clock())
+    large, most = sizes.large * BLOCK_SIZE, sizes.delta + len(PAGES)
+    pages = cache.unwritten, cache.pages, cache.get
+    space = state.data
+    gaps: list[int] = []
+    gap_count = len(space.gap_pool)
+    in_runs, in_gaps = (space.pool, logged, draft.taken, None), (space.gap_pool, logged, gaps, None)
+    count, changes, overfull, append = 0, index.changes, {}, sizes.append
+    try:
+        for name, offset, data, prev, version, parent in rows:
+            if isinstance(data, int) or not 0 < (size := len(data)) < large:
+                break
+            if (offset | size) % BLOCK_SIZE or not 0 <= offset <= OBJECT_SIZE - size:
+                break
+            if name >= SHELF or len(logged) >= append or not 0 <= prev < version < SHELF:
+                break
+            key = name.to_bytes(KEY.size)  # `record_key`, without a call.
+            old = puts.get(key) or changes.get(key) or index.get(key)
+            if parent != (0 if old else NOTHING):
+                break
+            if (old or NEW)[:_VERSION_BYTES] != prev.to_bytes(_VERSION_BYTES, "little"):
+                break
+            first, layer = offset // BLOCK_SIZE, name // _IDS if name < _PLAIN else layer_of(name)
+            fits_gaps = (
+                gap_count
+                and len(gaps) < gap_count
+                and (size == BLOCK_SIZE or space.fits_gaps(size // BLOCK_SIZE, len(gaps)))
+            )
+            addresses = in_gaps if fits_gaps else in_runs
+            if not (new := _store(old or NEW, version, now, first, data, layer, pages, addresses)):
+                break
+            puts[key], slots = new
+            if parent:
+                draft.add_name(name)
+            if slots > most:
+                overfull[key] = name
+            count += 1
+    except (ColdError, CorruptError):
+        pass  # The row meets it again when it is planned alone.
+    if gaps:
+        draft.taken += gaps
+        draft.from_gaps = len(gaps)
+    if draft.taken:
+        draft.new_blocks = len(draft.taken)
+    for key, name in overfull.items():
+        draft.save_encoded(name, puts[key])
+    if count:
+        draft.bases = ()
+    return count
+
+
+def save_large(draft: Draft, record: Record, version: int, first: int, data: Buffer) -> bool:
+    """Write to free blocks (S2), and save the record; False leaves that to `Draft.store`."""
+    state, count = draft.state, len(data) // BLOCK_SIZE
+    if draft.taken or version >= SHELF or not state.sizes.large <= count <= len(state.data.pool):
+        return False
+    if record.shared >> first & ~(-1 << count):
+        draft.drop(record, range(first, first + count))
+    pages = state.cache.unwritten, state.cache.pages, state.cache.get
+    addresses = state.data.pool, draft.bypassing, draft.taken, draft.freed
+    now, layer = int(state.clock()), layer_of(record.name)
+    if new := _store(record.encode(), version, now, first, data, layer, pages, addresses):
+        draft.new_blocks = count
+        draft.save_encoded(record.name, new[0])
+    return bool(new)

@@ -1,0 +1,269 @@
+"""What each kind of row means: its checks, and the draft of its effects.
+
+Always holds:
+- A checksum is computed from data that a row brings, or is given by the row (S6).
+- A partial block is completed from verified data, so the log has whole blocks only (S1).
+- A draft has its own copy of each block: the row's buffer may be reused.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from sheepfs.core.errors import CorruptError, StaleObjectError, UsageError
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    OBJECT_SIZE,
+    format_oid,
+    layer_of,
+    place_of,
+)
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import is_intact
+from storaged.store.format import block_sum
+from storaged.store.rows import (
+    LOST_SLOT,
+    MOST_PACKS,
+    NOTHING,
+    SHELF,
+    Block,
+    Delete,
+    Move,
+    Patch,
+    Repair,
+    Slot,
+    Write,
+)
+from storaged.store.segments import plain_writes, reading
+from storaged.store.segments.draft import Draft
+from storaged.store.segments.keys import KEY, RECORD, record_key
+from storaged.store.segments.kin import share_pages
+from storaged.store.segments.listing import stat_of
+from storaged.store.segments.record import BLOCK_BITS, SLOT, Record
+from storaged.store.segments.state import State
+
+
+def _write(draft: Draft, row: Write) -> None:
+    name, offset, data, prev, version, parent = row
+    state = draft.state
+    end = offset + (data if isinstance(data, int) else len(data))
+    if not 0 <= offset <= end <= OBJECT_SIZE:
+        raise UsageError(f"range {offset}+{end - offset} is not within an object")
+    value = state.index.get(KEY.pack(RECORD, 0, *divmod(name, SHELF)))
+    record = Record(name, value) if value else None
+    if record and record.version >= version and (parent or record.version != prev):
+        return
+    draft.bases = (layer_of(parent),) if parent > 0 else ()
+    if parent:
+        record = _begin_anew(draft, row, record)
+    elif not record or record.version != prev:
+        raise _stale(name, record)
+    if (offset | end) % BLOCK_SIZE and offset < end:
+        data = _widened(state, record, offset, bytes(data))
+    first, layer = offset // BLOCK_SIZE, layer_of(name)
+    blocks: dict[int, tuple[bytes | None, int, int]] = {}
+    if isinstance(data, int):
+        blocks = dict.fromkeys(range(first, end // BLOCK_SIZE), (None, 0, 0))
+    elif plain_writes.save_large(draft, record, version, first, data):
+        return
+    else:
+        view = memoryview(data)
+        for block, at in enumerate(range(0, len(view), BLOCK_SIZE), first):
+            checksum = block_sum(new := view[at : at + BLOCK_SIZE].tobytes())
+            blocks[block] = new if checksum else None, checksum, layer
+    draft.store(record, blocks)
+    if offset < end:
+        record.inherited &= ~(-1 << first) | -1 << -(-end // BLOCK_SIZE)
+    record.version, record.changed = version, int(state.clock())
+    draft.save(record)
+
+
+def _begin_anew(draft: Draft, row: Write, old: Record | None) -> Record:
+    record = Record(row.name)
+    if row.parent != NOTHING:
+        _check_relative(row.name, row.parent)
+        parent = _at_version(draft.state, row.parent, row.prev)
+        draft.lend(parent, row.name)
+        record.slots, record.packs = parent.slots, parent.packs
+        record.inherited = (parent.inherited | parent.shared) & BLOCK_BITS
+    if old:
+        draft.drop_all(old)
+    else:
+        draft.add_name(row.name)
+    return record
+
+
+def _widened(state: State, record: Record, offset: int, data: bytes) -> bytes:
+    """Complete data to whole blocks. Raises as a read of its edges does."""
+    end = offset + len(data)
+    edges = [at // BLOCK_SIZE for at in (offset, end) if at % BLOCK_SIZE]
+    slots = {block: record.slot(state.cache, block) for block in edges}
+    stored = {slot[0]: state.cache.get(slot[:2]) for slot in slots.values() if slot[0]}
+    old = reading.checked(state, record.name, slots, stored)
+    return old[: offset % BLOCK_SIZE] + data + old[len(old) - -end % BLOCK_SIZE :]
+
+
+def _patch(draft: Draft, row: Patch) -> None:
+    state = draft.state
+    _check_numbers(row.blocks)
+    found = _find(state, row.name)
+    record = found or Record(row.name)
+    if (record.version, record.lineage) != (row.prev, row.prev_lineage):
+        raise _stale(row.name, found)
+    if not found:
+        draft.add_name(row.name)
+    layer = layer_of(row.name)
+    own: dict[int, tuple[bytes | None, int, int]] = {}
+    held: dict[int, dict[int, Block]] = {}
+    for number, block in sorted(row.blocks.items()):
+        if block.holder:
+            held.setdefault(block.holder, {})[number] = block
+        elif block.data is None:
+            own[number] = None, block.checksum or 0, block.source or layer
+        else:
+            own[number] = *_checked(block.data, block.checksum, number), block.source or layer
+    for holder, blocks in held.items():
+        _share(draft, record, holder, blocks)
+    draft.store(record, own)
+    _summarize(record, table := record.table(state.cache))
+    for name in row.like:
+        if name != row.name and (other := _drafted(draft, name)):
+            _check_relative(row.name, name)
+            share_pages(draft, record, table, other)
+    if row.changed is not None:
+        record.changed = max(0, row.changed)
+    elif record.version != row.version:
+        record.changed = int(state.clock())
+    record.version, record.lineage = row.version, row.lineage
+    draft.save(record)
+
+
+def _name_packs(record: Record, table: list[Slot]) -> None:
+    packs = set(filter(is_pack, {source for _, _, source in table}))
+    if LOST_SLOT in table:  # The page may become readable again.
+        packs.update(stat_of(record).packs)
+    if len(packs) > MOST_PACKS:
+        raise UsageError(f"object {format_oid(record.name)} would name over {MOST_PACKS} packs")
+    record.packs = struct.pack(f"<{len(packs)}Q", *sorted(packs))
+
+
+def _summarize(record: Record, table: list[Slot]) -> None:
+    """Work out a record's `packs` and `inherited` anew."""
+    _name_packs(record, table)
+    layer, backwards = layer_of(record.name), table[::-1]
+    filled = int("".join(["1" if slot[1] else "0" for slot in backwards]), 2)
+    written = int("".join(["1" if slot[2] == layer else "0" for slot in backwards]), 2)
+    record.inherited = filled & ~(written & (record.private | record.shared))
+
+
+def _drafted(draft: Draft, name: int) -> Record | None:
+    value = draft.puts.get(record_key(name))
+    return Record(name, value) if value else _find(draft.state, name)
+
+
+def _share(draft: Draft, record: Record, name: int, blocks: Mapping[int, Block]) -> None:
+    """Give a record some slots of the record `name`."""
+    cache, holder = draft.state.cache, record
+    if name != record.name:
+        _check_relative(record.name, name)
+        holder = draft.state.record(name)
+        draft.lend(holder, record.name, sum(1 << number for number in blocks))
+    slots = {number: holder.slot(cache, number) for number in blocks}
+    draft.drop(record, [n for n in blocks if record.slot(cache, n)[0] != slots[n][0]])
+    for number, (address, checksum, source) in slots.items():
+        wanted = blocks[number].checksum
+        wanted = checksum if wanted is None else wanted
+        if blocks[number].expected not in (None, slots[number]):
+            raise _stale(name, holder)
+        if not (is_intact(wanted, checksum) or is_intact(checksum, wanted)):
+            raise _stale(name, holder)
+        if address:
+            source = blocks[number].source or source
+        record.slots[number] = SLOT.pack(address, wanted, source)
+
+
+def _repair(draft: Draft, row: Repair) -> None:
+    _check_numbers(row.blocks)
+    record = _at_version(draft.state, row.name, row.prev)
+    homeless = {}
+    for number, given in row.blocks.items():
+        address, checksum, source = record.slot(draft.state.cache, number)
+        data, _ = _checked(given, checksum, number)
+        if data and address:
+            draft.logged[address] = data
+        elif data:
+            homeless[number] = data, checksum, layer_of(row.name) if is_pack(source) else source
+    draft.store(record, homeless)
+    draft.save(record)
+
+
+def _move(draft: Draft, row: Move) -> None:
+    record = _at_version(draft.state, row.name, row.prev)
+    if (row.to - row.name) % SHELF or _find(draft.state, row.to):
+        raise UsageError(f"object {format_oid(row.name)} cannot move to {format_oid(row.to)}")
+    if record.packs:  # No pass visits the quarantine, to drop those that it has overwritten.
+        _name_packs(record, record.table(draft.state.cache))
+    draft.remove_name(row.name)
+    draft.add_name(row.to)
+    draft.borrower = row.to
+    draft.puts[record_key(row.to)] = record.encode()
+
+
+def _delete(draft: Draft, row: Delete) -> None:
+    if record := _find(draft.state, row.name):
+        if record.version > row.prev:
+            raise _stale(row.name, record)
+        draft.drop_all(record)
+        draft.remove_name(row.name)
+        draft.is_cleanup = True
+
+
+PLANS: Mapping[type, Callable[[Draft, Any], None]] = {
+    Write: _write,
+    Patch: _patch,
+    Repair: _repair,
+    Move: _move,
+    Delete: _delete,
+}
+"""Each fills a draft, or raises ColdError or the SheepError that refuses the row."""
+
+
+def _find(state: State, name: int) -> Record | None:
+    value = state.index.get(record_key(name))
+    return Record(name, value) if value else None
+
+
+def _at_version(state: State, name: int, version: int) -> Record:
+    record = _find(state, name)
+    if not record or record.version != version:
+        raise _stale(name, record)
+    return record
+
+
+def _stale(name: int, record: Record | None) -> StaleObjectError:
+    version = record.version if record else 0
+    return StaleObjectError(f"object {format_oid(name)} has version {version}", version)
+
+
+def _check_relative(name: int, other: int) -> None:
+    if name == other or place_of(name) != place_of(other):
+        raise UsageError(f"object {format_oid(name)} cannot inherit from {format_oid(other)}")
+
+
+def _check_numbers(blocks: Collection[int]) -> None:
+    if blocks and not 0 <= min(blocks) <= max(blocks) < BLOCKS_PER_OBJECT:
+        raise UsageError("a block is not within an object")
+
+
+def _checked(data: Buffer, entry: int | None, number: int) -> tuple[bytes | None, int]:
+    """Return a copy of a block, or None for zeros, and its table entry."""
+    if len(data) != BLOCK_SIZE:
+        raise UsageError(f"block {number} has {len(data)} bytes")
+    checksum = block_sum(data)
+    if entry is not None and not is_intact(entry, checksum):
+        raise CorruptError(f"the data for block {number} does not fit its checksum", [number])
+    return bytes(memoryview(data)) if checksum else None, entry or checksum
