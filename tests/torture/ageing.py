@@ -32,12 +32,28 @@ from torture.testbed import MOUNTS, NODES, Remote, Testbed
 
 LASTING, RESTARTED, REPLACED = NODES
 SAMPLE_S = 0.01
+DAEMON = (
+    "from storaged.segments import store; store._CHECKPOINT_TICKS = 2;"
+    " from storaged.__main__ import run; run()"
+)
+"""Usage shows only after a checkpoint, and each deletion waits for several. With the usual 5 s
+before an idle store takes one, a week would last over five minutes."""
+LAG_S = 0.8
+"""Within this time, such a daemon's checkpoint shows a change."""
+
+
+class _Cluster(QuickCluster):
+    def _describe(self) -> None:
+        super()._describe()
+        for node in self.nodes.values():
+            at = node.argv.index("-m")
+            node.argv = [*node.argv[:at], "-c", DAEMON, *node.argv[at + 2 :]]
 
 
 class AgeingTestbed(Testbed):
     """On the loopback interface, where the workload's API client reaches it."""
 
-    make_cluster = staticmethod(partial(QuickCluster, has_zones=True))
+    make_cluster = staticmethod(partial(_Cluster, has_zones=True))
 
     def address(self, name: str) -> str:
         """Return where a process listens."""
@@ -89,9 +105,14 @@ class RealSite:
     def __init__(self, client, directory, remote, recorder):
         self.client = client
         self.directory = directory
-        self.say = recorder.note
+        self._recorder = recorder
         self._remote = remote
         self._do = partial(trio.to_thread.run_sync, remote)
+
+    def say(self, text):
+        self._recorder.note(text)
+        # A whole week may take longer than a run may go without progress.
+        self._recorder.last_step = time.monotonic()
 
     def set_clock(self, day, hour):
         pass
@@ -105,7 +126,7 @@ class RealSite:
         return _File(await trio.to_thread.run_sync(os.open, path, flags | os.O_DIRECT))
 
     def usage(self):
-        return {name: du(self.directory / name / "data") for name in NODES}
+        return {name: du(self.directory / name / "data")._replace(lag_s=LAG_S) for name in NODES}
 
     @asynccontextmanager
     async def peaks(self):
@@ -137,6 +158,12 @@ class RealSite:
         address = await self._do(AgeingTestbed.address, REPLACED)
         nodes = (await self.client.session.cluster_map()).nodes.values()
         await self._do(AgeingTestbed.replace_drive, REPLACED)
+
+        async def has_joined():
+            return len((await self.client.session.cluster_map()).nodes) > len(nodes)
+
+        # Until then, a drain of the former node finds no place for its data.
+        await until("the new node does not join", has_joined)
         return next(node.id for node in nodes if node.address == address)
 
     @asynccontextmanager
