@@ -51,7 +51,7 @@ def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
     report = json.loads(output)
     assert report["faults"].keys() == set(faults)
     assert report["operations"].keys() >= {"reads", "writes", "discards", "flushes"}
-    assert report["operations"].keys() >= {"file requests", "clones", "rollbacks"}
+    assert report["operations"].keys() >= {"file requests", "clones", "rollbacks", "moves"}
     assert not list(tmp_path.iterdir())
 
 

@@ -77,7 +77,7 @@ class CheckedIo:
         weights |= {"flush": flushes, "wide_flush": flushes / 16}
         with self.judging_errors():
             while not self._stopping.wait(rng.uniform(0, think_s)):
-                if self.idle:
+                if self.idle or self._recorder.is_resting:
                     continue
                 for kind in rng.choices([*weights], [*weights.values()], k=rng.randint(1, 6)):
                     if self.crashed or self._recorder.ended.is_set():
@@ -97,7 +97,7 @@ class CheckedIo:
             while not self._stopping.wait(rng.uniform(0, 2 * think_s)):
                 if self.crashed or self._recorder.ended.is_set():
                     return
-                if not self.idle:
+                if not self.idle and not self._recorder.is_resting:
                     region = rng.choice(self.file.cold)
                     self.request("read", _part_of(region, rng))
                     if rng.random() < think_s / COLD_CHANGE_S:

@@ -232,7 +232,8 @@ class Family:
             while not self._stopping.wait(self._rng.uniform(0, THINK_S)):
                 if self._recorder.ended.is_set():
                     return
-                disk.run(1, IO_REQUESTS)
+                if not self._recorder.is_resting:
+                    disk.run(1, IO_REQUESTS)
 
     def stop(self) -> None:
         """Make no more requests. One may still be in flight."""

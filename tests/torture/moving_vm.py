@@ -78,7 +78,7 @@ class MovingVm:
                 if self._stopping.wait(self._rng.uniform(0.5, 4)) or self._recorder.ended.is_set():
                     return
                 with self.pinned, self.io.judging_errors():
-                    if not self.io.crashed:
+                    if not self.io.crashed and not self._recorder.is_resting:
                         action()
 
     @contextmanager

@@ -19,6 +19,7 @@ class Recorder:
     Attributes:
         ended: set at the first failure, and when the run is over.
         calm_since: monotonic time since which the cluster is healthy; infinite during a fault.
+        busy_until: monotonic time after which the workloads begin nothing new.
     """
 
     def __init__(self, history: TextIO) -> None:
@@ -28,8 +29,14 @@ class Recorder:
         self.failure: tuple[str, Exception] | None = None
         self.ended = threading.Event()
         self.started = self.last_step = self.calm_since = time.monotonic()
+        self.busy_until = float("inf")
         self._history = history
         self._lock = threading.Lock()
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the workloads pause for now."""
+        return time.monotonic() > self.busy_until
 
     def note(self, text: str, count: str | None = None) -> None:
         """Add a line to the history, and one to a counter."""

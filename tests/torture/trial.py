@@ -24,6 +24,8 @@ FIRST_GROUPS, MOST_GROUPS = 2, 512
 LIGHT_THINK_S = 0.5
 BUSY_S = 12.0
 """Recovery yields to VMs. After this time they go idle, so that a run gets to more faults."""
+LIGHT_STEP_S, LIGHT_RECOVERY_S = 2.0, 5.0
+"""In a light run, VMs work only so long into each step of a fault, and into the recovery."""
 
 
 class Trial:
@@ -38,6 +40,7 @@ class Trial:
         self._mounts = [directory / name for name in MOUNTS]
         self._recorder = recorder
         self._packing: Packing | None = None
+        self._light = False
         self._groups = 0
         """How many were last asked for; 0: they do not split."""
 
@@ -54,6 +57,7 @@ class Trial:
         self._recorder.step(f"starting a cluster on {filesystem}")
         self._groups = FIRST_GROUPS * splitting
         self.do(Testbed.build, filesystem, light, self._groups)
+        self._light = light
         think_s = LIGHT_THINK_S if light else THINK_S
         cold = COLD_REGIONS if packing else []
         size = [SCRATCH, *cold][-1].stop * SECTOR
@@ -76,16 +80,32 @@ class Trial:
         if self._recorder.ended.is_set():
             raise SystemExit  # Ends this thread quietly, before it disturbs the evidence.
         self._recorder.note(" ".join([method.__name__, *map(str, arguments)]))
+        self._keep_busy(LIGHT_STEP_S)
         self.remote(method, *arguments)
+
+    def _keep_busy(self, seconds: float) -> None:
+        """In a light run, let the workloads go on for this long, and then pause.
+
+        They work by the clock. Without pauses, a run would cost more processor time the longer
+        its restarts and checks take, and so most on a busy machine.
+        """
+        if self._light:
+            self._recorder.busy_until = time.monotonic() + seconds
 
     def wait(self, *longest_s: float) -> None:
         """Let time pass: between half and all of one of these spans."""
-        self._recorder.ended.wait(self.rng.choice(longest_s) * self.rng.uniform(0.5, 1))
+        seconds = self.rng.choice(longest_s) * self.rng.uniform(0.5, 1)
+        self._keep_busy(seconds + LIGHT_STEP_S)
+        self._recorder.ended.wait(seconds)
 
     def wait_healthy(self) -> None:
         """Wait until all data has all its copies, and both mounts answer."""
         began = time.monotonic()
-        while not self.remote(Testbed.is_healthy) and not self._recorder.ended.wait(0.5):
+        self._keep_busy(LIGHT_RECOVERY_S)
+        while not self.remote(Testbed.is_healthy):
+            # Each question runs sheepctl, so a long recovery is asked about less often.
+            if self._recorder.ended.wait(min(0.5 + (time.monotonic() - began) / 4, 5)):
+                break
             for vm in self.vms:
                 vm.io.idle = time.monotonic() > began + BUSY_S
             if time.monotonic() > began + HEAL_S:
