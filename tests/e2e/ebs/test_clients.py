@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import filecmp
 import json
 import os
 
 import pytest
 
 from e2e.ebs.conftest import Ebs
+from e2e.mounted_cluster import run
 from e2e.soak import slow
 
 pytestmark = slow
@@ -37,7 +37,8 @@ def test_the_aws_cli_makes_snapshots_of_volumes_and_volumes_of_snapshots(ebs: Eb
     ebs.aws(f"ec2 wait snapshot-completed --snapshot-ids {snapshot}")
     made = ebs.aws(f"ec2 create-volume --availability-zone us-east-1a --snapshot-id {snapshot}")
     clone = mount / f"{made['VolumeId']}.raw"
-    assert filecmp.cmp(disk, clone, shallow=False)
+    assert clone.stat().st_size == 1 << 30
+    run("qemu-img", "compare", "-f", "raw", "-F", "raw", disk, clone)
     with (mount / f"{volume}@{snapshot}.raw").open("rb") as file:
         assert file.read(6) == b"hello\0"
     found = ebs.aws("ec2 describe-volumes --filters Name=tag:Name,Values=d*")["Volumes"]
