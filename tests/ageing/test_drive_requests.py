@@ -97,7 +97,7 @@ def test_a_store_recovers_from_a_version_that_punched_each_block(rig, monkeypatc
 
     with closing(rig.store), monkeypatch.context() as patch:
         patch.setattr(Space, "release", punch_each)
-        rotate_snapshots(rig, 8, 100)
+        rotate_snapshots(rig, 8, 130)
         assert requests_per_mib_of_new_data(rig) > 2 * MOST_REQUESTS_PER_MIB
     rig.open()
     with closing(rig.store):

@@ -170,10 +170,13 @@ def test_a_guest_on_full_disks_stops_and_goes_on_when_there_is_room(
     mounted, size = small.mounted, small.size_mib
     spare = mounted.create("spare", f"{size}M")
     with spare.open("r+b") as file:
-        for number in range(size // 2):
-            file.write(block(number + 1))
-    run("sync", spare)
-    files = size * 45 // 100 // 10
+        # Measure the room, because the store's own files take much of so small a drive.
+        room_mib = fill(file.fileno(), 0, size)
+        assert room_mib > size * 0.3
+        discard(file.fileno(), 0, room_mib // 3 * MIB)
+        os.fsync(file.fileno())
+    # The guest's files of 10 MiB fit only once the spare disk is gone.
+    files = room_mib * 2 // 3 // 10
     guest = build_guest(tmp_path / "guest")
     disk, console, monitor = mounted.create("vm1", f"{size}M"), tmp_path / "log", tmp_path / "qmp"
     options = ("-qmp", f"unix:{monitor},server=on,wait=off")
