@@ -33,7 +33,7 @@ from torture.testbed import MOUNTS, NODES, Remote, Testbed
 LASTING, RESTARTED, REPLACED = NODES
 SAMPLE_S = 0.01
 DAEMON = (
-    "from storaged.segments import store; store._CHECKPOINT_TICKS = 2;"
+    "from storaged.store.segments import store; store._CHECKPOINT_TICKS = 2;"
     " from storaged.__main__ import run; run()"
 )
 """Usage shows only after a checkpoint, and each deletion waits for several. With the usual 5 s
