@@ -175,7 +175,7 @@ class Daemon:
                 with suppress(OldFormatError):
                     directory = Directory.open(path, cluster=config.cluster, create=True, disk=disk)
                     return directory, open_store(directory, config.pg_count, recorded)
-                await self._convert(disk or FileDisk(path))
+                await self._convert(disk or FileDisk(path), recorded)
             except NoSpaceError as error:
                 if is_new:
                     raise
@@ -186,7 +186,7 @@ class Daemon:
                     await self._stop.wait()
         return None
 
-    async def _convert(self, disk: Disk) -> None:
+    async def _convert(self, disk: Disk, recorded: int) -> None:
         """Convert an old directory, until that is done or the daemon is told to stop.
 
         The steps block the event loop, which serves nobody yet. So its watchdog notices a disk
@@ -195,7 +195,8 @@ class Daemon:
         log.info("the data directory has an old format: this node joins when it is converted")
         _report_start("listing the object files to convert")
         activity, report_at = "", 0.0
-        with closing(convert(disk)) as steps:
+        # A node gets a recorded log position only after its conversion has ended.
+        with closing(convert(disk, is_restored=recorded > 0)) as steps:
             for progress in steps:
                 if progress.activity != activity or trio.current_time() >= report_at:
                     activity, report_at = progress.activity, trio.current_time() + PROGRESS_EVERY_S

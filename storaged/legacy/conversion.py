@@ -62,8 +62,14 @@ class Progress(NamedTuple):
         return f"{self.activity}: {self.done} of {self.total} files are done"
 
 
-def convert(disk: Disk, reserve_bytes: int | None = None) -> Generator[Progress, None, None]:
+def convert(
+    disk: Disk, reserve_bytes: int | None = None, *, is_restored: bool = False
+) -> Generator[Progress, None, None]:
     """Convert a directory that the store has refused with OldFormatError.
+
+    Args:
+        is_restored: the node has already served from a converted directory, so this is an older
+            copy. Its log position cannot show that, because the conversion makes a new log.
 
     Raises:
         NoRoomToConvertError: the conversion has not begun.
@@ -80,6 +86,8 @@ def convert(disk: Disk, reserve_bytes: int | None = None) -> Generator[Progress,
             if not state.superblock.has_segments:
                 yield from _begin(disk, state, old, sizes, space)
             state.record(is_converting=True)
+            if is_restored:
+                state.note_loss(LOST_LOG, "the data directory is a copy from before the upgrade")
             _free(disk, _garbage(disk))
             old.recover()
             with reading_the_store(health := DiskHealth()):

@@ -8,10 +8,12 @@ from store import helpers as released
 from e2e.soak import always_or_in_soak, slow
 from fakes.drive import Drive
 from fakes.faulty_disk import FaultyDisk
+from sheepfs.api.damage import accept_outdated
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, object_path, pool_of
-from sim.directories import put_file
+from sheepfs.core.kv import Delete, Transaction
+from sim.directories import copy_of, put_file
 from sim.lost_logs import BLOCK, content_after_start, told
-from sim.outages import LATER, NEW, OLD, ZEROS, end, health, oldest, start
+from sim.outages import LATER, NEW, OLD, ZEROS, assert_well, end, health, oldest, start
 from storaged import daemon
 from storaged.store import superblock
 from storaged.store.disk import read_file, replace_file
@@ -23,6 +25,8 @@ FLUSHED = [OLD, ZEROS, OLD, OLD, ZEROS]
 def downgrade(node):
     """Give a stopped node its objects as files; return the release's open store."""
     new, block = node.disk, superblock.read(node.disk)
+    etcd, positions = node.world.etcd, node.world.keys.positions  # The release recorded none.
+    etcd.commit(Transaction([], [Delete(key) for key in etcd.keys if key.startswith(positions)]))
     node.disk = FaultyDisk()
     store = released.open_store(node.disk, cluster=block.cluster, node_uuid=block.uuid)
     store.directory.set_node_id(block.node)
@@ -106,14 +110,14 @@ def test_a_good_copy_wins_over_a_damaged_file(harm, is_dirty, hit):
 def test_a_daemon_reports_its_progress_and_a_stop_ends_it_between_two_files(monkeypatch):
     reports, convert = [], daemon.Daemon._convert
 
-    async def convert_until_stopped(self, disk):
+    async def convert_until_stopped(self, *arguments):
         def notify(report):
             reports.append(report)
             if "converting object files: 1 of 2" in report:
                 self.stop()
 
         monkeypatch.setattr(daemon, "notify", notify)
-        await convert(self, disk)
+        await convert(self, *arguments)
 
     async def story(world, cluster):
         await end(world.nodes)
@@ -125,3 +129,39 @@ def test_a_daemon_reports_its_progress_and_a_stop_ends_it_between_two_files(monk
     monkeypatch.setattr("storaged.legacy.room.BATCH_FILES", 1)
     monkeypatch.setattr(daemon.Daemon, "_convert", convert_until_stopped)
     told(story, 1)
+
+
+def test_a_directory_from_before_the_conversion_is_behind_when_it_is_put_back():
+    async def story(world, cluster):
+        await end(world.nodes)
+        oid = oldest(node := world.nodes[0])
+        store = downgrade(node)
+        backup = copy_of(node.disk)
+        released.put(store, oid, 0, NEW)
+        store.close()
+        await start(world.nodes)
+        await end(world.nodes, "stop")
+        node.disk = backup
+        # Converting a directory with more objects makes a longer log than the recorded one.
+        store = released.open_store(backup, cluster="")
+        for index in range(1, 40):
+            released.put(store, oid + index, 0, OLD, create=True)
+        store.close()
+        await start(world.nodes)
+        assert "behind" in await health(cluster)
+
+    told(story, 1)
+
+
+def test_nodes_that_each_lack_a_file_wait_and_then_pool_their_copies():
+    async def story(world, cluster):
+        await end(world.nodes)
+        for node, oid in zip(world.nodes, Drive(world.nodes[0].disk).objects(), strict=True):
+            downgrade(node).close()
+            node.disk.unlink(object_path(oid, 2, 0))
+        await start(world.nodes)
+        assert "behind" in await health(cluster)
+        await accept_outdated(cluster)
+        await assert_well(world, cluster, [OLD, ZEROS, b""])
+
+    told(story, 2)
