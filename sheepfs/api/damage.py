@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import trio
+
 from sheepfs.api.analysis import damage_search
 from sheepfs.api.analysis.damage_search import (
     LOST_MAP,
@@ -29,6 +31,7 @@ from sheepfs.core.geometry import (
     map_object,
 )
 from sheepfs.core.names import snapshot_file
+from sheepfs.core.outage import awaited
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import bit_ranges, set_bits
 from sheepfs.core.stored_map import BITMAP_SIZE, stored_entries
@@ -39,6 +42,7 @@ from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import for_each
 
+_ACCEPTED_IN_MAP_S = 10.0
 _PAGE_COVERS = MAP_ENTRIES_PER_BLOCK * OBJECT_SIZE
 
 
@@ -111,6 +115,16 @@ async def accept_outdated(cluster: Cluster) -> None:
 
     await cluster.router.wait_links(damage_search.LINKS_S)
     await for_each(tell, list(cluster.router.map.nodes), damage_search.AT_ONCE)
+    # Until the cluster map shows the change, `list_damage` would report what was just accepted.
+    with trio.move_on_after(_ACCEPTED_IN_MAP_S):
+        while _awaits_a_node_that_is_behind(cluster.router):
+            await cluster.router.wait_map()
+
+
+def _awaits_a_node_that_is_behind(router: Router) -> bool:
+    marks = router.map.unwritten.items()
+    behind = (node for group, mark in marks if awaited(router.map, *group) for node in mark.behind)
+    return any(router.link(node) for node in behind)
 
 
 async def _files(catalog: Catalog) -> list[_File]:

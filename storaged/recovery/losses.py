@@ -8,13 +8,14 @@ The superblock names each loss until it is made up for, so that no restart forge
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from itertools import chain
 
 import trio
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import DiskError, ShortageError
+from sheepfs.core.errors import DiskError, NoSpaceError, ShortageError
 from sheepfs.core.outage import awaited, last_members
 from sheepfs.monitoring.logs import fields
 from sheepfs.turns import Turn
@@ -93,7 +94,9 @@ class Losses:
         return is_listed and all(problem.is_final for problem in record.of(DAMAGED))
 
 
-async def accept_losses(replica: Replica) -> None:
+async def accept_losses(
+    replica: Replica, issued_fences: Callable[[], Awaitable[Mapping[int, int]]]
+) -> None:
     """Serve what this node has, on an operator's word, although it may lack flushed writes.
 
     A node that is behind becomes current, but only if a group waits because of it. Blocks that an
@@ -106,6 +109,10 @@ async def accept_losses(replica: Replica) -> None:
             "an operator accepts that this node may lack flushed writes",
             extra=fields(event="accepted-loss", node=gate.node),
         )  # fmt: skip
+        # The directory may also lack fences, and no other member is there to supply them (I6).
+        replica.fences.learn(await issued_fences())
+        with suppress(NoSpaceError):  # They hold in memory, and a full node must serve (I14).
+            await replica.fences.save()
         await replica.local.disk.write(directory.mark_current)
     if directory.superblock.has_withheld:
         turn = Turn()

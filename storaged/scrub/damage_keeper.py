@@ -28,6 +28,7 @@ from sheepfs.net.damage_queries import WHOLE_GROUP, Entry, parse_entries, tell
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.recovery.issued_fences import issued_fences
 from storaged.recovery.losses import accept_losses
 from storaged.replica import damage
 from storaged.replica.damage import (
@@ -335,7 +336,8 @@ class DamageKeeper:
 
     async def _accept(self, client: Client, header: Header) -> None:
         if self._gate.is_known:
-            await accept_losses(self._replica)
+            store, keys = self._catalog.store, self._catalog.keys
+            await accept_losses(self._replica, lambda: issued_fences(store, keys))
         client.reply_json(header, [])
 
     async def _reply_blocks(self, client: Client, header: Header) -> None:

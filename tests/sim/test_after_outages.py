@@ -1,0 +1,40 @@
+"""Late members, accepted losses and restores from quarantine, once a group has resumed."""
+
+import pytest
+
+from e2e.soak import slow
+from sheepfs.api.damage import accept_outdated, list_damage
+from sheepfs.core.errors import FencedError
+from sheepfs.net.fencing import is_token_accepted
+from sim.directories import copy_of
+from sim.outages import (
+    LATER,
+    NEW,
+    content,
+    end,
+    opened,
+    prepare,
+    start,
+)
+from sim.stories import change, tell
+
+pytestmark = slow
+
+
+def test_an_accepted_directory_refuses_the_holders_that_were_fenced_since():
+    async def story(world, cluster):
+        (node,) = await prepare(world, cluster)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            vdi, token, before = volume.record.id, volume.attachment.token, copy_of(node.disk)
+        await change(cluster, "v.raw", 0, LATER)
+        await end([node], "stop")
+        node.disk = before
+        await start([node])
+        await accept_outdated(cluster)
+        assert not (await list_damage(cluster)).files
+        assert await content(cluster) == [NEW] * 3
+        with pytest.raises(FencedError):
+            await is_token_accepted(cluster.router, vdi, token, 1)
+
+    tell(story, groups=1, nodes=1, as_it_is=True)
