@@ -26,8 +26,8 @@ class Unwritten(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """Whether the group may be read. After an outage, a standby may have other copies."""
-        return not (self.is_resumed and self.standby)
+        """Whether the group may be read. After an outage, any of `nodes` may have other copies."""
+        return not (self.is_resumed and self.nodes)
 
     @property
     def nodes(self) -> tuple[int, ...]:

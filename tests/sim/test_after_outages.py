@@ -3,6 +3,7 @@
 import pytest
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.core.errors import FencedError
 from sheepfs.net.fencing import is_token_accepted
@@ -10,13 +11,16 @@ from sim.directories import copy_of
 from sim.outages import (
     LATER,
     NEW,
+    WAIT_S,
     content,
     end,
+    oldest,
     opened,
     prepare,
     start,
 )
 from sim.stories import change, tell
+from storaged.segments.rows import Write
 
 pytestmark = slow
 
@@ -38,3 +42,20 @@ def test_an_accepted_directory_refuses_the_holders_that_were_fenced_since():
             await is_token_accepted(cluster.router, vdi, token, 1)
 
     tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+def test_what_was_read_after_clean_stops_is_final():
+    async def story(world, cluster):
+        first, late = await prepare(world, cluster)
+        world.etcd.is_down = True  # So neither is voted out.
+        await end(world.nodes, "stop")
+        world.etcd.elect()
+        version = Drive(late.disk).version(oid := oldest(late))
+        Drive(late.disk).apply([Write(oid, 0, LATER, version, version + 1)])  # It was in flight.
+        await start([first], WAIT_S)
+        assert await content(cluster) == [NEW] * 3
+        await end([first])
+        await start(world.nodes)
+        assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
