@@ -11,15 +11,18 @@ Always holds:
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Put, Transaction, Unchanged
+from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.record_format import Record
 from sheepfs.metadata.store import Store
+
+log = logging.getLogger(__name__)
 
 NODES_PER_PAGE = 128
 """Part of the format: it decides which key has a node's position."""
@@ -33,11 +36,20 @@ class PositionsRecord(Record):
     """Node id -> log position, both decimal."""
 
     def of(self, node: int) -> int:
-        """Return a node's position; 0 if it has none. Raises ProtocolError."""
-        found = self.positions.get(str(node), "0")
-        if not found.isdecimal():
-            raise ProtocolError(f"the recorded log position of node {node} is not a number")
-        return int(found)
+        """Return a node's position; 0 if it has none."""
+        return int(self.positions.get(str(node), "0"))
+
+
+def _decoded(found: KeyValue) -> PositionsRecord:
+    """Take an unreadable record for an empty one, or none of its nodes could start or rejoin."""
+    try:
+        record = PositionsRecord.decode(found.value)
+        if not all(position.isdecimal() for position in record.positions.values()):
+            raise ProtocolError("a position is not a number")
+    except ProtocolError as error:
+        log.error("ignoring the unreadable log positions in %s: %s", found.key, error)
+        return PositionsRecord({})
+    return record
 
 
 class LogPositions:
@@ -52,7 +64,7 @@ class LogPositions:
     async def recorded(self, node: int) -> int:
         """Return the position that a node's log must reach; 0 if none was recorded."""
         reading = await self._store.read((self._page_key(node), self._own_key(node)), (), 0)
-        return max((PositionsRecord.decode(kv.value).of(node) for kv in reading.found), default=0)
+        return max((_decoded(kv).of(node) for kv in reading.found), default=0)
 
     async def record_polled(self, positions: Mapping[int, int]) -> None:
         """Record the positions of many nodes, as the leader."""
@@ -69,7 +81,7 @@ class LogPositions:
     async def _raise(self, key: str, positions: Mapping[int, int]) -> None:
         while news := {n: at for n, at in positions.items() if at > self._saved.get(n, 0)}:
             found = await self._store.get(key)
-            record = PositionsRecord.decode(found.value) if found else PositionsRecord({})
+            record = _decoded(found) if found else PositionsRecord({})
             higher = {str(n): str(at) for n, at in news.items() if at > record.of(n)}
             put = Put(key, replace(record, positions=record.positions | higher).encode())
             change = Transaction([Unchanged(key, found.mod_revision if found else 0)], [put])

@@ -2,8 +2,11 @@
 
 import json
 
+import pytest
+
 from fakes.memory_etcd import FakeServer
 from sheepfs.core.keys import Keys
+from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.unwritten import Unwritten, encode_marks, parse_marks
 from storaged.membership.log_positions import LogPositions
 
@@ -32,6 +35,15 @@ async def test_a_thousand_busy_nodes_cost_eight_writes_and_idle_ones_no_request(
     assert etcd.revision == before + 8
     store.partition(silent=False)
     await positions.record_polled(polled)
+
+
+@pytest.mark.parametrize("value", [b"{", b'{"format": 2, "positions": {"1": "x"}}'])
+async def test_an_unreadable_record_counts_as_none_and_is_replaced(value):
+    positions = LogPositions(store := FakeServer().client(), KEYS)
+    await store.commit(Transaction([], [Put(KEYS.positions + "page/0", value)]))
+    assert await positions.recorded(1) == 0
+    await positions.record_polled({1: 5})
+    assert await positions.recorded(1) == 5
 
 
 def test_a_mark_is_longer_than_before_only_if_a_member_is_behind():
