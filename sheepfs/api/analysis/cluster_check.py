@@ -28,7 +28,7 @@ from sheepfs.core.errors import (
     RetryableError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import data_object, describe_oid, layer_of, map_object
+from sheepfs.core.geometry import data_object, describe_oid, is_map_object, layer_of, map_object
 from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
@@ -226,6 +226,8 @@ class ClusterCheck:
         quarantine = await self._quarantine({})
         copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
         restored: list[int] = []
+        named_before = await self._named(await self._cluster.catalog.roots.all()) if copies else {}
+        replaced_maps: dict[int, int] = {}
         # A map that is restored may name more.
         while quarantine and (due := await self._to_restore(quarantine, keep)):
             for oid, (chosen, versions) in sorted(due.items()):
@@ -233,11 +235,40 @@ class ClusterCheck:
                 try:
                     await restore(router, chosen, versions)
                     restored.append(oid)
+                    if is_map_object(oid) and any(versions.values()):
+                        replaced_maps[oid] = max(versions.values())
                 except (CorruptError, RetryableError) as error:
                     log.warning("%s is not restored: %s", describe_oid(oid), error)
+        if replaced_maps:
+            undone = await self._undo_dangling_maps(replaced_maps, named_before)
+            restored = [oid for oid in restored if oid not in undone]
         done = set(restored)
         await release(router, [copy for copy in copies if keep == "current" or copy.oid in done])
         return restored
+
+    async def _undo_dangling_maps(
+        self, replaced: dict[int, int], named_before: dict[int, list[str]]
+    ) -> set[int]:
+        """Undo the restores of map objects that name deleted data; return these map objects.
+
+        A map in quarantine keeps no object from being deleted. Such a map would turn data that is
+        readable into I/O errors. `replaced`: map object -> its version before the restore.
+        """
+        router = self._cluster.router
+        named = await self._named(await self._cluster.catalog.roots.all())
+        found, quarantine = await take_inventory(router), await self._quarantine({})
+        gone = named.keys() - named_before.keys() - found.replicas.keys()
+        broken = {what for oid in gone for what in named[oid]}
+        undone = set()
+        for oid, version in replaced.items():
+            former = [copy for copy in quarantine.get(oid, ()) if copy.version == version]
+            if former and broken.intersection(named.get(oid, ())):
+                have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
+                versions = {node: have.get(node, 0) for node in router.map.group(oid).sync}
+                await restore(router, former, versions)
+                log.warning("%s is not restored: it names data that is deleted", describe_oid(oid))
+                undone.add(oid)
+        return undone
 
     async def _to_restore(
         self, quarantine: dict[int, list[QuarantinedCopy]], keep: str | None
