@@ -71,15 +71,16 @@ class Restoring:
                 items = {(int(oid), int(version)) for oid, version in request["release"]}
                 answer(client, header, self._release, items)
             else:
-                answer(client, header, self._list, str(request["after"]))
+                answer(client, header, self._list, str(request["after"]), "late" in request)
         except MALFORMED as error:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
-    async def _list(self, client: Client, header: Header, after: str) -> None:
+    async def _list(self, client: Client, header: Header, after: str, with_late: bool) -> None:
         def piece(items: Sequence[PutAside]) -> list[Any]:
             reported, listed = self._pinned.reported, self._pinned.listed
             return [
                 (*item, item[1:] in reported, item.was_newer or item[1:] in listed)
+                + ((item.was_newer,) if with_late else ())
                 for item in nsmallest(LISTED_AT_ONCE, (i for i in items if i.name > after))
             ]
 

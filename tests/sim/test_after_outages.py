@@ -1,6 +1,7 @@
 """Late members, accepted losses and restores from quarantine, once a group has resumed."""
 
 import pytest
+from released.storaged.peering.peering_notes import encode_note
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
@@ -22,8 +23,9 @@ from sim.outages import (
     prepare,
     start,
 )
-from sim.stories import change, tell
-from storaged.segments.rows import Write
+from sim.stories import MIB, change, tell
+from storaged.segments.rows import Write, quarantined
+from storaged.store.disk import replace_file
 
 pytestmark = slow
 
@@ -83,3 +85,29 @@ def test_a_newer_map_is_restored_only_if_its_objects_still_exist(is_swept):
         assert restored == ([] if is_swept else [map_object])
 
     tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+async def keep_as_an_earlier_release(node, *notes):
+    """Quarantine a copy of one data object for each note; an empty name stands for none."""
+    await end([node], "stop")
+    oids = sorted(oid for oid in Drive(node.disk).objects() if not is_map_object(oid))
+    for oid, note in zip(oids, notes, strict=False):
+        version = Drive(node.disk).version(oid)
+        Drive(node.disk).apply([Write(quarantined(oid, 1), 0, 0, version, version, oid)])
+        if note:
+            replace_file(node.disk, note, encode_note([[oid, version, [True, False]]]))
+    await start([node])
+    return oids
+
+
+def test_choosing_a_side_of_diverged_histories_undoes_no_other_write():
+    async def story(world, cluster):
+        (node,) = await prepare(world, cluster)
+        await keep_as_an_earlier_release(node, "diverged", "overruled")
+        for place in range(2):
+            await change(cluster, "v.raw", place * 4 * MIB, LATER)
+        for _ in range(2):
+            await ClusterCheck(cluster).restore("quarantined")
+            assert await content(cluster) == [NEW, LATER, NEW]
+
+    tell(story, groups=1, nodes=1, as_it_is=True)

@@ -53,7 +53,8 @@ def test_a_noted_copy_stays_until_an_operator_chooses(note):
         await change(cluster, "v.raw", 0, OLD)
         await trio.sleep(150)
         assert ("histories diverged" in await health(cluster)) == (note == "diverged")
-        assert await ClusterCheck(cluster).restore("quarantined") == [oid]
+        keep = "quarantined" if note == "diverged" else "overruled"
+        assert await ClusterCheck(cluster).restore(keep) == [oid]
         assert (await content(cluster), await health(cluster)) == ([NEW] * 3, "")
 
     tell(story, groups=1, nodes=1, as_it_is=True)

@@ -107,6 +107,9 @@ class CheckFindings:
 
 def _is_at_stake(copy: QuarantinedCopy, keep: str | None) -> bool:
     """Return whether a repair decides on a copy. A newer one may be of an outage long ago."""
+    if copy.is_overruled and keep == "quarantined" and not copy.is_diverged:
+        # Earlier releases kept theirs however much was written later, and left them out here.
+        return copy.is_of_late_member
     return copy.is_diverged or (copy.is_overruled and keep is not None)
 
 
@@ -216,7 +219,8 @@ class ClusterCheck:
 
         Args:
             keep: whether the "current" data or the "quarantined" copies of late members win.
-                Without it, those copies stay as they are. "overruled" means "quarantined".
+                Without it, those copies stay as they are. "overruled" is like "quarantined", and
+                also restores the copies that a release up to 64228979 has listed as overruled.
 
         Raises:
             SheepError: etcd or a node does not answer.

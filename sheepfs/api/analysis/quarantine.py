@@ -25,6 +25,8 @@ class QuarantinedCopy(NamedTuple):
     is_diverged: bool
     is_overruled: bool = False
     """It is newer than what its group went on with, probably by writes that were never flushed."""
+    is_of_late_member: bool = False
+    """Like `is_overruled`, but not for the copies that a release up to 64228979 has kept."""
 
 
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
@@ -32,7 +34,7 @@ async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     found: list[QuarantinedCopy] = []
     while rows := await link.call_json(
         Op.QUARANTINE,
-        {"after": found[-1].name if found else "", "overruled": True},
+        {"after": found[-1].name if found else "", "overruled": True, "late": True},
         timeout_s=CALL_TIMEOUT_S,
     ):
         try:

@@ -230,7 +230,10 @@ async def cluster_check(arguments: Namespace) -> int:
                 " and repeat; to choose a side, add --keep current or --keep quarantined"
             )
         if is_unfinished:
-            print("What is still listed was not restored. Close these disks and repeat")
+            print(
+                "What is still listed was not restored. Close these disks and repeat. Copies that"
+                " an earlier release has listed as overruled need --keep overruled"
+            )
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes what no map names")
     return 0 if findings.clean and not (report.damaged or is_unfinished) else 1
