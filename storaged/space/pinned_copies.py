@@ -1,7 +1,8 @@
 """Copies in quarantine that an earlier release has kept for an operator's decision.
 
 Releases up to 64228979 listed them in the notes `diverged` and `overruled`. Nothing adds to those
-any more, but a node's quarantine does not expire until its notes are empty (I4).
+any more. A node's quarantine does not expire until `diverged` is empty, and a copy in `overruled`
+stays as long as a map names its object (I4).
 Source: docs/internals/on-disk.md.
 """
 

@@ -21,7 +21,7 @@ from math import inf
 import trio
 
 from sheepfs.core.errors import MALFORMED, RetryableError, SheepError
-from sheepfs.core.geometry import describe_oid, layer_of, pg_of, pool_of
+from sheepfs.core.geometry import describe_oid, is_map_object, layer_of, pg_of, pool_of
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.monitoring.logs import Complaint
@@ -128,14 +128,17 @@ class Quarantine:
         ]
         clock_s = self._ages.seconds.get(SHARDS, 0.0)
         stripes = self._shards.due(clock_s) if keep_s < inf else []
-        # A pinned copy of a map may name any other object here.
-        if self._pinned or not (due or stripes):
+        if self._pinned.reported or not (due or stripes):
             return
         await self._check_etcd()
         for stripe in stripes:
             late_s = trio.current_time() - now
             await trio.to_thread.run_sync(self._shards.expire, stripe, clock_s + late_s)
         unnamed, held = await self._unnamed(due)
+        pinned = {item for item in found.values() if item[1:] in self._pinned.listed}
+        # A pinned copy of a map that is still in use may name any other object here.
+        if any(is_map_object(item.oid) for item in pinned.difference(unnamed)):
+            unnamed = []
         removed = await self._remove(unnamed)
         rest = [i for i in due if i.name not in removed and layer_of(i.oid) not in held]
         removed |= await self._remove([item for item in rest if await self._is_spare(item)])
@@ -190,7 +193,7 @@ class Quarantine:
     async def _is_spare(self, item: PutAside) -> bool:
         """Return whether the cluster is known to have other copies of an object."""
         try:
-            return await self._is_everywhere(item)
+            return item[1:] not in self._pinned.listed and await self._is_everywhere(item)
         except SheepError as error:
             log.debug("%s: stays in quarantine for now: %s", describe_oid(item.oid), error)
             return False

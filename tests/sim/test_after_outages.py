@@ -1,6 +1,7 @@
 """Late members, accepted losses and restores from quarantine, once a group has resumed."""
 
 import pytest
+import trio
 from released.storaged.peering.peering_notes import encode_note
 
 from e2e.soak import in_soak, slow
@@ -9,6 +10,7 @@ from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.core.errors import FencedError
 from sheepfs.core.geometry import is_map_object
+from sheepfs.core.records import QuarantineRecord
 from sheepfs.net.fencing import is_token_accepted
 from sim.directories import copy_of, roll_back
 from sim.outages import (
@@ -16,6 +18,7 @@ from sim.outages import (
     NEW,
     WAIT_S,
     ZEROS,
+    configure,
     content,
     end,
     oldest,
@@ -109,5 +112,20 @@ def test_choosing_a_side_of_diverged_histories_undoes_no_other_write():
         for _ in range(2):
             await ClusterCheck(cluster).restore("quarantined")
             assert await content(cluster) == [NEW, LATER, NEW]
+
+    tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+def test_a_copy_that_health_does_not_report_keeps_nothing_else_in_quarantine():
+    async def story(world, cluster):
+        configure(world, "quarantine", QuarantineRecord(keep_s=0))
+        (node,) = await prepare(world, cluster)
+        pinned, *_ = await keep_as_an_earlier_release(node, "overruled", "")
+        await trio.sleep(70)
+        assert list(Drive(node.disk).quarantined()) == [pinned]
+        await cluster.catalog.vdis.delete("v.raw", keep_s=0)
+        await end([node], "stop")  # It would look at the copy again only after an hour.
+        await start([node], 70)
+        assert not Drive(node.disk).quarantined()
 
     tell(story, groups=1, nodes=1, as_it_is=True)
