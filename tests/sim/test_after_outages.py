@@ -27,8 +27,8 @@ from sim.outages import (
     start,
 )
 from sim.stories import MIB, change, tell
-from storaged.segments.rows import Write, quarantined
 from storaged.store.disk import replace_file
+from storaged.store.rows import Write, quarantined
 
 pytestmark = slow
 
