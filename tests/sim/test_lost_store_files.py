@@ -67,6 +67,9 @@ def test_a_lost_segment_is_repaired_without_a_read_or_a_scrub(victim):
         remove_file(node.disk, "segments/0")
         await start(world.nodes, IDLE_S)
         await world.wait_whole()
+        with trio.fail_after(IDLE_S):
+            while superblock.read(node.disk).lost:
+                await trio.sleep(0.5)
         await end(world.nodes, "stop")
         with Drive(node.disk).view() as view:
             assert list(view.blocks(oldest(node), range(1))) == [OLD]
