@@ -177,15 +177,23 @@ async def _own_entries(client: Client, index: _Index) -> list[Entry]:
     era = (await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()).base
     counter = await catalog.store.get(catalog.keys.counter("vdi"))
     existing = {record.id: (name, record.created) for name, record, _ in await catalog.vdis.all()}
+    owners = {each.record.id: each.record.vdi for each in await catalog.snapshots.all()}
+    owners |= {vdi: vdi for vdi in existing}
+
+    def is_given_out_again(item: int, vdi: int) -> bool:
+        """Disks and snapshots share one counter, and a run takes its snapshots before this."""
+        return counter is None or item > int(counter.value) or owners.get(item, vdi) != vdi
+
     for (cluster, vdi, born), points in index.points.items():
         if cluster != client.session.config.cluster:
             continue
         before = index.of_owner.get((cluster, vdi, born)) or Entry(cluster, vdi, born, {})
         entry = before._replace(points=points, name="")
+        ids = vdi, points[max(points)]
         if vdi in existing and born in (0, existing[vdi][1]):
             entry = entry._replace(name=existing[vdi][0], is_deleted=False, era=era)
-        elif vdi in existing or counter is None or vdi > int(counter.value):
-            entry = entry._replace(era=_ROLLED_BACK)  # The id is given out a second time.
+        elif vdi in existing or any(is_given_out_again(item, vdi) for item in ids):
+            entry = entry._replace(era=_ROLLED_BACK)
         elif entry.era == era and not entry.is_deleted:
             try:
                 await vdis.get(client, vdi)  # A listing leaves out records that it cannot read.

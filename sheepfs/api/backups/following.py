@@ -3,6 +3,7 @@
 Always holds:
 - A disk is recognized by what it is a copy of, not by its name. So a run that is killed between
   two renames leaves nothing that the next one cannot finish.
+- An id that a rolled-back cluster has given to two disks counts only together with the name.
 - A disk that is in use, or has changes that no backup has, is neither renamed nor deleted.
 - A deleted disk stays in the trash for a week, since the catalogue may be forged.
 Source: docs/internals/backup-targets.md.
@@ -10,7 +11,7 @@ Source: docs/internals/backup-targets.md.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -66,6 +67,8 @@ class Follower:
         """The local disks, under their own `cluster/vdi` and under that of their original."""
         self._paired: dict[int, Point] = {}
         """The point that each local disk follows."""
+        self._disks_with_id = Counter[str]()
+        """How many disks of the catalogue have each `cluster/vdi`."""
 
     async def arrange(self, found: Catalogue, members: Collection[int]) -> dict[str, Point]:
         """Delete and rename disks. Return the points that can now be applied, by name.
@@ -74,13 +77,14 @@ class Follower:
             members: disks that the standby has updated, even if their names no longer match.
         """
         await self._load(members)
+        self._disks_with_id.update(disk.point.disk for disk in found.disks)
         continues = {disk.point.disk: disk.point.continues for disk in found.disks}
         self._pair(found, continues)
         kept = {point.disk for point in (*found.current.values(), *found.displaced)}
         for point, deleted_by, _ in reversed(found.deleted):
             # Its own report may be outdated: the disk may have left the trash since.
             if deleted_by - {self._access.cluster}:
-                for disk in self._unpaired(_ancestry(point, continues, kept)):
+                for disk in self._unpaired(_ancestry(point, continues, kept), point.name):
                     await self._delete(disk, point)
         wanted = {
             name: point
@@ -114,9 +118,9 @@ class Follower:
         waiting = list(found.current.values())
         alive = {point.disk for point in (*waiting, *found.displaced)}
         rules: list[Callable[[Point], list[ImageInfo]]] = [
-            lambda p: [d for d in self._unpaired([p.disk]) if d.name == p.name],
-            lambda p: self._unpaired([p.disk]),
-            lambda p: self._unpaired(_ancestry(p, continues, alive)),
+            lambda p: [d for d in self._unpaired([p.disk], p.name) if d.name == p.name],
+            lambda p: self._unpaired([p.disk], p.name),
+            lambda p: self._unpaired(_ancestry(p, continues, alive), p.name),
         ]
         for rule in rules:
             points, waiting = waiting, []
@@ -126,8 +130,13 @@ class Follower:
                 else:
                     waiting.append(point)
 
-    def _unpaired(self, originals: Iterable[str]) -> list[ImageInfo]:
-        disks = {d.vdi: d for original in originals for d in self._copies.get(original, ())}
+    def _unpaired(self, originals: Iterable[str], name: str) -> list[ImageInfo]:
+        disks = {
+            disk.vdi: disk
+            for original in originals
+            for disk in self._copies.get(original, ())
+            if self._disks_with_id[original] <= 1 or disk.name == name
+        }
         return [d for d in disks.values() if d.vdi not in self._paired and d.name in self._named]
 
     async def _check_unchanged(self, disk: ImageInfo, point: Point, event: str) -> None:
