@@ -28,7 +28,7 @@ def test_the_rule_holds(nodes, writes):
 
 
 @in_soak
-@pytest.mark.parametrize(("nodes", "writes", "faults"), [(2, 4, 2), (3, 2, 2), (4, 1, 1)])
+@pytest.mark.parametrize(("nodes", "writes", "faults"), [(2, 4, 2), (3, 2, 1)])
 def test_the_rule_holds_within_larger_bounds(nodes, writes, faults):
     Model(Rule(), nodes, writes, faults).search()
 

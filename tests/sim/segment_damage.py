@@ -11,6 +11,7 @@ from fakes.drive import Drive, Spot
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import pool_of
 from sim.directories import lose_content, put_file
+from storaged.store import superblock
 
 BITMAP_BLOCKS = 4
 """At the head of each small file. The later half repeats the earlier."""
@@ -70,11 +71,19 @@ def replicated(disk: FaultyDisk) -> dict[tuple[int, int, int], list[Spot]]:
 
 
 def lose_some(disk: FaultyDisk, rng: Random) -> None:
-    """Take some objects from a stopped store, the content of others, and a manifest."""
+    """Take the content of some objects from a stopped store, and a manifest.
+
+    After a crash, whole objects go too, as with a lost end of the log. After a clean stop, no lost
+    file can take a record out of the index, so the log file goes instead.
+    """
     oids = sorted({oid for oid, _, _ in replicated(disk)})
     fates = {oid: rng.random() for oid in oids}
-    Drive(disk).lose(*(oid for oid in oids if fates[oid] < 0.3))
+    has_stopped = bool(superblock.read(disk).ended)
+    if not has_stopped:
+        Drive(disk).lose(*(oid for oid in oids if fates[oid] < 0.3))
     for oid in oids:
-        if 0.3 <= fates[oid] < 0.6:
+        if (0 if has_stopped else 0.3) <= fates[oid] < 0.6:
             lose_content(disk, oid)
     put_file(disk, "manifest", None)
+    if has_stopped:
+        put_file(disk, "log", None)
