@@ -220,9 +220,9 @@ class Announcer:
             self._weight = weight
             self._again.set()
 
-    def announce_current(self) -> None:
-        """Announce that the node is no longer behind."""
-        self._is_behind = False
+    def change_behind(self, is_behind: bool) -> None:
+        """Announce whether the node is behind."""
+        self._is_behind = is_behind
         self._again.set()
 
     async def change_address(self, address: str) -> None:

@@ -1,7 +1,8 @@
-"""What a running node does about the losses that its start has found.
+"""What a running node does about its losses.
 
 The superblock names each loss until it is made up for, so that no restart forgets it.
 - A lost or shortened log makes the node *behind*, until it has rejoined all its groups.
+  So does a newer copy that peering finds no room for.
 - A lost segment is ordinary damage: its objects are put on record, and repaired from there.
 """
 
@@ -33,22 +34,26 @@ LOOK_EVERY_S = 0.5
 
 
 class Losses:
-    """Ends a node's losses. `on_current` is called when the node is no longer behind."""
+    """Ends a node's losses. `announce` tells the leader whether the node is behind."""
 
-    def __init__(self, local: Local, on_current: Callable[[], None]) -> None:
+    def __init__(self, local: Local, announce: Callable[[bool], None]) -> None:
         self._local = local
         self._gate = local.gate
         self._directory = local.directory
-        self._on_current = on_current
+        self._announce = announce
+        self._fell_behind = trio.Event()
         self._was_behind = self._directory.is_behind
 
     async def run(self) -> None:
-        """Work until no loss is left, which is usually at once."""
+        """Work until cancelled, or until the disk fails."""
         local, directory = self._local, self._directory
         while not self._gate.is_known:
             await local.map_changed.wait()
         await self._record_damage()
-        while self._was_behind or directory.lost_segments:
+        while True:
+            if not (self._was_behind or directory.lost_segments):
+                await self._fell_behind.wait()
+                self._fell_behind = trio.Event()
             with trio.move_on_after(LOOK_EVERY_S):
                 await local.map_changed.wait()
             try:
@@ -57,7 +62,7 @@ class Losses:
                 if self._was_behind and not directory.is_behind:
                     self._was_behind = False
                     log.warning("this node is current again", extra=fields(event="current"))
-                    self._on_current()
+                    self._announce(False)
                 if directory.lost_segments and self._is_damage_examined():
                     await local.disk.write(directory.forget_lost_segments)
                     del local.store.in_lost_segments[:]
@@ -66,6 +71,13 @@ class Losses:
             except DiskError as error:
                 local.disk.failed(error)
                 return
+
+    async def fall_behind(self) -> None:
+        """Count as behind from now on. Raises ShortageError, DiskError."""
+        await self._local.disk.write(self._directory.mark_behind)
+        self._was_behind = True
+        self._announce(True)
+        self._fell_behind.set()
 
     def complaints(self) -> list[str]:
         """Describe lost segments, for health."""

@@ -49,6 +49,7 @@ from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
 from sheepfs.turns import Turn
+from storaged.recovery.losses import Losses
 from storaged.recovery.peer_queries import Holdings, holdings_of
 from storaged.replica.replica import Replica
 from storaged.store.waiting import when_ready
@@ -99,11 +100,13 @@ class Peering:
     def __init__(
         self,
         replica: Replica,
+        losses: Losses,
         peer_wait_s: Callable[[], float],
         issued_fences: Callable[[], Awaitable[Mapping[int, int]]],
         pack_size: Callable[[int, int], Awaitable[int]],
     ) -> None:
         self._replica = replica
+        self._losses = losses
         self._gate = replica.gate
         self._directory = replica.directory
         self._peer_wait_s = peer_wait_s
@@ -182,7 +185,7 @@ class Peering:
         """Go through all phases, and begin to serve. Raises SheepError: not yet."""
         pool, pg = outage.group
         outage.changed = self._gate.map.pools[pool][pg].changed
-        self._check_unchanged(outage)
+        self._check_may_go_on(outage)
         sources = {} if outage.is_accepted else await self._find_sources(outage)
 
         outage.phase = Phase.COPYING
@@ -190,7 +193,7 @@ class Peering:
         await self._copy_newest(outage, sources)
         await self._replica.durability.flush()
 
-        self._check_unchanged(outage)
+        self._check_may_go_on(outage)
         assert self._gate.map.pools[pool][pg].sync == (self._gate.node,)
         assert outage.is_accepted or not self._directory.is_behind
         self._end(outage.group)
@@ -200,12 +203,14 @@ class Peering:
                 extra=fields(event="went-on-alone"),
             )  # fmt: skip
 
-    def _check_unchanged(self, outage: _Outage) -> None:
-        """Raise RecoveringError if a member came, went or restarted during this attempt."""
+    def _check_may_go_on(self, outage: _Outage) -> None:
+        """Raise RecoveringError if the group changed during this attempt, or the node is behind."""
         pool, pg = outage.group
         is_same = self._gate.map.pools[pool][pg].changed == outage.changed
         if not is_same or self._outages.get(outage.group) is not outage:
             raise RecoveringError("the group changed meanwhile")
+        if self._directory.is_behind and not outage.is_accepted:
+            raise RecoveringError("this node is behind, so a standby has to take the group over")
 
     # -- waiting ------------------------------------------------------------------------------
 
@@ -229,8 +234,6 @@ class Peering:
     ) -> None:
         """Raise RecoveringError unless the group may resume with this node and these others."""
         cluster_map, back = self._gate.map, {self._gate.node, *others}
-        if self._directory.is_behind:
-            raise RecoveringError("this node is behind, so a standby has to take the group over")
         last = last_members(cluster_map, *outage.group)
         # Each of these turns out to be a last member too, if it returns from a clean stop.
         undecided = set(filter(self._is_down, cluster_map.mark(*outage.group).unflushed))
@@ -294,11 +297,14 @@ class Peering:
                     async with replica.requests.holding(oid):
                         await self._fetch(outage, oid, better, is_hollow)
                 except NoSpaceError:
-                    # Waiting cannot help: only a group that serves can delete anything (I14).
-                    log.error(
-                        "%s: no room for the newer copy of node %s, which goes to quarantine there",
-                        describe_oid(oid), _listed(better),
-                    )  # fmt: skip
+                    # A write that a second member lacks too was never flushed, and may be left out.
+                    if len(better) == len(sources):
+                        log.error(
+                            "%s: no room for the newer copy of node %s, so this node is behind",
+                            describe_oid(oid), _listed(better),
+                        )  # fmt: skip
+                        await self._losses.fall_behind()
+                        raise
 
     async def _dropped_packs(self, group: Group, sources: Collection[Holdings]) -> set[int]:
         """Return the packs that objects here name although they are gone.
@@ -325,7 +331,7 @@ class Peering:
         store, turn = self._replica.store, Turn()
 
         def quarantine(oid: int) -> None:
-            self._check_unchanged(outage)
+            self._check_may_go_on(outage)
             store.quarantine(oid)
 
         for copy in reversed(await self._replica.local.list_group(*outage.group)):
@@ -347,7 +353,7 @@ class Peering:
         tries = [(node, 0) for node in versions]
         tries += [(node, FLAG_SALVAGE) for node in versions if versions[node] > own]
         for node, flags in sorted(tries, key=lambda each: -versions[each[0]]):
-            check = partial(self._check_unchanged, outage)
+            check = partial(self._check_may_go_on, outage)
             with suppress(CorruptError, ObjectNotFoundError):
                 await resyncer.adopt(oid, node, versions[node], flags, is_hollow, check)
                 log.info("%s: took the newer copy of node %d", describe_oid(oid), node)

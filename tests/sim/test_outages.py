@@ -24,6 +24,7 @@ from sim.outages import (
     configure,
     content,
     end,
+    health,
     log_only_at,
     losing,
     oldest,
@@ -32,7 +33,7 @@ from sim.outages import (
     unpolled,
 )
 from sim.planted_outages import IN_OUTAGES
-from sim.stories import assert_found, change, tell
+from sim.stories import MIB, assert_found, change, tell
 from storaged.leader.rooms import ASK_EVERY_S
 from storaged.store import superblock
 
@@ -203,6 +204,28 @@ def test_one_current_member_of_three_waits_for_an_operator(with_one_behind):
         assert await content(cluster) == [NEW] * 3
 
     tell(story, groups=2, as_it_is=True)
+
+
+def test_a_first_member_without_room_for_the_newer_copies_is_behind():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        first, *others = world.nodes
+        for place in 0, 3:  # More than the store has allocated in advance.
+            await change(cluster, "v.raw", place * 4 * MIB, LATER * 1024)
+        await end(world.nodes)
+        first.disk = before[first]
+        capacity = first.disk.capacity
+        first.disk.fill(0)
+        await start([first], 7)
+        await start(others, 10)
+        assert await content(cluster) == [LATER, NEW, NEW]
+        assert "is behind" in await health(cluster)
+        await change(cluster, "v.raw", 4096, OLD)
+        first.disk.capacity = capacity
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    with unpolled():
+        tell(story, groups=1, as_it_is=True)
 
 
 async def resume_without_a_newer_copy(world, cluster):
