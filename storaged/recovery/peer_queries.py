@@ -23,21 +23,25 @@ class Holdings(NamedTuple):
     is_behind: bool
     versions: dict[int, int]
     packs: set[int]
+    lineages: dict[int, int]
+    """Only of the objects whose lineage is not 0."""
 
 
 async def holdings_of(link: Link, group: Group, epoch: int) -> Holdings:
     """Ask a node what it has of a group. Raises SheepError, as `Link.call`."""
-    found, least = Holdings(False, {}, set()), 0
+    found, least = Holdings(False, {}, set(), {}), 0
     while True:
         reply = await link.call_json(
             Op.PEER, pool=group[0], pg=group[1], epoch=epoch, prev=least, flags=FLAG_PACKS,
             timeout_s=TIMEOUT_S,
         )  # fmt: skip
         try:
-            (_, _, *is_behind), _, rows = reply
-            # Release 64228979 reports a loss by a flag on each object instead.
-            if any(is_behind[:1]) or any(row[2] for row in rows):
-                return Holdings(True, {}, set())
+            head, _, rows = reply
+            # Release 64228979 sends neither, and reports a loss by a flag on each object.
+            is_behind, lineages = head[2:4] or (False, ())
+            if is_behind or any(row[2] for row in rows):
+                return Holdings(True, {}, set(), {})
+            found.lineages.update((int(oid), int(lineage)) for oid, lineage in lineages)
             for oid, version, _, *packs in rows:
                 found.versions[int(oid)] = int(version)
                 found.packs.update(map(int, packs))
@@ -88,4 +92,5 @@ class PeerAnswers:
         copies = [] if is_behind else store.list(*group, least=header.prev, most=PIECE)
         rows = [[copy.oid, copy.version, 0, *store.packs_of(copy.oid)] for copy in copies]
         serves = gate.node in gate.sync_members(*group)
-        client.reply_json(header, [[0, [], is_behind], serves, rows])
+        lineages = [[copy.oid, copy.lineage] for copy in copies if copy.lineage]
+        client.reply_json(header, [[0, [], is_behind, lineages], serves, rows])

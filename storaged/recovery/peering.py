@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -52,6 +53,7 @@ from sheepfs.turns import Turn
 from storaged.recovery.losses import Losses
 from storaged.recovery.peer_queries import Holdings, holdings_of
 from storaged.replica.replica import Replica
+from storaged.store.entry import StoredObject
 from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
@@ -290,9 +292,7 @@ class Peering:
         for oid in sorted(offered):
             await turn.give_way()
             is_hollow = not dropped.isdisjoint(replica.store.packs_of(oid))
-            least = replica.local.version(oid) + (0 if is_hollow else 1)
-            versions = {node: holdings.versions.get(oid, 0) for node, holdings in sources.items()}
-            if better := {node: found for node, found in versions.items() if found >= least}:
+            if better := _better_copies(oid, replica.store.get(oid), sources, is_hollow):
                 try:
                     async with replica.requests.holding(oid):
                         await self._fetch(outage, oid, better, is_hollow)
@@ -379,6 +379,28 @@ class Peering:
             absent = {node for each in waiting for node in each.absent}
             text += f", and waits{how_long} for node {_listed(absent)}, which may have newer data"
         return [text]
+
+
+def _better_copies(
+    oid: int, own: StoredObject | None, sources: Mapping[int, Holdings], is_hollow: bool
+) -> dict[int, int]:
+    """Return node -> version for the copies that beat this node's own, the best one first.
+
+    The newer version wins. Copies of one version can differ after a conversion, and then their
+    lineages differ too: the one that more members have wins (I11). A copy that `is_hollow` loses
+    to every other of its version.
+    """
+    mine = (own.version, own.lineage) if own else (0, 0)
+    stamps = {
+        node: (holdings.versions[oid], holdings.lineages.get(oid, 0))
+        for node, holdings in sources.items()
+        if oid in holdings.versions
+    }
+    votes = Counter([mine, *stamps.values()])
+    ranks = {node: (stamp[0], votes[stamp]) for node, stamp in stamps.items()}
+    own_rank = mine[0], 0 if is_hollow else votes[mine]
+    best_first = sorted(ranks, key=ranks.__getitem__, reverse=True)
+    return {node: stamps[node][0] for node in best_first if ranks[node] > own_rank}
 
 
 def _listed(nodes: Iterable[int]) -> str:

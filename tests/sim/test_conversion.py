@@ -107,6 +107,22 @@ def test_a_good_copy_wins_over_a_damaged_file(harm, is_dirty, hit):
     told(story, 2)
 
 
+@pytest.mark.parametrize("odd", always_or_in_soak([0], [1, 2]))
+def test_two_dirty_copies_that_agree_overrule_a_third(odd):
+    async def story(world, cluster):
+        await end(world.nodes)
+        oid = oldest(world.nodes[0])
+        for number, node in enumerate(world.nodes):
+            downgrade(node).mark([oid])
+            node.disk.kill()
+            node.disk.replace_block(object_path(oid, 3, 0), 0, LATER if number == odd else NEW)
+        await start(world.nodes)
+        await world.wait_whole()
+        await assert_all_have(world, oid, [NEW])
+
+    told(story, 3)
+
+
 def test_a_daemon_reports_its_progress_and_a_stop_ends_it_between_two_files(monkeypatch):
     reports, convert = [], daemon.Daemon._convert
 
