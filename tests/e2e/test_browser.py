@@ -113,6 +113,9 @@ def visitor(mounted: Mounted) -> Iterator[Visitor]:
         chrome.quit()
         cluster.sheepctl("console", "user", "delete", "ann")
         cluster.console.stop()
+        # No host runs schedules here, so one that stayed would alarm the next visitor.
+        for schedule in json.loads(cluster.sheepctl("schedule", "list", "--json").stdout):
+            cluster.sheepctl("schedule", "remove", schedule["name"])
 
 
 def test_what_is_clicked_happens_in_the_mount(visitor: Visitor, mounted: Mounted) -> None:
