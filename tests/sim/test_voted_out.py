@@ -84,9 +84,10 @@ def test_an_acknowledged_write_outlives_the_first_node_that_had_it() -> None:
     tell(story)
 
 
-def test_who_missed_writes_does_not_speak_for_those_that_took_them() -> None:
+@pytest.mark.parametrize("copies", [2, 3])
+def test_who_missed_writes_does_not_speak_for_those_that_took_them(copies: int) -> None:
     async def story(world: World, cluster: Cluster) -> None:
-        await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)
+        await cluster.catalog.vdis.create("v1.raw", 16 * MIB, copies)
         await change(cluster, "v1.raw", 0, b"a" * 4096)
         first, *others = world.nodes
 
@@ -107,7 +108,7 @@ def test_who_missed_writes_does_not_speak_for_those_that_took_them() -> None:
         await world.wait_whole()
         await read()
 
-    tell(story)
+    tell(story, nodes=copies)
 
 
 def test_a_node_keeps_what_is_made_while_it_catches_up() -> None:
@@ -161,7 +162,10 @@ TOLD: dict[str, Callable[[], None]] = {
     "acknowledge_early": test_an_acknowledged_write_outlives_the_first_node_that_had_it,
     "delete_strays_unconfirmed": test_a_node_keeps_what_is_made_while_it_catches_up,
     "keep_links_to_the_voted_out": test_a_flush_does_not_wait_for_a_disk_that_hangs,
-    "level_from_the_stale_side": test_who_missed_writes_does_not_speak_for_those_that_took_them,
+    # With three copies, one node is too few to serve, which hides the leader's wrong choice.
+    "level_from_the_stale_side": partial(
+        test_who_missed_writes_does_not_speak_for_those_that_took_them, 2
+    ),
     "skip_epoch_check": test_a_vm_that_has_not_heard_who_is_back_writes_to_that_one_too,
 }
 """Planted bugs that these stories find."""
