@@ -409,7 +409,9 @@ class Journal:
             assert needed <= self._streamed, "a row was logged before its data (S2)"
             self.confirmed = self.durable
             self.durable += len(append) // BLOCK_SIZE
-            assert self.tail <= self.placed <= self.confirmed < self.durable <= self.head
+            assert self.tail <= self.placed <= self.confirmed < self.durable <= self.head, (
+                "the positions of the log are out of order"
+            )
             self._is_appending = False
             if self._sealed or self._is_due:
                 self.append()
