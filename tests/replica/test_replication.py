@@ -561,6 +561,7 @@ async def test_holes_that_are_filled_during_a_fetch_arrive_in_their_places(tmp_p
 async def test_groups_are_fetched_from_all_sync_members_alike(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, _, _):
         peers = cluster.nodes[3].replica.peers
+        await wait_until(lambda: peers.can_reach(1) and peers.can_reach(2))
         groups = cluster.map.pools[3]
         sources = [peers.source(3, pg).node for pg in range(len(groups))]
         assert sources.count(1) == sources.count(2) == len(groups) / 2
