@@ -40,19 +40,11 @@ async def beside(faults, size, seed):
         yield
         nursery.cancel_scope.cancel()
     with trio.move_on_after(DEADLINE_S):
-        while due := _unsplit(world.map(), wanted):
+        while due := [n for n, of in world.map().used_pools.items() if len(of) < wanted.get(n, 0)]:
             await trio.sleep(POLL_S)
     assert not due, f"pools {due} do not split: {world.lacks()}"
     ask_for(world, {})  # A pool that comes back into use must not surprise the verdict.
     await trio.sleep(1)
-
-
-def _unsplit(cluster_map, wanted):
-    pools = {n for n, groups in cluster_map.used_pools.items() if len(groups) < wanted.get(n, 0)}
-    # A single copy on a node that is behind waits for an operator, and so does its pool's split.
-    if any(pool == 1 and mark.behind for (pool, _), mark in cluster_map.unwritten.items()):
-        pools.discard(1)
-    return sorted(pools)
 
 
 async def _keep_splitting(faults, count, rng, wanted):

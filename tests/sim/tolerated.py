@@ -15,13 +15,16 @@ from random import Random
 
 import trio
 
+from sheepfs.api.damage import accept_outdated
+from sheepfs.cluster.connecting import join
 from sheepfs.core.records import RecoveryRecord
 from sim.clients import SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
+from sim.machine import HOST
 from sim.promises import MOVING_S, PROMISES, QUIET, Promise, Wait
 from sim.vm import Vm, reading_beside
-from sim.world import POLL_S, SimNode, World, down
+from sim.world import CLUSTER, DEADLINE_S, POLL_S, SimNode, World, down
 
 CALM_S = 1.0
 """All is well for about so long more before the next fault."""
@@ -79,11 +82,31 @@ class Tolerated(Faults):
             await getattr(self, name)()
             trouble.over = trio.current_time()
             self.say("is over")
+            if name in ("stale_directory", "incomplete_directory"):
+                await self._accept_single_copies()
             await self._whole()
             trouble.whole = trio.current_time()
             trouble.hangs_until = self.world.etcd.hangs_until
             self.say("all is well")
             await trio.sleep(self.world.rng.expovariate(1 / CALM_S))
+
+    async def _accept_single_copies(self) -> None:
+        """Be the operator, for whom a single copy on a node that is behind has to wait.
+
+        All replicated groups must first become whole by themselves.
+        """
+        world = self.world
+        await trio.sleep(3)  # Until then the map may not know of the restart.
+        with trio.fail_after(DEADLINE_S):
+            while any(len(g.sync) < n for n, pool in world.map().pools.items() for g in pool):
+                await trio.sleep(POLL_S)
+        if any(pool == 1 and mark.behind for (pool, _), mark in world.map().unwritten.items()):
+            self.say("the operator accepts the single copies")
+            former = HOST.set(host := world.network.host(f"operator{self.brought}"))
+            async with join(world.etcd_client(host), CLUSTER, "operator", network=host) as cluster:
+                await accept_outdated(cluster)
+                await cluster.close()
+            HOST.reset(former)
 
     def allows_splits(self, count: int) -> bool:
         return all(self._name(self._seed * count + turn) != "sick_mount" for turn in range(count))
