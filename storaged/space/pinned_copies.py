@@ -16,6 +16,7 @@ from typing import Any
 from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED
+from sheepfs.monitoring.logs import fields
 from storaged.store.directory import Directory
 
 log = logging.getLogger(__name__)
@@ -36,6 +37,12 @@ class PinnedCopies:
         self._directory = directory
         self.reported = self._read("diverged")
         self.listed = self._read("overruled")
+        if self.reported:
+            log.error(
+                "an earlier release has kept %d diverged copies here: see sheepctl cluster check",
+                len(self.reported),
+                extra=fields(event="diverged"),
+            )
 
     def __bool__(self) -> bool:
         return bool(self.reported or self.listed)

@@ -28,12 +28,13 @@ NOTE = b'{"format":1,"content":[[77,6,[true,false]]]}\nce1d535638e789cb\n'
 """As release 64228979 writes it."""
 
 
-def test_a_damaged_note_is_made_up_for_by_its_second_copy(tmp_path):
+def test_a_damaged_note_is_made_up_for_by_its_second_copy(tmp_path, caplog):
     directory = Directory.open(tmp_path, cluster="c", create=True)
     directory.write_note("diverged", NOTE.replace(b"77", b"76"))
     directory.write_note("diverged.second", NOTE)
     pinned = PinnedCopies(directory)
     assert list(pinned.reported) == [(77, 6)]
+    assert "has kept 1 diverged copies" in caplog.text
     pinned.keep_only(())
     assert not PinnedCopies(directory)
     directory.close()
