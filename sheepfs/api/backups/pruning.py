@@ -121,10 +121,7 @@ async def prune(
         old = retention.surplus_despite_false_dates(
             group, keep, lambda point: point.created, arrivals.__getitem__, period
         )
-        if (spared := expired.get((group[-1].disk, group[-1].born))) is not None:
-            # A backup that was made by hand may be the archive of a disk that was then deleted.
-            due = {e for e in group if (e.schedule or deleted_s is not None) and e.id != spared}
-            old = [each for each in group if each in due or each in old]
+        old = _with_expired(group, old, expired, also_manual=deleted_s is not None)
         old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
         try:
             kept = [each for each in group if each not in old]
@@ -133,21 +130,54 @@ async def prune(
         except DamagedError as error:
             failure = failure or error
     forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
+    if not dry_run:
+        return await _carry_out(
+            repository, forgotten, data, failure, bool(overwritten), abandoned_after_s, patient
+        )
+    if failure is not None:
+        raise failure
+    return Pruned(tuple(forgotten), 0, 0)
+
+
+async def _carry_out(
+    repository: Repository,
+    forgotten: Sequence[Point],
+    data: list[Listed],
+    failure: SheepError | None,
+    was_overwritten: bool,
+    abandoned_after_s: float,
+    patient: bool,
+) -> Pruned:
+    """Forget points, sweep, and renew the locks. An earlier `failure` is raised only afterwards."""
     done, garbage = Pruned(tuple(forgotten), 0, 0), []
     try:
-        if not dry_run and not overwritten:
+        if not was_overwritten:
             await repository.delete([marker_name(point.id) for point in forgotten])
             garbage = await _sweep(repository, data, abandoned_after_s, patient)
     except (DamagedError, DeniedError) as error:
         failure = failure or error
     try:
-        if not dry_run:
-            done = await _count_and_lock(repository, done, garbage, bool(overwritten))
+        done = await _count_and_lock(repository, done, garbage, was_overwritten)
     except DamagedError as error:
         failure = failure if isinstance(failure, DamagedError) else error
     if failure is not None:
         raise failure
     return done
+
+
+def _with_expired(
+    group: Sequence[Point],
+    old: list[Point],
+    expired: Mapping[tuple[str, float], str],
+    *,
+    also_manual: bool,
+) -> list[Point]:
+    """Return one disk's `old` points, and those that expire because the disk was deleted."""
+    if (spared := expired.get((group[-1].disk, group[-1].born))) is None:
+        return old
+    # A backup that was made by hand may be the archive of a disk that was then deleted.
+    due = {each for each in group if (each.schedule or also_manual) and each.id != spared}
+    return [each for each in group if each in due or each in old]
 
 
 async def _expired(repository: Repository, grace_s: float) -> dict[tuple[str, float], str]:

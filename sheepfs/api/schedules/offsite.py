@@ -94,14 +94,20 @@ async def back_up(
                     while more and (late := await more()):
                         nursery.start_soon(outcome.transfers.each, send, reserve(late))
         opened.shares_listing = False
-        if outcome.may_start(_PUBLISHING):
-            with outcome.reserve(_PUBLISHING), outcome.step(step):
-                await finish_run(client, opened)
-        # Also after failures: the target may be full.
-        if outcome.may_start(_PRUNING):
-            with outcome.reserve(_PRUNING), outcome.step(step):
-                await upkeep.after(step)
-                opened.check_not_archived()
+        await _publish_and_prune(client, opened, upkeep, outcome, step)
+
+
+async def _publish_and_prune(
+    client: Client, repository: Repository, upkeep: Upkeep, outcome: Outcome, step: str
+) -> None:
+    if outcome.may_start(_PUBLISHING):
+        with outcome.reserve(_PUBLISHING), outcome.step(step):
+            await finish_run(client, repository)
+    # Also after failures: the target may be full.
+    if outcome.may_start(_PRUNING):
+        with outcome.reserve(_PRUNING), outcome.step(step):
+            await upkeep.after(step)
+            repository.check_not_archived()
 
 
 async def finish_run(client: Client, repository: Repository) -> None:
@@ -179,11 +185,7 @@ async def apply(
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
-            found = await catalogue.read(repository)
-            async with client.connect() as cluster:
-                access = Access(cluster, exact_names=True, deep=False)
-                follower = following.Follower(access, repository, schedule.matches, outcome)
-                points = await follower.arrange(found, known)
+            points = await _follow_catalogue(client, repository, schedule, outcome, known)
             based = set((await client.catalog.names.all()).values())
             repository.check_not_archived()
         # Also by its original: an earlier run may be fetching it under its former name.
@@ -193,11 +195,33 @@ async def apply(
             await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
+    _summarize(outcome, target, current, has_matches=bool(points))
+
+
+async def _follow_catalogue(
+    client: Client,
+    repository: Repository,
+    schedule: ScheduleRecord,
+    outcome: Outcome,
+    known: dict[int, members.Member],
+) -> dict[str, Point]:
+    """Apply renames and deletions; return the point that each disk should be updated to."""
+    found = await catalogue.read(repository)
+    async with client.connect() as cluster:
+        access = Access(cluster, exact_names=True, deep=False)
+        follower = following.Follower(access, repository, schedule.matches, outcome)
+        return await follower.arrange(found, known)
+
+
+def _summarize(
+    outcome: Outcome, target: str, current: dict[str, float], *, has_matches: bool
+) -> None:
+    """Record a run's result. `current` has the time of each up-to-date disk's backup."""
     outcome.disks = len(current)
     if not outcome.errors:
         outcome.as_of = max([outcome.as_of, *current.values()])
-        if not (points or outcome.has_skipped):
-            outcome.notes.append(f"{schedule.standby} has no matching backup of another cluster")
+        if not (has_matches or outcome.has_skipped):
+            outcome.notes.append(f"{target} has no matching backup of another cluster")
 
 
 async def _cancel_if_lost(
