@@ -26,7 +26,7 @@ THIN_BYTES = 100 * GIB
 PIECES, PIECE_BYTES = 1600, 32 << 10
 """The data of the thin disk. The pieces are evenly spread, so each is in another object."""
 WARM_UP = 0.25
-"""For this share of a run's length, a writer first fills the queues without being measured."""
+"""For this share of a run's length, a writer first fills the queues. The median leaves it out."""
 POLL_S = 0.05
 PATIENCE_S = 300.0
 
@@ -141,9 +141,12 @@ def _writer(options: str, host: Host) -> Iterator[Job]:
     path = host.busy()
 
     def job(seconds: float) -> Work:
-        again = f"--time_based --norandommap --ramp_time={1000 * WARM_UP * seconds:.0f}ms"
-        moved, (began, ended) = _timed_fio(path, "write", f"{options} {again}", seconds)
-        return Work(moved / (ended - began), [(began, ended)])
+        # The rate counts all writes until they are durable. The mount's cache holds seconds of a
+        # slow drive's work, so a rate without the flush would mostly show how that cache fills.
+        durably = f"{options} --time_based --norandommap --end_fsync=1"
+        warm_up_s = WARM_UP * seconds
+        moved, (began, ended) = _timed_fio(path, "write", durably, warm_up_s + seconds)
+        return Work(moved / (ended - began), [(began + warm_up_s, began + warm_up_s + seconds)])
 
     yield job
 
