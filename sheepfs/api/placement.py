@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from sheepfs.api.client import with_session
 from sheepfs.api.features import require_level
-from sheepfs.api.nodes import known_nodes
+from sheepfs.api.nodes import all_wishes, known_nodes
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
@@ -70,10 +70,12 @@ async def get_groups(session: Session) -> GroupCounts:
     """Return how many placement groups the pools have, and should have."""
     found, _ = await session.known_map()
     setting = await session.setting(SETTING, GroupsRecord())
+    wishes = await all_wishes(session)
     pools = (
         PoolGroups(
             *(copies, len(groups), round(_per_node(found, copies, len(groups)), 1)),
-            *(advised(found, copies, len(groups)), wanted(found, setting, copies, len(groups))),
+            advised(found, copies, len(groups)),
+            wanted(found, setting, copies, len(groups), wishes),
         )
         for copies, groups in found.used_pools.items()
     )

@@ -7,14 +7,17 @@ Always holds:
 - A cold pool has a stripe for each group (sheepfs.core.splitting). So beside one, all replicated
   pools get the same count, which suits its nodes too.
 - Nodes that are down count, so a failure splits nothing.
+- A weight that an operator has set splits nothing: it may last for minutes, and a split is final.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.record_format import Record
+from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import MAX_GROUPS
 
 SETTING = "groups"
@@ -43,10 +46,16 @@ class GroupsRecord(Record):
             int(count)
 
 
-def weights_of(cluster_map: ClusterMap, pool: int) -> list[float]:
-    """Return the weights of the nodes that share a pool."""
+def weights_of(cluster_map: ClusterMap, pool: int, ignored: Collection[int] = ()) -> list[float]:
+    """Return the weights of the nodes that share a pool.
+
+    Args:
+        ignored: nodes that get the lowest weight of the others, which never raises a count.
+    """
     rule = cluster_map.cold_class(pool) if pool in cluster_map.cold else cluster_map.hot_class
-    return [n.weight for n in cluster_map.nodes.values() if n.weight > 0 and n.is_of(rule)]
+    nodes = [n for n in cluster_map.nodes.values() if n.weight > 0 and n.is_of(rule)]
+    lowest = min((n.weight for n in nodes if n.id not in ignored), default=1.0)
+    return [lowest if n.id in ignored else n.weight for n in nodes]
 
 
 def doubled(count: int, least: float) -> int:
@@ -56,14 +65,21 @@ def doubled(count: int, least: float) -> int:
     return count
 
 
-def advised(cluster_map: ClusterMap, pool: int, count: int, per_node: int = PER_NODE) -> int:
+def advised(
+    cluster_map: ClusterMap,
+    pool: int,
+    count: int,
+    per_node: int = PER_NODE,
+    ignored: Collection[int] = (),
+) -> int:
     """Return the count that suits the nodes, for a replicated pool that has `count`."""
     linked = (*cluster_map.cold, *cluster_map.used_pools) if cluster_map.cold else ()
-    return doubled(count, max(_needed(cluster_map, each, per_node) for each in {pool, *linked}))
+    needed = max(_needed(cluster_map, each, per_node, ignored) for each in {pool, *linked})
+    return doubled(count, needed)
 
 
-def _needed(cluster_map: ClusterMap, pool: int, per_node: int) -> float:
-    weights = weights_of(cluster_map, pool)
+def _needed(cluster_map: ClusterMap, pool: int, per_node: int, ignored: Collection[int]) -> float:
+    weights = weights_of(cluster_map, pool, ignored)
     if len(weights) <= SMALL_CLUSTER:
         return 0
     lightest = max(min(weights), LIGHTEST * sum(weights) / len(weights))
@@ -71,16 +87,29 @@ def _needed(cluster_map: ClusterMap, pool: int, per_node: int) -> float:
     return max(per_node * len(weights), ON_LIGHTEST * sum(weights) / lightest) / width
 
 
-def wanted(cluster_map: ClusterMap, setting: GroupsRecord, pool: int, count: int) -> int:
+def wanted(
+    cluster_map: ClusterMap,
+    setting: GroupsRecord,
+    pool: int,
+    count: int,
+    wishes: Iterable[NodeWish] = (),
+) -> int:
     """Return the count that a pool of `count` groups is to get."""
     count = doubled(count, int(setting.at_least.get(str(pool), 0)))
-    return advised(cluster_map, pool, count) if setting.auto and cluster_map.has_grown else count
+    if not (setting.auto and cluster_map.has_grown):
+        return count
+    ignored = {wish.id for wish in wishes if wish.has_weight}
+    # A node that is down keeps an operator's weight in the map even after that was withdrawn.
+    ignored |= {n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN}
+    return advised(cluster_map, pool, count, ignored=ignored)
 
 
-def due_splits(cluster_map: ClusterMap, setting: GroupsRecord) -> dict[int, int]:
+def due_splits(
+    cluster_map: ClusterMap, setting: GroupsRecord, wishes: Collection[NodeWish] = ()
+) -> dict[int, int]:
     """Return pool -> its new count, for those that are to split."""
     return {
         pool: target
         for pool, groups in cluster_map.used_pools.items()
-        if (target := wanted(cluster_map, setting, pool, len(groups))) > len(groups)
+        if (target := wanted(cluster_map, setting, pool, len(groups), wishes)) > len(groups)
     }

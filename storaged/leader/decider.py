@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.group_counts import GroupsRecord, due_splits
+from sheepfs.core.group_counts import due_splits
 from sheepfs.core.splitting import can_split, split_pool
 from storaged.leader.decision import next_map
 from storaged.leader.flapping import is_held
@@ -54,7 +54,7 @@ class Decider:
             inputs = replace(inputs, joined=promotions.reports, speed=promotions.speed(now))
         elif last.basis is current or last.basis == current:
             return None
-        following = next_map(current, inputs, self.planner) or self._split(current, inputs.groups)
+        following = next_map(current, inputs, self.planner) or self._split(current, inputs)
         return Decision(following, inputs, facts, current)
 
     def done(self, decision: Decision, now: float) -> None:
@@ -64,11 +64,12 @@ class Decider:
         if decision.following is not None:
             self.promotions.follow(decision.following, now)
 
-    def _split(self, current: ClusterMap, setting: GroupsRecord) -> ClusterMap | None:
+    def _split(self, current: ClusterMap, inputs: Inputs) -> ClusterMap | None:
+        setting = inputs.groups
         if self.promotions.expects_any:
             # A split restarts resyncs, and multiplies the moves that are still to come.
             setting = replace(setting, auto=False)
-        for pool, count in due_splits(current, setting).items():
+        for pool, count in due_splits(current, setting, (inputs.wishes or {}).values()).items():
             if can_split(current, pool):
                 return split_pool(current, pool, count)
         return None

@@ -122,7 +122,8 @@ def _new_pools(ruled: ClusterMap, view: View, inputs: Inputs, plans: Plans) -> d
     for copies in {*inputs.pools_wanted} - ruled.pools.keys() if view.live else ():
         count = inputs.pg_count
         if ruled.level > 0:
-            count = group_counts.wanted(ruled, inputs.groups, copies, count)
+            wishes = (inputs.wishes or {}).values()
+            count = group_counts.wanted(ruled, inputs.groups, copies, count, wishes)
         if groups := new_groups(copies, count, view, plans):
             pools[copies] = groups
     return pools

@@ -95,6 +95,16 @@ async def test_an_upgrade_or_a_replaced_disk_splits_nothing_but_a_new_node_does(
     assert due_splits(replace(cluster.map, nodes=nodes), GroupsRecord()) == {2: 1024, 3: 512}
 
 
+@pytest.mark.parametrize("weight", [0.01, 1000])
+async def test_a_weight_that_is_set_for_a_while_splits_nothing(cluster, weight):
+    await cluster.settle(*range(3, 11))
+    await cluster.settle(wishes={4: NodeWish(4, weight=weight)})
+    del cluster.alive[4]
+    await cluster.settle(wishes={})
+    await cluster.settle(4)
+    assert len(cluster.map.pools[3]) == 128
+
+
 async def test_the_nodes_of_a_cold_pool_count(cluster):
     wishes = {n: NodeWish(n, device_class="hdd") for n in range(3, 15)}
     classes = {"hot": "ssd", "129": "hdd"}
