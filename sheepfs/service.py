@@ -20,6 +20,13 @@ from sheepfs import __version__
 from sheepfs.core.addresses import etcd_addresses, socket_address
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import excerpt, message
+from sheepfs.host_settings import (
+    CLUSTER_SETTINGS,
+    UNIT_VARIABLE,
+    correct_service,
+    files_of_unit,
+    read_file,
+)
 
 DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
@@ -29,7 +36,6 @@ _T = TypeVar("_T")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _PR_SET_IO_FLUSHER, _PF_MEMALLOC_NOIO = 57, 0x80000
 _CAPABILITY_VERSION_3, _CAP_SYS_RESOURCE = 0x20080522, 24
-_SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 
 def notify(state: str) -> None:
@@ -57,6 +63,7 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
     after everything was closed.
     """
     try:
+        apply_host_settings()
         code: object = main() or 0
     except SystemExit as error:
         code = error.code or 0
@@ -74,6 +81,39 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
             # Broken pipe or full disk: output was lost.
             code = code or 1
     os._exit(code)
+
+
+def own_unit() -> str:
+    """Return the name of the sheepfs unit that has started this program; empty if none has."""
+    return os.environ.get(UNIT_VARIABLE, "")
+
+
+def apply_host_settings() -> None:
+    """Warn of mistakes in this program's settings files, and correct what systemd has misread."""
+    problems = []
+    if unit := own_unit():
+        paths = files_of_unit(SETTINGS_FILE, unit)
+        # systemd reads the files as root. A service of another user may not be allowed to.
+        files = [read_file(path) for path in paths if os.access(path, os.R_OK)]
+        sys.argv[:] = correct_service(files, os.environ, sys.argv)
+        problems = [problem for file in files for problem in (*file.errors, *file.warnings)]
+    elif not os.environ.get("SHEEPFS_ETCD"):
+        problems = read_file(SETTINGS_FILE).warnings
+    for problem in problems:
+        print(f"{Path(sys.argv[0]).name}: warning: {message(problem)}", file=sys.stderr)
+
+
+def watch_settings(*names: str) -> Callable[[], bool]:
+    """Return a function that tells whether a restart would give this service other settings."""
+
+    def read() -> object:
+        file = read_file(SETTINGS_FILE)
+        return file.errors, [file.values.get(name) for name in names]
+
+    if not own_unit():
+        return lambda: False
+    at_start = read()
+    return lambda: read() != at_start
 
 
 def go_first_without_memory() -> None:
@@ -255,7 +295,7 @@ def find_cluster(etcd: str | None, cluster: str | None) -> tuple[str, str]:
     """
     is_complete = (etcd and cluster) or os.environ.get("SHEEPFS_ETCD")
     file = {} if is_complete else _read_settings()
-    found = [os.environ.get(name) or file.get(name) for name in _SETTINGS]
+    found = [os.environ.get(name) or file.get(name) for name in CLUSTER_SETTINGS]
     addresses = etcd_addresses(etcd or found[0] or DEFAULT_ETCD)
     return addresses, (cluster or found[1] or DEFAULT_CLUSTER).strip()
 
@@ -272,29 +312,4 @@ def find_identity(directory: str | None) -> Path | None:
 
 
 def _read_settings() -> dict[str, str]:
-    """Read the file as systemd does, but refuse lines that it would skip. Raises UsageError."""
-    try:
-        with open(SETTINGS_FILE) as file:
-            text = file.read()
-    except FileNotFoundError:
-        return {}
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {SETTINGS_FILE}: {error}") from error
-    settings = {}
-    # A byte order mark may hide the first line from systemd. That does no harm to a comment, nor
-    # to SHEEPFS_ETCD: a service that does not get it reads this file itself.
-    text = re.sub(r"^\ufeff(?=\s*[#;]|\n|SHEEPFS_ETCD\b)", "", text)
-    for line in text.replace("\\\n", "").splitlines():
-        if not line.strip() or line.lstrip()[0] in "#;":
-            continue
-        match = re.fullmatch(r"""\s*(\w+)\s*=\s*(["']?)(.*)\2\s*""", line)
-        if match is None:
-            raise UsageError(
-                f"{SETTINGS_FILE}: {excerpt(line.strip())} is not of the form NAME=VALUE"
-            )
-        if match[1].startswith("SHEEPFS_") and match[1] not in _SETTINGS:
-            raise UsageError(
-                f"{SETTINGS_FILE}: there is no {match[1]}, only {', '.join(_SETTINGS)}"
-            )
-        settings[match[1]] = match[3].strip()
-    return settings
+    return read_file(SETTINGS_FILE).checked()

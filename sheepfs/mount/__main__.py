@@ -25,6 +25,7 @@ from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
+from sheepfs.host_settings import CLUSTER_SETTINGS
 from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
@@ -51,6 +52,7 @@ from sheepfs.service import (
     parse_mode,
     raise_open_files,
     run_program,
+    watch_settings,
 )
 from sheepfs.tasks import first_error
 from sheepfs.units import parse_duration
@@ -354,7 +356,8 @@ async def _mounted(
     probe: Probe,
     ready: Callable[[], None],
 ) -> None:
-    wishes, connected, handover = Wishes(), trio.Event(), Handover(probe)
+    wishes, connected = Wishes(), trio.Event()
+    handover = Handover(probe, watch_settings("MOUNT_OPTIONS", *CLUSTER_SETTINGS))
 
     def is_ready() -> None:
         log.info("%s", kernels.describe())
@@ -378,15 +381,27 @@ async def _mounted(
             async with _connected(settings, connect, owner, journal) as namespace:
                 connected.set()
                 if settings.metrics:
-                    exporter = Exporter(namespace.metrics)
-                    listener = await TCP.listen(settings.metrics)
-                    log.info("metrics are served at port %d", listener.port)
-                    nursery.start_soon(exporter.serve, listener)
+                    await _start_metrics(nursery, settings.metrics, namespace, place)
                 await serve(place, journal, namespace, ready=is_ready, wishes=wishes)
         nursery.cancel_scope.cancel()
     if not connected.is_set():
         raise SheepError("stopped by a signal before the mount was ready")
     log.info("%s is %s", place.path, "left" if wishes.leave.is_set() else "unmounted")
+
+
+async def _start_metrics(
+    nursery: trio.Nursery, address: str, namespace: Namespace, place: Place
+) -> None:
+    try:
+        listener = await TCP.listen(address)
+    except (SheepError, OSError) as error:
+        if place.kept is None:
+            raise
+        # The former process has left, so an exit would freeze all programs that use the mount.
+        log.error("the mount goes on without metrics: %s", error)
+        return
+    log.info("metrics are served at port %d", listener.port)
+    nursery.start_soon(Exporter(namespace.metrics).serve, listener)
 
 
 @contextlib.asynccontextmanager
@@ -500,10 +515,11 @@ async def _watch_signals(
     starting: trio.CancelScope,
     handover: Handover,
 ) -> None:
-    stays = settings.sigterm == STAY
     with trio.open_signal_receiver(*_SIGNALS) as signals:
         async for number in signals:
             name = signal.Signals(number).name
+            # During a restart, systemd sends SIGTERM to a process that waits for its successor.
+            stays = settings.sigterm == STAY or handover.is_pending
             if not connected.is_set():
                 starting.cancel()
             elif number == signal.SIGUSR1:

@@ -6,6 +6,8 @@ Always holds:
 - While programs have files open, the process leaves only if etcd has just taken a change, or if the
   next process has reached etcd and waits for the mount. That one may have other settings: a new
   address of etcd, or a new certificate.
+- If the host's settings have changed, only that waiting process counts. The new settings may have a
+  mistake that keeps it from starting.
 - A postponed hand-over does not go ahead merely because etcd is back. By then there may be no next
   process.
 """
@@ -33,12 +35,16 @@ Probe = Callable[[], Awaitable[None]]
 class Handover:
     """Requests to leave the mount (SIGUSR1), and whether they may go ahead."""
 
-    def __init__(self, probe: Probe) -> None:
+    def __init__(self, probe: Probe, has_new_settings: Callable[[], bool] = lambda: False) -> None:
+        self.is_pending = False
+        """A hand-over has been asked for."""
+        self._has_new_settings = has_new_settings
         self._probe = probe
         self._asked = trio.Event()
 
     def ask(self) -> None:
         """Ask for a hand-over; if one is postponed, etcd is tried again."""
+        self.is_pending = True
         self._asked.set()
 
     async def wait(self, journal: int, is_in_use: Callable[[], bool]) -> None:
@@ -50,12 +56,18 @@ class Handover:
         await self._asked.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_when_awaited, journal, nursery.cancel_scope)
-            while is_in_use() and not await self._is_etcd_there():
+            while is_in_use() and not await self._could_successor_start():
                 await self._asked.wait()
             nursery.cancel_scope.cancel()
 
-    async def _is_etcd_there(self) -> bool:
+    async def _could_successor_start(self) -> bool:
         self._asked = trio.Event()
+        if self._has_new_settings():
+            log.info(
+                "the settings have changed, so this process goes on serving until the next one"
+                " has started with them", extra=fields(event="handover-postponed"),
+            )  # fmt: skip
+            return False
         try:
             await self._probe()
         except SheepError as error:

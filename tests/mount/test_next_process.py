@@ -17,6 +17,7 @@ import pytest
 
 from e2e.soak import slow
 from fakes.mount_process import PROGRAM, TIMEOUT_S, MountProcess, environment, mounted
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount import keeper
 from sheepfs.mount.mountpoint import connection_at
 
@@ -109,6 +110,27 @@ def test_a_process_that_cannot_flush_leaves_the_mount_all_the_same(
     assert ask(writer, 0.1) > before
     writer.communicate(timeout=TIMEOUT_S)
     unmounted.ok("rm", "a.raw")
+
+
+def test_after_a_change_of_settings_it_serves_until_a_successor_has_started(unmounted, tmp_path):
+    """The steps of systemd's restart: SIGUSR1, SIGTERM after a timeout, and the next process."""
+    mount, settings = unmounted, tmp_path / "settings"
+    variables = {"MEMORY_STATE": str(mount.state_file), "MEMORY_SETTINGS": str(settings)}
+    mount.start("-o", "sigterm=unmount", SHEEPFS_UNIT="sheepfs-mount@mnt.service", **variables)
+    former, writer = mount.process, mount.spawn(WRITER)
+    ask(writer, 0.01)
+    settings.write_text("MOUNT_OPTIONS=--cahce writethrough\n")
+    former.send_signal(signal.SIGUSR1)
+    wait_for(lambda: "settings have changed" in mount.log, TIMEOUT_S, "the mount to postpone")
+    former.terminate()
+    wait_for(lambda: "stays mounted" in mount.log, TIMEOUT_S, "the mount to stay")
+    before = ask(writer, 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        go_on(mount, "--replace", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")
+    assert former.wait(TIMEOUT_S) == 0
+    assert "goes on without metrics" in mount.log
+    assert ask(writer, 0.1) > before
+    writer.communicate(timeout=TIMEOUT_S)
 
 
 def kill_keeper(mount: MountProcess, number: str) -> None:

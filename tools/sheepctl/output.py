@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import sys
 from argparse import Namespace
@@ -11,6 +13,7 @@ from typing import Any
 
 from sheepfs.api.text import message, printable
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.host_settings import BYTE_ORDER_MARK
 from sheepfs.units import format_size
 
 COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "active": "green"}
@@ -76,7 +79,21 @@ def read_secret(question: str) -> str:
         from getpass import getpass
 
         return getpass(question).strip()
-    return sys.stdin.readline().strip()
+    try:
+        return _first_line().removeprefix(BYTE_ORDER_MARK).strip()
+    except UnicodeDecodeError:
+        raise UsageError("standard input is not text: save the file as UTF-8") from None
+
+
+def _first_line() -> str:
+    """Read a line of standard input, which may be a file that Windows has saved as UTF-16."""
+    if not isinstance(sys.stdin, io.TextIOWrapper):
+        return str(sys.stdin.readline())
+    line: bytes = sys.stdin.buffer.readline()
+    if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        line += sys.stdin.buffer.read()
+        return line.decode("utf-16").partition("\n")[0]
+    return line.removeprefix(codecs.BOM_UTF8).decode(sys.stdin.encoding)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

@@ -79,6 +79,20 @@ AREA = Area(
         has_json=False,
     ),
     Command(
+        "check-settings",
+        """
+        Check this host's settings before you restart a service.
+
+          sheepctl host check-settings
+
+        Reads /etc/default/sheepfs and the file of each storage daemon. Exits with 1
+        if a name is misspelt, or a value or an option is not valid. It does not
+        contact the cluster.
+        """,
+        module="host_settings",
+        asks_cluster=False,
+    ),
+    Command(
         "await-locks",
         """
         Wait until the locks of a mount that lost power have ended.

@@ -12,6 +12,7 @@ from pathlib import Path
 from sheepctl.setup import host_plan
 from sheepctl.setup.steps import Step, carry_out, exclusively, with_settings, write
 from sheepfs.core.errors import UsageError
+from sheepfs.host_settings import read_file
 from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD
 
 SETTINGS = Path("/etc/default")
@@ -115,9 +116,8 @@ def _options(file: Path) -> dict[str, str]:
 
 
 def _setting(file: Path, name: str) -> str:
-    """Return a value as systemd reads it; empty if it is not set."""
-    found = re.findall(rf"""^[ \t]*{name}=(["']?)(.*)\1[ \t]*$""", _read(file), re.MULTILINE)
-    return str(found[-1][1]).strip() if found else ""
+    """Return a value as the services get it; empty if it is not set."""
+    return read_file(file).values.get(name, "")
 
 
 def _read(file: Path) -> str:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from sheepfs import durable
 from sheepfs.core.errors import TerminalError
+from sheepfs.host_settings import BYTE_ORDER_MARK
 
 _ENABLED_UNITS = Path("/etc/systemd/system")
 UNITS = (_ENABLED_UNITS, Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
@@ -105,7 +106,7 @@ def with_settings(text: str, settings: Mapping[str, str]) -> str:
     """Return a file of NAME=VALUE lines with some values changed, and the rest as it was."""
     lines = []
     left = dict(settings)
-    for line in text.splitlines():
+    for line in text.removeprefix(BYTE_ORDER_MARK).splitlines():
         name = line.partition("=")[0].strip()
         if name in settings:
             if name in left:
@@ -117,7 +118,7 @@ def with_settings(text: str, settings: Mapping[str, str]) -> str:
 
 def without_settings(text: str, names: Collection[str]) -> str:
     """Return a file of NAME=VALUE lines without some of them."""
-    lines = text.splitlines(keepends=True)
+    lines = text.removeprefix(BYTE_ORDER_MARK).splitlines(keepends=True)
     return "".join(line for line in lines if line.partition("=")[0].strip() not in names)
 
 
