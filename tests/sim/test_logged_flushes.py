@@ -12,14 +12,12 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sim.power_cuts import SIZE, cut_power, is_flushed
 from sim.stories import MIB, assert_found, change, tell, write
-from storaged.store.segments.effects import Effects
 
 
 def has_entries(node):
-    """Return whether a start would replay any row. An append may only record a flush."""
+    """Return whether a start would replay any row."""
     with Drive(node.disk).view() as view:
-        appends = view.ring.replay(view.tail)
-        return any(Effects.decode(payload).puts for _, payload, _ in appends if payload)
+        return any(payload for _, payload, _ in view.ring.replay(view.tail))
 
 
 @asynccontextmanager

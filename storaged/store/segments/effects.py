@@ -13,7 +13,6 @@ from storaged.store.segments import strings
 OVERHEAD = 64
 """Bytes that a payload has at most beyond those of its keys, values, spills and addresses."""
 ALL_LAYERS = 0
-MOST_FLUSHED = 256
 _NO_SPILLS = strings.join(())
 
 
@@ -33,14 +32,12 @@ class Effects:
         self.freed: list[int] = []
         self.objects = 0
         """The change of their number."""
-        self.flushed: tuple[int, ...] = ()
-        """The layers whose rows up to here a flush has asked for."""
 
     def encode(self) -> bytes:
         """Return all but the data."""
-        flushed, logged, taken, freed = self.flushed, self.logged, self.taken, self.freed
+        logged, taken, freed = self.logged, self.taken, self.freed
         parts = (
-            struct.pack(f"<{1 + len(flushed)}q", self.objects, *flushed),
+            struct.pack("<q", self.objects),
             struct.pack(f"<{len(logged)}q", *logged),
             struct.pack(f"<{len(taken)}q", *taken) if taken else b"",
             struct.pack(f"<{len(freed)}q", *freed) if freed else b"",
@@ -53,8 +50,8 @@ class Effects:
         """Return the effects in a verified payload; `logged` has addresses only."""
         self, parts = cls(), strings.split(payload)
         numbers = [list(struct.unpack(f"<{len(each) // 8}q", each)) for each in parts[:4]]
-        (self.objects, *flushed), logged, self.taken, self.freed = numbers
-        self.flushed = tuple(flushed)
+        # Release 64228979 lists flushed layers after the count, also in appends without rows.
+        (self.objects, *_), logged, self.taken, self.freed = numbers
         self.logged = dict.fromkeys(logged, b"")
         self.spills, puts = strings.split(parts[4]), parts[5:]
         self.puts = dict(zip(puts, puts[len(puts) // 2 :], strict=False))

@@ -23,7 +23,7 @@ from storaged.store.rows import SHELF
 from storaged.store.segments import uncached
 from storaged.store.segments.audit import Audit
 from storaged.store.segments.draft import Draft
-from storaged.store.segments.effects import ALL_LAYERS, MOST_FLUSHED, OVERHEAD, Effects
+from storaged.store.segments.effects import ALL_LAYERS, OVERHEAD, Effects
 from storaged.store.segments.files import TABLES, extents
 from storaged.store.segments.held_rows import Held, overtake
 from storaged.store.segments.keys import KEY, RECORD, name_in
@@ -36,8 +36,8 @@ from storaged.store.segments.write_back import THROTTLE_FROM_S, WriteBack, reque
 from storaged.store.workers import Done
 
 _SPARE_BYTES = 10 * BLOCK_SIZE
-"""Of the log: for a header's padding and flushed layers, and three appends without rows: of a
-flush, the one that confirms, and the first of the next run."""
+"""Log space that rows may never take. It is for a header's padding and for the empty appends that
+confirm the last rows and begin the next run."""
 _MOST_RUNS = 4
 """Each direct write costs a flush of the drive's cache: more than so many share a sync instead."""
 _WORTH_AN_APPEND = 48
@@ -89,9 +89,6 @@ class Journal:
         """Each with what `durable` has to reach."""
         self._rows_end = tail
         """The end of the last sealed append that has rows."""
-        self._payload_end = tail
-        self._flushed: tuple[int, ...] = (ALL_LAYERS,)
-        """Of the last sealed append that has rows or a flush."""
         self._open = _NOTHING
         self._open_bytes = 0
         """At least what `_open` will take in the log, but for padding."""
@@ -268,7 +265,7 @@ class Journal:
         starts: bool = True,
         has_waited: bool = False,
     ) -> None:
-        """Reply when the accepted rows of `layers` are durable, and the log calls them flushed.
+        """Reply when the accepted rows of `layers` are durable.
 
         Unless it `starts` the append, the caller gathers more flushes, and then calls `append`.
         If it `has_waited`, the rows that are held now came after it.
@@ -279,13 +276,8 @@ class Journal:
             if needed:
                 self._state.tasks.run(self._commit_behind(needed, layers), reply)
                 return
-        end, known = self._payload_end, self._flushed
-        if self._open.puts or not (
-            self._rows_end <= self.tail or ALL_LAYERS in known or {*layers} <= {*known}
-        ):
-            if self._open is _NOTHING:
-                self._open = Effects()
-            self._open.flushed += layers
+        end = self._rows_end
+        if self._open.puts:
             end, self._is_due = self.head + 1, True
         if (failed := self._state.files.health.failed) or end <= self.durable:
             reply(failed)
@@ -304,7 +296,7 @@ class Journal:
 
     def log_soon(self) -> None:
         """Have all rows logged but held ones. Those that come during an append share the next."""
-        self._is_due = bool(self._open.puts or self._open.flushed)
+        self._is_due = bool(self._open.puts)
         self.append()
 
     def drain(self) -> int:
@@ -353,17 +345,13 @@ class Journal:
 
     def _seal(self) -> None:
         effects, self._open, self._open_bytes, self._is_due = self._open, _NOTHING, 0, False
-        if effects.flushed[MOST_FLUSHED if effects.puts else 0 :]:
-            effects.flushed = (ALL_LAYERS,)  # The log has room for only one such without rows.
-        payload = effects.encode() if effects.puts or effects.flushed else b""
+        payload = effects.encode() if effects.puts else b""
         append = self._ring.encode(self.head, payload, effects.logged.values())
         self._sealed.append((append, self._needed))
         self.head += len(append) // BLOCK_SIZE
         assert self.head - self.tail <= self._ring.size, "the log would overwrite its tail (S7)"
         if effects.logged:
             self.write_back.add(self.head, effects.logged)
-        if payload:
-            self._payload_end, self._flushed = self.head, effects.flushed
         if effects.puts:
             self._rows_end = self.head
 
