@@ -79,8 +79,8 @@ class Recovery:
         record_position: Callable[[], Awaitable[None]],
     ) -> None:
         self._record_position = record_position
-        self._quarantined_at_record: int | None = None
-        """`Store.quarantinings` when this run last recorded its log position."""
+        self._given_up_at_record: int | None = None
+        """How many copies this run had given up when it last recorded its log position."""
         self.progress = Progress()
         self.fetcher = Fetcher(replica)
         self._replica = replica
@@ -285,16 +285,16 @@ class Recovery:
             except ShortageError as error:
                 log.error("cannot join: %s", error)
                 return False
-            quarantinings = self._replica.store.quarantinings
+            given_up = self._replica.store.quarantinings + self._local.rollbacks
             await self._replica.durability.flush()
-            if quarantinings != self._quarantined_at_record:
+            if given_up != self._given_up_at_record:
                 # If the log went back unnoticed, the copies given up would win the next peering.
                 try:
                     await self._record_position()
                 except SheepError as error:
                     log.info("cannot join before the log position is recorded: %s", error)
                     return False
-                self._quarantined_at_record = quarantinings
+                self._given_up_at_record = given_up
             for join in joins:
                 join.is_durable = True
         return True

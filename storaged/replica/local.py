@@ -121,6 +121,8 @@ class Local:
         self.damage = DamageRecord(self.gate.place_of)
         self.packs = PackAccess(store, self.gate, self.damage)
         self.counters = Counters()
+        self.rollbacks = 0
+        """How often a resync has replaced a copy by an older one after an outage."""
         self.awaited: set[int] = set()
         """Objects that are being resynced for their holder."""
         self.map_changed = trio.Event()
@@ -187,7 +189,7 @@ class Local:
         if oid in self.awaited and self.gate.node in self.gate.map.pools[pool][pg].sync:
             return space.holder_floor  # Until it is equal, no discard of it can make room.
         if not self.gate.map.writable(pool, pg) or (pool, pg) in self.gate.peering:
-            return space.urgent_floor  # Until the group takes writes, no discard can make room.
+            return space.resync_floor  # Until the group takes writes, no discard can make room.
         if not self.joins.is_current(join) or join.is_complete:
             return 0
         has_copy = oid is not None and self.store.has(oid)

@@ -3,7 +3,8 @@
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
   had what (I8). Only a member that is peering adopts the copy of another node.
-- After an outage, a returning node keeps in quarantine what an older version replaces (I4).
+- After an outage, a returning node keeps in quarantine what an older version replaces (I4),
+  unless it has no room for both and the group takes no writes without it (I14).
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
@@ -20,6 +21,7 @@ import trio
 
 from sheepfs.core.errors import (
     CorruptError,
+    NoSpaceError,
     ObjectNotFoundError,
     RecoveringError,
     RetryableError,
@@ -42,7 +44,7 @@ from storaged.replica.requests import Requests
 from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.entry import Place, StoredObject
 from storaged.store.format import EMPTY_TABLE
-from storaged.store.patch import PatchBuilder
+from storaged.store.patch import Patch, PatchBuilder
 from storaged.store.waiting import change_if, when_ready
 
 log = logging.getLogger(__name__)
@@ -307,14 +309,40 @@ class Transfer:
                 )
         is_newer = own is not None and not is_good and own.version > header.version
         if is_newer and local.gate.group_of(oid).lost:
-            await when_ready(self._store.keep_newer, oid)
-            log.info("%s: its group resumed with an older copy; quarantined", describe_oid(oid))
-        await local.patch(oid, written, check=self._check_group)
+            await self._roll_back(written)
+        else:
+            await local.patch(oid, written, check=self._check_group)
         join.resynced(oid)
         local.counters.pulled_objects += 1
         local.counters.pulled_bytes += patch.size
         if is_good:
             local.counters.repaired_blocks += len(patch.differs)
+
+    async def _roll_back(self, patch: Patch) -> None:
+        """Replace the copy here by the older one that its group has resumed with.
+
+        The newer copy goes to quarantine, so the patch needs new blocks. Without room for them,
+        this node waits if the group takes writes. If the group does not, no discard can make room,
+        so the newer copy is overwritten.
+        """
+        oid, local = self.oid, self._local
+        place = local.gate.place_of(oid)
+        level, outcome = logging.INFO, "quarantined"
+        try:
+            # Check first: once the quarantine shares the blocks, they cannot be overwritten.
+            if patch.size:
+                floor = max(local.resync_floor(*place, oid), local.directory.space.quarantine_floor)
+                self._store.check_room(patch.size, floor)
+            await when_ready(self._store.keep_newer, oid)
+        except NoSpaceError:
+            if local.gate.map.writable(*place):
+                raise
+            level, outcome = logging.WARNING, "no room to keep the newer one in quarantine"
+        try:
+            await local.patch(oid, patch, check=self._check_group)
+        finally:  # A patch that is cancelled may have taken effect.
+            local.rollbacks += 1
+        log.log(level, "%s: its group resumed with an older copy; %s", describe_oid(oid), outcome)
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""

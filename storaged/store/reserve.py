@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from sheepfs.core.errors import NoSpaceError
-from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.room import rebuild_headroom
 from storaged.store import ballast
 from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
@@ -49,6 +49,10 @@ class SpaceGuard:
         self._ballast = ballast.Ballast(disk)
         self.copies_on_write = copies_on_write(disk)
         self.urgent_floor = -reserve_bytes * 3 // 4
+        self.resync_floor = self.urgent_floor
+        """For the resync of a group that takes no writes."""
+        self.quarantine_floor = -reserve_bytes // 2
+        """Limits what an urgent resync keeps in quarantine, so that the resync itself has room."""
         self.packing_floor = -reserve_bytes * 5 // 8
         self.repacking_floor = -reserve_bytes * 7 // 8
         self.holder_floor = -reserve_bytes * 15 // 16
@@ -63,6 +67,18 @@ class SpaceGuard:
         self.gap_bytes: Callable[[], int] = lambda: 0
         """Returns the free room within the segments, which the file system counts as used."""
         self.look()
+
+    def fit_to_start(self, pooled_bytes: int) -> None:
+        """Lend resyncs their shares of the room that a start finds, if that is below the reserve.
+
+        Writes go on into blocks that were allocated ahead (`pooled_bytes`) even when other files
+        have taken the reserve. After a crash, a node needs that room for the writes that it lacks.
+        Raises OSError.
+        """
+        # A floor never takes the whole reserve, because that would include the maps' spare blocks.
+        found = min(self._reserve, max(BLOCK_SIZE, self._disk.space().free + pooled_bytes))
+        self.resync_floor = found // 4 - self._reserve
+        self.holder_floor = found // 16 - self._reserve
 
     def make_room(self) -> bool:
         """Free the ballast; return False if there is none. Blocks."""

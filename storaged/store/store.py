@@ -66,7 +66,7 @@ class Store:
         packed: where a caller lends the blocks that a PacksNeededError has asked for.
         health: whether the drive has failed.
         in_lost_segments: the objects with blocks in segment files that the start found lost.
-        quarantinings: how many copies this run has put in quarantine.
+        quarantinings: how many objects this run has moved to quarantine.
     """
 
     def __init__(
@@ -87,6 +87,8 @@ class Store:
         self._saved_catalog.load(catalog)
         segments.watch(catalog.follow, catalog.note_bequest)
         self._space.gap_bytes = segments.gap_bytes
+        with suppress(OSError):  # `room` reports it.
+            self._space.fit_to_start(segments.pooled_bytes)
         self.groups = catalog.groups
         self.fast = FastPath(directory, segments, catalog)
         self.packed = segments.packed
@@ -181,16 +183,23 @@ class Store:
             self.change(rows.Move(oid, entry.version, name))
             self.quarantinings += 1
 
-    def keep_newer(self, oid: int) -> None:
-        """Put a copy of an object in quarantine, before an older version replaces it.
+    def keep_copy(self, oid: int, number: int = 0) -> None:
+        """Put a copy of an object in quarantine, before a patch replaces its content.
 
         The copy shares all blocks, and the object stays, so that no crash leaves the node without
-        it. The copy's name follows from its version, so a repeated call changes nothing.
+        it. `number` is the last part of the copy's name; 0: a random one.
         """
         version = self._catalog.require(oid).version
-        name = rows.quarantined(oid, FIRST_NEWER + xxh32_intdigest(str(version).encode()))
+        name = rows.quarantined(oid, number or 1 + secrets.randbits(60))
         self.change(rows.Write(name, 0, 0, version, version, parent=oid))
-        self.quarantinings += 1
+
+    def keep_newer(self, oid: int) -> None:
+        """Like `keep_copy`, for an object that is newer than what its group has resumed with.
+
+        The copy's name follows from its version, so a repeated call changes nothing.
+        """
+        version = self._catalog.require(oid).version
+        self.keep_copy(oid, FIRST_NEWER + xxh32_intdigest(str(version).encode()))
 
     async def flush(self) -> None:
         """Make all earlier changes durable. Cancellation: the flush goes on."""

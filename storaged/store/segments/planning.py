@@ -90,6 +90,8 @@ def _begin_anew(draft: Draft, row: Write, old: Record | None) -> Record:
         draft.lend(parent, row.name)
         record.slots, record.packs = parent.slots, parent.packs
         record.inherited = (parent.inherited | parent.shared) & BLOCK_BITS
+        if record.packs and row.name >= SHELF:  # It goes to quarantine: see `_move`.
+            _name_packs(record, record.table(draft.state.cache))
     if old:
         draft.drop_all(old)
     else:
