@@ -3,6 +3,7 @@
 Always holds:
 - An object is replaced only at the version that the operator's command saw, and the replaced copy
   goes to quarantine itself.
+- One row replaces the object, so neither a crash nor a full drive leaves the node without it.
 - A block that fails its checksum is restored as damaged.
 """
 
@@ -132,14 +133,15 @@ class Restoring:
         async def sources() -> Layout:
             return Layout.decode(await self._ask(node, "origins", name))
 
-        def put_aside() -> None:
+        def keep_current() -> None:
             replica.gate.check_sync(header)
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
                 raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
-            replica.store.quarantine(oid)
+            if replica.store.has(oid):
+                replica.store.keep_copy(oid)
 
         async with replica.requests.holding(oid):
-            await when_ready(put_aside)
+            await when_ready(keep_current)
             await self._local.patch(oid, patch)
             await replica.rebaser.share(oid, patch, sources)
         await replica.durability.flush()

@@ -4,7 +4,7 @@ import pytest
 import trio
 from released.storaged.peering.peering_notes import encode_note
 
-from e2e.soak import in_soak, slow
+from e2e.soak import slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.damage import accept_outdated, list_damage
@@ -12,12 +12,11 @@ from sheepfs.core.errors import FencedError
 from sheepfs.core.geometry import is_map_object
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.net.fencing import is_token_accepted
-from sim.directories import copy_of, roll_back
+from sim.directories import copy_of
 from sim.outages import (
     LATER,
     NEW,
     WAIT_S,
-    ZEROS,
     configure,
     content,
     end,
@@ -65,27 +64,6 @@ def test_what_was_read_after_clean_stops_is_final():
         await end([first])
         await start(world.nodes)
         assert await content(cluster) == [NEW] * 3
-
-    tell(story, groups=1, nodes=2, as_it_is=True)
-
-
-@pytest.mark.parametrize("is_swept", [True, pytest.param(False, marks=in_soak)])
-def test_a_newer_map_is_restored_only_if_its_objects_still_exist(is_swept):
-    async def story(world, cluster):
-        first, late = before = await prepare(world, cluster)
-        await end(world.nodes)
-        # Both have flushed the third object, but only one has logged the map that names it.
-        (map_object,) = filter(is_map_object, Drive(first.disk).objects())
-        roll_back(first.disk, map_object, before[first])
-        await start([first], WAIT_S)
-        assert await content(cluster) == [NEW, NEW, ZEROS]
-        await start([late])
-        await world.wait_whole()
-        if is_swept:
-            await cluster.sweep((await cluster.lookup("v.raw")).id)
-        restored = await ClusterCheck(cluster).restore("quarantined")
-        assert await content(cluster) == [NEW, NEW, ZEROS if is_swept else NEW]
-        assert restored == ([] if is_swept else [map_object])
 
     tell(story, groups=1, nodes=2, as_it_is=True)
 

@@ -3,6 +3,7 @@
 Always holds:
 - It only reads; `repair` just triggers existing mechanisms (reclaim, replica repair).
 - `restore` replaces no write that is newer than the copy in quarantine, unless it is told to.
+- `restore` replaces a map only once the data that it names is there (I3), so it may be interrupted.
 - A live cluster changes during a scan, so only what consecutive scans find is reported.
 """
 
@@ -16,7 +17,13 @@ from typing import Any
 
 import trio
 
-from sheepfs.api.analysis.quarantine import QuarantinedCopy, list_quarantine, release, restore
+from sheepfs.api.analysis.quarantine import (
+    QuarantinedCopy,
+    list_quarantine,
+    read_map,
+    release,
+    restore,
+)
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
@@ -35,7 +42,7 @@ from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.link import Link
-from sheepfs.replication.inventory import take_inventory
+from sheepfs.replication.inventory import Inventory, take_inventory
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import gather
 
@@ -230,72 +237,77 @@ class ClusterCheck:
         quarantine = await self._quarantine({})
         copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
         restored: list[int] = []
-        named_before = await self._named(await self._cluster.catalog.roots.all()) if copies else {}
-        replaced_maps: dict[int, int] = {}
         # A map that is restored may name more.
-        while quarantine and (due := await self._to_restore(quarantine, keep)):
-            for oid, (chosen, versions) in sorted(due.items()):
-                del quarantine[oid]
-                try:
-                    await restore(router, chosen, versions)
-                    restored.append(oid)
-                    if is_map_object(oid) and any(versions.values()):
-                        replaced_maps[oid] = max(versions.values())
-                except (CorruptError, RetryableError) as error:
-                    log.warning("%s is not restored: %s", describe_oid(oid), error)
-        if replaced_maps:
-            undone = await self._undo_dangling_maps(replaced_maps, named_before)
-            restored = [oid for oid in restored if oid not in undone]
+        while quarantine and (more := await self._restore_named(quarantine, keep)):
+            restored += more
         done = set(restored)
         await release(router, [copy for copy in copies if keep == "current" or copy.oid in done])
         return restored
 
-    async def _undo_dangling_maps(
-        self, replaced: dict[int, int], named_before: dict[int, list[str]]
-    ) -> set[int]:
-        """Undo the restores of map objects that name deleted data; return these map objects.
-
-        A map in quarantine keeps no object from being deleted. Such a map would turn data that is
-        readable into I/O errors. `replaced`: map object -> its version before the restore.
-        """
-        router = self._cluster.router
-        named = await self._named(await self._cluster.catalog.roots.all())
-        found, quarantine = await take_inventory(router), await self._quarantine({})
-        gone = named.keys() - named_before.keys() - found.replicas.keys()
-        broken = {what for oid in gone for what in named[oid]}
-        undone = set()
-        for oid, version in replaced.items():
-            former = [copy for copy in quarantine.get(oid, ()) if copy.version == version]
-            if former and broken.intersection(named.get(oid, ())):
-                have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
-                versions = {node: have.get(node, 0) for node in router.map.group(oid).sync}
-                await restore(router, former, versions)
-                log.warning("%s is not restored: it names data that is deleted", describe_oid(oid))
-                undone.add(oid)
-        return undone
-
-    async def _to_restore(
+    async def _restore_named(
         self, quarantine: dict[int, list[QuarantinedCopy]], keep: str | None
-    ) -> dict[int, tuple[list[QuarantinedCopy], dict[int, int]]]:
-        """Return object -> the copies to restore it from, and the versions of its members."""
+    ) -> list[int]:
+        """Restore what the maps name now, and return it. What was tried leaves `quarantine`."""
         router = self._cluster.router
         found = await take_inventory(router)
         families = await self._cluster.catalog.roots.all()
+        named = set(await self._named(families))
+        candidates = {oid: quarantine[oid] for oid in quarantine.keys() & named}
+        restored: list[int] = []
+
+        async def bring_back(oid: int, copies: list[QuarantinedCopy]) -> None:
+            await restore(router, copies, self._versions(found, oid))
+            restored.append(oid)
+
+        async def replace_map(oid: int, copies: list[QuarantinedCopy]) -> None:
+            copy, needed = await read_map(router, copies)
+            added = needed.difference(named, restored)
+            absent = {data for data in added if not any(self._versions(found, data).values())}
+            # A map in quarantine keeps no object from being deleted.
+            if not absent <= quarantine.keys():
+                raise CorruptError("it names data that is deleted")
+            for data in sorted(absent):
+                await bring_back(data, quarantine.pop(data))
+            await bring_back(oid, [copy])
+
+        for oid, chosen in sorted(self._to_restore(candidates, keep, found, families).items()):
+            del quarantine[oid]
+            try:
+                if is_map_object(oid) and any(self._versions(found, oid).values()):
+                    await replace_map(oid, chosen)
+                else:
+                    await bring_back(oid, chosen)
+            except (CorruptError, RetryableError) as error:
+                log.warning("%s is not restored: %s", describe_oid(oid), error)
+        return restored
+
+    def _versions(self, found: Inventory, oid: int) -> dict[int, int]:
+        """Return sync member -> its version of an object; 0: it has none."""
+        have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
+        return {node: have.get(node, 0) for node in self._cluster.router.map.group(oid).sync}
+
+    def _to_restore(
+        self,
+        quarantine: dict[int, list[QuarantinedCopy]],
+        keep: str | None,
+        found: Inventory,
+        families: dict[int, Roots],
+    ) -> dict[int, list[QuarantinedCopy]]:
+        """Return object -> the copies to restore it from."""
         # Bytes must not change under a running guest, nor a map under its holder.
         in_use = {layer for roots in families.values() if roots.held for layer in roots.layers}
         due = {}
-        for oid in quarantine.keys() & await self._named(families):
-            have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
-            versions = {node: have.get(node, 0) for node in router.map.group(oid).sync}
-            diverged = [copy for copy in quarantine[oid] if _is_at_stake(copy, keep)]
+        for oid, copies in quarantine.items():
+            versions = self._versions(found, oid)
+            diverged = [copy for copy in copies if _is_at_stake(copy, keep)]
             if not found.unanswered.keys().isdisjoint(versions):
                 continue
-            if have.keys().isdisjoint(versions):
-                due[oid] = quarantine[oid], versions
+            if not any(versions.values()):
+                due[oid] = copies
             elif diverged and keep != "current" and layer_of(oid) not in in_use:
                 is_newest = max(copy.version for copy in diverged) >= max(versions.values())
                 if is_newest or keep in ("quarantined", "overruled"):
-                    due[oid] = diverged, versions
+                    due[oid] = diverged
         return due
 
     async def _named(self, families: dict[int, Roots]) -> dict[int, list[str]]:

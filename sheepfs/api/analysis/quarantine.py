@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from sheepfs.core.errors import MALFORMED, ProtocolError, UnreachableError, UsageError
+from sheepfs.core.errors import MALFORMED, CorruptError, ProtocolError, UnreachableError
+from sheepfs.core.geometry import BLOCK_SIZE, MAP_ENTRIES_PER_BLOCK, data_object, index_of
+from sheepfs.core.map_page import PAGES_PER_OBJECT, owned, parse_pages
+from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import BITMAP_SIZE
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
+from sheepfs.tasks import gather
 
 CALL_TIMEOUT_S = 30.0
 RELEASED_AT_ONCE = 50_000
@@ -30,7 +36,7 @@ class QuarantinedCopy(NamedTuple):
 
 
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
-    """Return a node's quarantine; nothing if its version cannot tell. Raises SheepError."""
+    """Return a node's quarantine. Raises SheepError."""
     found: list[QuarantinedCopy] = []
     while rows := await link.call_json(
         Op.QUARANTINE,
@@ -44,6 +50,41 @@ async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     return found
 
 
+async def read_map(
+    router: Router, copies: Collection[QuarantinedCopy]
+) -> tuple[QuarantinedCopy, set[int]]:
+    """Return a newest copy of a map object that is undamaged, and the data objects that it names.
+
+    Raises CorruptError if there is no such copy, and other SheepErrors if a node does not answer.
+    """
+    for copy in _newest(copies):
+        with suppress(CorruptError):
+            _, body = await _link(router, copy.node).call(
+                Op.QUARANTINE, json.dumps({"read": copy.name}).encode(),
+                timeout_s=CALL_TIMEOUT_S, **router.map.address(copy.oid),
+            )  # fmt: skip
+            return copy, _named_by(copy.oid, body)
+    raise CorruptError("its copies in quarantine are damaged")
+
+
+def _named_by(oid: int, body: bytes) -> set[int]:
+    """Return the data objects that a map object names. `body` is like the reply to a PULL."""
+    differs, zero, damaged = (
+        int.from_bytes(body[n * BITMAP_SIZE : (n + 1) * BITMAP_SIZE], "little") for n in range(3)
+    )
+    if damaged:
+        raise CorruptError("the copy is damaged")
+    pages, data = list(set_bits(differs & ~zero)), body[3 * BITMAP_SIZE :]
+    if len(data) != len(pages) * BLOCK_SIZE:
+        raise ProtocolError("a map whose data does not fit its bitmaps")
+    named: set[int] = set()
+    for n, page in enumerate(pages):
+        owners = parse_pages(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE])
+        first = (index_of(oid) * PAGES_PER_OBJECT + page) * MAP_ENTRIES_PER_BLOCK
+        named.update(data_object(layer, index) for index, layer in owned(owners, first))
+    return named
+
+
 async def restore(
     router: Router, copies: Collection[QuarantinedCopy], versions: Mapping[int, int]
 ) -> None:
@@ -51,23 +92,42 @@ async def restore(
 
     `versions`: member -> the version that it has; 0: none.
     """
-    best = max(copies, key=lambda copy: copy.version)
-    request = {"restore": sorted(copy[:2] for copy in copies if copy.version == best.version)}
-    where = router.map.address(best.oid)
-    for node, version in versions.items():
-        if (link := router.link(node)) is None:
-            raise UnreachableError(f"node {node} cannot be reached")
+    best = _newest(copies)
+
+    async def restore_at(link: Link) -> None:
         await link.call_json(
-            Op.QUARANTINE, request, prev=version, version=best.version,
-            timeout_s=CALL_TIMEOUT_S, **where,
+            Op.QUARANTINE, {"restore": [copy[:2] for copy in best]},
+            prev=versions[link.node], version=best[0].version,
+            timeout_s=CALL_TIMEOUT_S, **router.map.address(best[0].oid),
         )  # fmt: skip
+
+    # Ask all members at once: they finish without this process, and then still agree.
+    await gather(restore_at, [_link(router, node) for node in versions])
 
 
 async def release(router: Router, given_up: Collection[QuarantinedCopy]) -> None:
     """Have nodes stop reporting the copies that are restored or given up. Raises SheepError."""
+    # The newest copies go last, or a command that is interrupted and repeated would restore others.
+    newest = dict(sorted((copy.oid, copy.version) for copy in given_up))
+    if older := [copy for copy in given_up if copy.version < newest[copy.oid]]:
+        await _release(router, older)
+    await _release(router, given_up)
+
+
+async def _release(router: Router, given_up: Collection[QuarantinedCopy]) -> None:
     for link in router.all_links():
         items = [(copy.oid, copy.version) for copy in given_up if copy.node == link.node]
         for start in range(0, len(items) + 1, RELEASED_AT_ONCE):
             request = {"release": items[start : start + RELEASED_AT_ONCE]}
-            with suppress(UsageError):  # An older version has nothing to release.
-                await link.call_json(Op.QUARANTINE, request, timeout_s=CALL_TIMEOUT_S)
+            await link.call_json(Op.QUARANTINE, request, timeout_s=CALL_TIMEOUT_S)
+
+
+def _newest(copies: Collection[QuarantinedCopy]) -> list[QuarantinedCopy]:
+    version = max(copy.version for copy in copies)
+    return sorted(copy for copy in copies if copy.version == version)
+
+
+def _link(router: Router, node: int) -> Link:
+    if (link := router.link(node)) is None:
+        raise UnreachableError(f"node {node} cannot be reached")
+    return link
