@@ -319,7 +319,7 @@ class Connection:
         after: Age = None,
         yes: bool = False,
     ) -> cold_pools.ColdPoolInfo:
-        """Create a cold pool. The first one, which is one-way, and a weak one need `yes`."""
+        """Create a cold pool. A weak one needs `yes`."""
         return self._run(
             cold_pools.create_pool, name, code=code, device_class=device_class, compress=compress,
             default=default, after_s=_seconds(after), yes=yes,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from sheepfs.api.analysis.cold import ONE_WAY, stripe_protection, weakest, weaknesses
+from sheepfs.api.analysis.cold import stripe_protection, weakest, weaknesses
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.classes import ANY, parse_class, wished_map
 from sheepfs.api.client import with_session
@@ -188,7 +188,7 @@ async def plan_pool(
     number = max((n for n in used if n in COLD_POOLS), default=COLD_POOLS[0] - 1) + 1
     if number not in COLD_POOLS:
         raise TerminalError(f"all {len(COLD_POOLS)} ids of cold pools are used up")
-    warnings = [*([] if used else [ONE_WAY]), *weaknesses(chosen, nodes)]
+    warnings = weaknesses(chosen, nodes)
     return Plan(ColdPoolRecord(number, str(chosen), name, bool(compress), of_class), (*warnings,))
 
 
@@ -209,7 +209,7 @@ async def create_pool(
     Args:
         code: like `4+2`; None: one that survives the loss of two hosts.
         default, after_s: see `set_default`.
-        yes: accept the first pool, which is one-way, and a weak layout.
+        yes: accept a weak layout.
 
     Raises:
         UsageError: a bad argument, or `yes` is needed. VdiExistsError: the name is taken.

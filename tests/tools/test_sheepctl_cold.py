@@ -82,10 +82,10 @@ def test_an_older_daemon_prevents_a_pool(sheepctl):
     assert "older than" in sheepctl.bad(1, "cold create archive --yes")
 
 
-def test_the_first_pool_and_a_weak_one_need_consent(sheepctl, monkeypatch):
+def test_a_weak_pool_needs_consent(sheepctl, monkeypatch):
     done = sheepctl("cold create archive --code 2+1")
     assert done.code == 2
-    for words in ("no way back", "only 1 host", "no spare host", "add --yes"):
+    for words in ("only 1 host", "no spare host", "add --yes"):
         assert words in done.err
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     monkeypatch.setattr("builtins.input", lambda _: "no")
@@ -94,7 +94,7 @@ def test_the_first_pool_and_a_weak_one_need_consent(sheepctl, monkeypatch):
 
 
 @pytest.mark.parametrize(("zones", "code"), [(4, "1+2"), (5, "2+2"), (7, "4+2")])
-def test_a_further_good_pool_needs_none_and_gets_an_unused_id(sheepctl, on_disk, zones, code):
+def test_a_good_pool_needs_none_and_gets_an_unused_id(sheepctl, on_disk, zones, code):
     sheepctl.put(KEYS.map, map_of(zones).encoded)
     on_disk.append(131)
     assert "no leader" in sheepctl.bad(1, "cold create archive --default --after 2h")

@@ -13,10 +13,8 @@ from sheepfs.core.racks import racks_of_zones
 from sheepfs.core.stripe_layouts import tolerance
 from sheepfs.core.stripes import Code
 
-ONE_WAY = (
-    "this is the first cold pool, and there is no way back: storage daemons of older versions can"
-    " never run in this cluster again"
-)
+ONE_WAY = ""
+"""A released name for a warning that the first cold pool no longer needs."""
 
 
 def protection(cluster_map: ClusterMap, holders: Iterable[int | None], needed: int) -> Protection:

@@ -25,8 +25,7 @@ AREA = Area(
         another node, at most m on one host. Without --code it is 1+2 (three
         compressed copies), from five hosts 2+2, and from seven 4+2.
 
-        It asks first if the choice is weak, and before the first pool: older
-        storage daemons can never run in the cluster again. A pool cannot be
+        It asks first if the choice is weak. A pool cannot be
         changed. Choose its VDIs with: sheepctl vdi cold
         """,
         Argument("name", metavar="NAME"),
