@@ -80,9 +80,12 @@ async def test_an_increment_costs_little_more_than_its_changes(repository) -> No
     assert sum(repository.store.read) < 52 * BLOCK
 
 
-@pytest.mark.parametrize(("changed", "spread"), [(82, 8192), (82, 400), (1, 8192)])
-def test_what_a_restore_reads_stays_bounded_in_a_long_chain(changed: int, spread: int) -> None:
-    random, segment = Random(2), Segment()
+@pytest.mark.parametrize(
+    ("changed", "spread", "most_stored"),
+    [(82, 8192, 1.2), (82, 400, 1.2), (1, 8192, 2), (1, 20, 1)],
+)
+def test_what_is_stored_and_read_stays_bounded_in_a_long_chain(changed, spread, most_stored):
+    random, segment, total = Random(2), Segment(), 0
     for number in range(400):
         blocks = sorted(random.sample(range(spread), changed))
         written = [(n, n + 1) for n in blocks] if number else [(0, SEGMENT_BLOCKS)]
@@ -94,6 +97,8 @@ def test_what_a_restore_reads_stays_bounded_in_a_long_chain(changed: int, spread
         assert not number or stored <= changed * 1.2 + 64
         assert len(segment.pieces) <= index.MAX_PIECES
         assert sum(piece.blocks for piece in segment.pieces) <= 3.6 * SEGMENT_BLOCKS
+        total += stored
+    assert total - SEGMENT_BLOCKS <= most_stored * changed * number
 
 
 def test_a_segment_makes_room_for_a_piece_even_without_credit() -> None:

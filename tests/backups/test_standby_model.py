@@ -1,4 +1,9 @@
-"""Two sites go through random changes, outages and failovers; a dict says what they must hold."""
+"""Two sites go through random changes, outages and failovers; a dict says what they must hold.
+
+From one complete update to the next, the standby may fetch 1.3 times the bytes that were written.
+That counts packs, not the index.
+These histories are short: test_points.py bounds what compaction adds in long ones.
+"""
 
 import random
 
@@ -23,13 +28,14 @@ class Model:
         self.rng, self.active, self.standby, self.target = rng, active, standby, target
         self.disks = {}
         self.changed = 0
+        self.longest_write = rng.choice((1, 8, 48))
 
     def noise(self, blocks):
         self.changed += blocks * BLOCK
         return self.rng.randbytes(blocks * BLOCK)
 
     async def write(self, name):
-        data = self.noise(count := self.rng.randint(1, 48))
+        data = self.noise(count := self.rng.randint(1, self.longest_write))
         at = self.rng.randrange(BLOCKS - count) * BLOCK
         await self.active.write(name, at, data)
         self.disks[name][at : at + len(data)] = data
@@ -95,7 +101,9 @@ class Model:
         assert found.keys() == self.disks.keys()
         assert not [name for name in found if found[name] != self.disks[name]]
         assert (await catalogue.read(self.target.open())).current.keys() == self.disks.keys()
+        print("fetched per changed byte:", self.target.fetched / max(self.changed, 1))
         assert self.target.fetched <= 1.3 * self.changed
+        self.changed = self.target.fetched = 0  # Or a new disk would hide later waste.
 
     async def fail_over(self):
         """Every second one is a failback. The target may be down for the promotion."""
@@ -118,7 +126,6 @@ async def test_a_standby_ends_with_the_right_disks_and_fetches_only_changes(seed
         for name in NAMES[:2]:
             await model.create(name)
         await model.catch_up()
-        model.changed = model.target.fetched = 0  # The first copies would hide later waste.
         events = [model.standby_is_away, model.backup_is_cut, model.update_is_cut, model.prune]
         for event in rng.choices([*events, model.catch_up, *[model.fail_over] * 3], k=6):
             for _ in range(rng.randint(1, 3)):
@@ -126,4 +133,3 @@ async def test_a_standby_ends_with_the_right_disks_and_fetches_only_changes(seed
             print(event.__name__)
             await event()
         await model.catch_up()
-        print("fetched per changed byte:", model.target.fetched / max(model.changed, 1))

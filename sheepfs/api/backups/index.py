@@ -32,6 +32,8 @@ MAX_OLD_PIECES = MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS
 _GONE = MAX_PIECES + 1
 _REQUEST_BLOCKS = 16
 """Asking for a piece costs about as much as reading this many blocks."""
+_TOLERATED_BLOCKS = 512
+"""A restore may read this much of a segment in vain before tiny increments help to compact it."""
 
 _IS_SET = b"\0".ljust(256, b"\1")
 _SEGMENT = struct.Struct("<BB")
@@ -94,11 +96,13 @@ class Compactor:
 
     A piece whose blocks were mostly replaced costs a restore more than it gives. So an increment
     also stores what is left of such pieces, which frees them. It spends on that an eighth of what
-    changed, plus 128 KiB.
+    changed. Tiny increments would never earn enough, so it adds 128 KiB once it meets a segment
+    with much waste. Adding that always would multiply what a standby fetches for a tiny change.
     """
 
     def __init__(self) -> None:
-        self._credit_blocks = 32.0
+        self._credit_blocks = 0.0
+        self._extra_blocks = 32
 
     def plan(self, segment: Segment, written: Sequence[Run], zeroed: Sequence[Run]) -> list[Run]:
         """Take changed blocks and wasteful pieces out of a segment; return the blocks to store."""
@@ -109,10 +113,15 @@ class Compactor:
             mark(wanted, start, end, 1)
         self._credit_blocks += wanted.count(1) / 8
         live = {n: owners.count(n) for n in range(1, len(segment.pieces) + 1)}
-        worth = {n: live[n] / (segment.pieces[n - 1].blocks + _REQUEST_BLOCKS) for n in live}
+        cost = {n: segment.pieces[n - 1].blocks + _REQUEST_BLOCKS for n in live}
+        worth = {n: live[n] / cost[n] for n in live}
+        wasteful = sorted((n for n in live if worth[n] <= 0.5), key=worth.__getitem__)
+        if sum(cost[n] - live[n] for n in wasteful if live[n]) >= _TOLERATED_BLOCKS:
+            self._credit_blocks += self._extra_blocks
+            self._extra_blocks = 0
         dropped = set()
-        for number in sorted(live, key=worth.__getitem__):
-            if worth[number] > 0.5 or live[number] > max(self._credit_blocks, 0):
+        for number in wasteful:
+            if live[number] > max(self._credit_blocks, 0):
                 break
             self._credit_blocks -= live.pop(number)
             dropped.add(number)
@@ -172,9 +181,15 @@ def difference(new: Segment, old: Segment | None) -> tuple[bytes, list[Run]]:
         return bytes(new.owners), runs_of(old.owners)
     numbers = {piece: number for number, piece in enumerate(new.pieces, 1)}
     table = bytes((0, *(numbers.get(piece, _GONE) for piece in old.pieces))).ljust(256, b"\0")
-    pairs = list(zip(new.owners, old.owners.translate(table), strict=True))
-    changed = bytes(now if now != before else 0 for now, before in pairs)
-    return changed, runs_of(bytes(before if not now else 0 for now, before in pairs))
+    # As large integers, because a loop over the blocks takes milliseconds for each segment.
+    now, before = int.from_bytes(new.owners), int.from_bytes(old.owners.translate(table))
+    changed, zeroed = now & _byte_mask(now ^ before), before & ~_byte_mask(now)
+    return changed.to_bytes(SEGMENT_BLOCKS), runs_of(zeroed.to_bytes(SEGMENT_BLOCKS))
+
+
+def _byte_mask(owners: int) -> int:
+    """Turn each byte that is not zero into 0xFF."""
+    return int.from_bytes(owners.to_bytes(SEGMENT_BLOCKS).translate(_IS_SET)) * 0xFF
 
 
 def header_bytes(contents: bytes) -> int:
@@ -230,6 +245,8 @@ def decode_page(page_number: int, data: bytes) -> Page:
             for sequence, random, *place in _PIECE.iter_unpack(table)
         ]
         at += len(table) + SEGMENT_BLOCKS
+        if at > len(data):
+            raise ValueError("the page is cut off")
         owners = bytearray(data[at - SEGMENT_BLOCKS : at])
         page[page_number * PAGE_SEGMENTS + within] = Segment(pieces, owners)
     return page
