@@ -1,6 +1,6 @@
 """A standby on simulated daemons: when its target hangs, and after many updates."""
 
-import time
+import cProfile
 from collections import Counter
 
 import pytest
@@ -17,12 +17,13 @@ from sheepfs.api.schedules import leases, manage, offsite, running, status
 from sheepfs.cluster.connecting import join
 from sim import meters
 from sim.ageing import LIMITS
-from sim.machine import HOST
+from sim.machine import HOST, SimEtcd
 from sim.network import SimClock
 from sim.stories import tell
 from sim.world import CLUSTER, World, determined
-from storaged import fence_compaction
+from storaged import disk_queues, fence_compaction
 from storaged.space import ledger
+from storaged.store.segments.audit import Audit
 
 pytestmark = slow
 
@@ -67,6 +68,10 @@ def test_a_lost_target_holds_up_neither_promotion_nor_removal(lost):
         tell(story, groups=1, as_it_is=True)
 
 
+async def without_latency(etcd):
+    """Simulating the delay of each call to etcd would take much of a long run's time."""
+
+
 @in_soak
 @pytest.mark.parametrize("updates", always_or_at_full_length([300], [10_000]))
 def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
@@ -75,7 +80,11 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
     # What grows up to a limit gets one that it reaches within the first 100 updates.
     world.knobs = LIMITS | {(fence_compaction, "SLACK"): 8, (fence_compaction, "LOOK_EVERY_S"): 2}
     world.knobs[ledger, "ROUTINE_S"] = 30
+    world.knobs[disk_queues, "_LEAST_KEPT"] = 8
     world.sizes = world.sizes._replace(cache=32)
+    monkeypatch.setattr(SimEtcd, "_call", without_latency)
+    # Each commit still ends the leases that are due, so the watches need not search for them.
+    monkeypatch.setattr(world.etcd, "next_expiry", lambda: float("inf"))
     meters.count_requests(monkeypatch.setattr, requests)
 
     async def age(client):
@@ -86,14 +95,23 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
                 requests.clear()
                 target.read.clear()
                 world.nodes[0].disk.calls.clear()
-                began = time.process_time()
+            if number + 19 in (100, updates):
+                # Unlike processor time, a count of calls does not depend on the machine's load.
+                profile = cProfile.Profile()
+                profile.enable()
             base = await send(target, number, base)
             assert not (await running.run_now(client, "s")).errors
-            if number % 20 == 0:
+            await trio.sleep(0.15)  # The number of unexpired leases levels off before update 100.
+            if number % 500 == 0:
+                print(f"{number} updates, {len(world.etcd.keys)} keys", flush=True)
+            if number % 4 == 0:
                 await prune(target.open(), Keep(last=1))
                 await client.catalog.trash.purge_all()  # In place of waiting for an hour.
             if number in (100, updates):
-                print(f"{number}: {(time.process_time() - began) * 50:.0f} ms for each update")
+                profile.disable()
+                requests["function calls"] = sum(each.callcount for each in profile.getstats())
+                requests["calls to the drive"] = len(world.nodes[0].disk.calls)
+                requests["bytes from the target"] = sum(target.read)
                 cost = requests + Counter({"reads of the target": len(target.read)})
                 await trio.sleep(70)
                 seen.append(cost + holdings())
@@ -103,6 +121,10 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
         world.etcd.history.clear()
         found = meters.items_in_memory()
         found["keys"] = sum(not key.startswith(rings) for key in world.etcd.keys)
+        found["bytes in etcd"] = sum(
+            len(kv.value) for key, kv in world.etcd.keys.items() if not key.startswith(rings)
+        )
+        found["leases"] = len(world.etcd._leases)
         return found
 
     async def main():
@@ -114,6 +136,7 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
                 await cluster.close()
 
     with target_in_memory() as target, determined(world, 0):
+        Audit.is_enabled = False  # As in production; `determined` restores it.
         trio.run(main, clock=SimClock(world.network))
     early, late = seen
     print(
