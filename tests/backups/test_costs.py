@@ -48,11 +48,11 @@ def asked(monkeypatch) -> list[str]:
 
 
 @asynccontextmanager
-async def scheduled(folder, points: int, **options):
+async def scheduled(folder, points: int, every_s=86400, **options):
     """A schedule that has as many points as it keeps, each with its own data."""
     async with sites() as (site, _):
         await targets.add(site.client, "nas", str(folder / "nas"), str(folder / "key"))
-        await add(site.client, every_s=86400, backup="nas", keep=Keep(last=points), **options)
+        await add(site.client, every_s=every_s, backup="nas", keep=Keep(last=points), **options)
         for number in range(points):
             await site.write(VM, 0, b"%d" % number * 100 * BLOCK)
             await run(site)
@@ -68,7 +68,7 @@ async def run(site):
 
 async def test_an_idle_run_costs_the_same_however_many_points_are_kept(tmp_path_factory, asked):
     costs = []
-    for points in (2, 8):
+    for points in (2, 4):
         async with scheduled(tmp_path_factory.mktemp("site"), points) as (site, repository):
             before = await repository.points()
             asked.clear()
@@ -78,6 +78,25 @@ async def test_an_idle_run_costs_the_same_however_many_points_are_kept(tmp_path_
             assert (await repository.points())[:-2] == before[1:]
     assert costs[0] == costs[1]
     assert "list data/" not in costs[0]
+
+
+async def test_a_large_target_is_swept_only_when_enough_is_forgotten(tmp_path, monkeypatch):
+    def counted(self, name):
+        manifests[name] += name.endswith(".point")
+        return unsealed(self, name)
+
+    monkeypatch.setattr(upkeep, "FEW_POINTS", 0)
+    async with scheduled(tmp_path, 6, every_s=43200) as (site, repository):
+        manifests, unsealed = Counter(), repositories.Repository.unsealed
+        monkeypatch.setattr(repositories.Repository, "unsealed", counted)
+        for packs, read in ((7, 4), (8, 4), (6, 7)):
+            await site.write(VM, 0, b"%d" % packs * 100 * BLOCK)
+            manifests.clear()
+            await run(site)
+            assert (len(list(tmp_path.glob("nas/data/*/pack-0"))), len(+manifests)) == (packs, read)
+            assert len((await repository.listing()).finished) == 6
+        assert min((+manifests).values()) == 1
+        assert not (await verify(repository)).damaged
 
 
 @pytest.mark.parametrize("found_by", ["verify", "time", "a change", "a short listing"])

@@ -161,6 +161,7 @@ class Repository:
         self.key = key
         self.name = name or store.url
         self._markers: dict[str, Marker] = {}
+        self._manifests: dict[str, Point] | None = None
         self.shares_listing = False
         self.pins: set[str] = set()
         self._shared: Listing | None = None
@@ -362,14 +363,30 @@ class Repository:
         """Return the name of a manifest. It tells who has the key which snapshot this is."""
         return f"{BACKUPS}{backup}.{self.key.fingerprint(identity)}.point"
 
+    @contextmanager
+    def caching_manifests(self) -> Iterator[None]:
+        """Read each manifest only once within the block. Listings still decide which exist."""
+        if self._manifests is not None:
+            yield
+            return
+        self._manifests = {}
+        try:
+            yield
+        finally:
+            self._manifests = None
+
     async def manifest(self, name: str) -> Point:
         """Read a manifest, even that of a forgotten point."""
+        if self._manifests and name in self._manifests:
+            return self._manifests[name]
         data = await self.unsealed(name)
         with _parsing(name):
             point = Point.decode(data)
             # With another's id, it would have prune forget that one.
             if not _is_valid(point) or name != self.manifest_name(point.id, point.identity):
                 raise ValueError(name)
+        if self._manifests is not None:
+            self._manifests[name] = point
         return point
 
     async def is_listed(self, backup: str) -> bool:

@@ -105,7 +105,7 @@ async def _publish_and_prune(
             await finish_run(client, repository)
     # Also after failures: the target may be full.
     if outcome.may_start(_PRUNING):
-        with outcome.reserve(_PRUNING), outcome.step(step):
+        with outcome.reserve(_PRUNING), outcome.step(step), repository.caching_manifests():
             await upkeep.after(step)
             repository.check_not_archived()
 

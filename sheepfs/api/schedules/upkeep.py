@@ -1,8 +1,9 @@
 """What a run does in its target besides backing up: verifying, pruning and reporting damage.
 
 Always holds:
-- A run that has stored nothing reads only the newest points and those next to what it forgets,
-  unless something is amiss or a thorough run is due. It deletes no data.
+- A light run reads only the newest points and those next to what it forgets, and deletes no data.
+  A thorough run reads all points, because only their manifests prove which data is needed.
+- A run is thorough if something is amiss, if it is time to free space, and at least weekly.
 - It forgets no point that `prune` would keep by the rules or for a restore.
 """
 
@@ -23,6 +24,13 @@ from sheepfs.api.schedules import taking
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.status import summary
+
+FEW_POINTS = 1000
+"""In a target with no more points, each run that stores data also frees space."""
+_FORGOTTEN_SHARE = 1 / 4
+"""A larger target is swept once its forgotten points are this share of the listed ones. So sweeps
+read about four manifests for each forgotten point, however many points are kept."""
+_DAY_S = 86400
 
 
 class Upkeep:
@@ -55,7 +63,7 @@ class Upkeep:
         """Apply the retention; if need be, also free space and look after the older points."""
         listing = await self._repository.listing()
         newest = await self._newest(listing)
-        if self._is_idle(listing, newest) and await self._forget_surplus(listing):
+        if self._may_be_light(listing, newest) and await self._forget_surplus(listing):
             return
         now, outcome = time.time(), self._outcome
         outcome.tend_by = now
@@ -89,13 +97,21 @@ class Upkeep:
         }
         return (await self._repository.read_points(listing, last & listing.finished.keys()))[0]
 
-    def _is_idle(self, listing: Listing, newest: list[Point]) -> bool:
+    def _may_be_light(self, listing: Listing, newest: list[Point]) -> bool:
         is_amiss = self._outcome.errors or self._run.damage or shows_marks(listing)
+        is_idle = sum(not point.stored for point in newest) == len(self._disks)
         return (
             0 < self._run.tend_by - time.time() <= IDLE_CHECK_S
-            and sum(not point.stored for point in newest) == len(self._disks)
+            and (is_idle or self._can_sweep_later(listing))
             and not (is_amiss or _shows_pins(listing))
         )
+
+    def _can_sweep_later(self, listing: Listing) -> bool:
+        listed = len(listing.finished)
+        # A forgotten point has lost its marker, but keeps its manifest until the next sweep.
+        forgotten = sum(each.name.endswith(".point") for each in listing.objects) - listed
+        is_frequent = self._schedule.calendar().interval_s < _DAY_S
+        return is_frequent and listed > FEW_POINTS and forgotten < _FORGOTTEN_SHARE * listed
 
     async def _forget_surplus(self, listing: Listing) -> bool:
         """Forget the points of snapshots that expire; return False if that takes a prune."""
@@ -135,7 +151,7 @@ class Upkeep:
         return list(disks.values())
 
     async def _prune(self, listing: Listing) -> float:
-        """Prune, and return for how many seconds idle runs need not."""
+        """Prune, and return for how many seconds light runs need not."""
         keep, period = self._schedule.retention(), self._schedule.calendar().format
         try:
             if keep or listing.unfinished:
