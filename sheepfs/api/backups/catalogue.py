@@ -112,8 +112,11 @@ async def read(repository: Repository) -> Catalogue:
     return _OF_LISTING[listing]
 
 
-async def choose_all(repository: Repository, include_deleted: bool = False) -> list[Point]:
+async def choose_all(repository: Repository, skip_deleted: bool = False) -> list[Point]:
     """Return the points that restore a whole site, and note each disk that is left out.
+
+    Deleted disks are included unless `skip_deleted` is set: the deletion may be the very mistake
+    or attack that the restore is to undo, or a forgery in the catalogue.
 
     Raises:
         VdiNotFoundError: there is none.
@@ -122,16 +125,17 @@ async def choose_all(repository: Repository, include_deleted: bool = False) -> l
     chosen = dict(found.current)
     for point in found.displaced:
         taken = chosen[point.name]
-        if not taken.follows(point.identity):
+        if taken.cluster == point.cluster or not taken.follows(point.identity):
             whose = "an earlier" if point.cluster == taken.cluster else "another cluster's"
             note(f"{whose} {point.name} is point {point.id}; taking {taken.id}")
     for point, _, _ in reversed(found.deleted):
         if point.name in chosen:
             note(f"a deleted {point.name} is point {point.id}; taking {chosen[point.name].id}")
-        elif include_deleted:
-            chosen[point.name] = point
+        elif skip_deleted:
+            note(f"{point.name} was deleted, and is left out")
         else:
-            note(f"{point.name} was deleted, and is left out: --include-deleted restores it")
+            chosen[point.name] = point
+            note(f"{point.name} was deleted, and is restored too: --skip-deleted leaves it out")
     heirs = {disk.point.took_over: disk.point for disk in found.disks}
     for point, _, _ in found.disks:
         heir = heirs.get(point.disk, point)

@@ -178,7 +178,7 @@ async def backup_restore(arguments: Namespace) -> int:
             chosen = points.choose_at(await repository.points(), arguments.names, arguments.at)
         elif arguments.all:
             chosen = await catalogue.choose_all(
-                repository, getattr(arguments, "include_deleted", False)
+                repository, getattr(arguments, "skip_deleted", False)
             )
         else:
             chosen = points.choose(await repository.points(), arguments.names, None)
@@ -209,6 +209,8 @@ def _check_restore(arguments: Namespace) -> None:
         raise UsageError("--copies is for new disks")
     if changes and getattr(arguments, "skip_damaged", False):
         raise UsageError("--skip-damaged replaces no disk: give --name or --file")
+    if getattr(arguments, "skip_deleted", False) and (arguments.at or not arguments.all):
+        raise UsageError("--skip-deleted needs --all, and does not work with --at")
 
 
 async def _restore(
@@ -273,16 +275,17 @@ async def backup_prune(arguments: Namespace) -> int:
     keep = Keep(*(getattr(arguments, f"keep_{rule}") for rule in KEEP_RULES))
     deleted_days = getattr(arguments, "keep_deleted", None)
     async with _opened(arguments) as repository:
-        done = await pruning.prune(
-            repository,
-            keep,
-            schedule=arguments.schedule,
-            names=await _disks(repository, arguments.names),
-            abandoned_after_s=arguments.abandoned_after,
-            dry_run=arguments.dry_run,
-            within_s=arguments.keep_within * 86400,
-            deleted_s=None if deleted_days is None else deleted_days * 86400,
-        )
+        with repository.caching_manifests():
+            done = await pruning.prune(
+                repository,
+                keep,
+                schedule=arguments.schedule,
+                names=await _disks(repository, arguments.names),
+                abandoned_after_s=arguments.abandoned_after,
+                dry_run=arguments.dry_run,
+                within_s=arguments.keep_within * 86400,
+                deleted_s=None if deleted_days is None else deleted_days * 86400,
+            )
     verb = "Would forget" if arguments.dry_run else "Forgot"
     lines = [f"{verb} {point.id} ({point}, {moment(point.created)})" for point in done.forgotten]
     if not arguments.dry_run:
