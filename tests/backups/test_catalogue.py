@@ -173,6 +173,20 @@ async def test_a_disk_that_is_restored_at_the_first_site_is_not_fetched_again(si
     assert (second.names, target.fetched) == (["a", "b"], 0)
 
 
+async def test_a_disk_and_a_folder_trade_names_and_a_full_backup_fetches_nothing(sites):
+    first, second, target = sites
+    await sending.run(first.client, target.open(), "b", full=True)
+    target.fetched = 0
+    for old, new, emptied in (("a", "a/f/x", ()), ("a/f/x", "a", ("a/f", "a"))):
+        await first.rename(old, "aside")
+        for folder in emptied:
+            await first.client.catalog.entries.delete(folder)
+        await first.rename("aside", new)
+        await catalogue.publish(first.client, target.open())
+        await run(second, "dr")
+        assert (await disks_of(second), target.fetched) == (await disks_of(first), 0)
+
+
 @pytest.mark.parametrize("size", [50 * BLOCK + 5, 2 * PAGE_BYTES + 5])
 async def test_an_update_needs_no_point_of_its_base(sites, size):
     first, second, target = sites

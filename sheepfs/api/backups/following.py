@@ -28,6 +28,7 @@ from sheepfs.api.names import is_temporary
 from sheepfs.api.transfer import switching
 from sheepfs.api.transfer.access import Access, ImageInfo, free_name, with_suffix
 from sheepfs.core.errors import ConflictError, VdiNotFoundError
+from sheepfs.core.names import folder_of
 from sheepfs.feedback import note
 
 DELETED_KEEP_S = 7 * 86400
@@ -188,9 +189,32 @@ class Follower:
                     if other.vdi not in moves:
                         await self._check_unchanged(other, point, "replaced. Rename it here")
                     await self._rename(other, with_suffix(name, f"replaced-{other.vdi}"))
+        for name in sorted({*filter(self._matches, wanted), *moves.values()} - self._named.keys()):
+            with self._steps.step(name):
+                await self._clear_path(name, moves)
         for disk in [each for each in self._named.values() if each.vdi in moves]:
             with self._steps.step(moves[disk.vdi]):
                 await self._rename(disk, moves[disk.vdi])
+
+    async def _clear_path(self, name: str, moving: Collection[int]) -> None:
+        """Let a folder take the former name of a disk, or a disk that of a folder.
+
+        Only disks that are about to be renamed are moved aside, and only empty folders removed.
+        """
+        entries, parent = self._client.catalog.entries, name
+        while parent := folder_of(parent):
+            if (disk := self._named.get(parent)) and disk.vdi in moving:
+                await self._rename(disk, with_suffix(parent, f"replaced-{disk.vdi}"))
+            await free_name(self._access, parent)
+        if await entries.get(name) is None:
+            return
+        for disk in list(self._named.values()):
+            if disk.name.startswith(f"{name}/") and disk.vdi in moving:
+                await self._rename(disk, with_suffix(name, f"replaced-{disk.vdi}"))
+        folders = [path for path, entry in await entries.all() if not entry.target]
+        for folder in sorted(folders, reverse=True):
+            if f"{folder}/".startswith(f"{name}/"):
+                await entries.delete(folder)
 
     def _is_displaced(self, disk: ImageInfo, point: Point) -> bool:
         """Return whether a disk is a copy of another disk of the point's cluster, of unknown fate.

@@ -240,6 +240,10 @@ class Reader:
         for page in sorted({*pages, *old_pages}):
             if pages.get(page) == old_pages.get(page) and page not in touched:
                 continue
+            # A full backup stores unchanged pages anew.
+            is_as_base = page not in touched and page * PAGE_BYTES >= start.end_bytes
+            if base and is_as_base and _has_same_digest(point, base, page):
+                continue
             if pages.get(page, point.id) <= start.held_at((page + 1) * PAGE_BYTES - 1):
                 continue
             new = await self._page(page)
@@ -289,6 +293,11 @@ class _Blocks:
             runs.append(self._runs.pop(offset)[: end - offset])
             offset += len(runs[-1])
         return b"".join(runs)
+
+
+def _has_same_digest(point: Point, other: Point, page: int) -> bool:
+    digest = (point.digests or {}).get(page)
+    return digest is not None and digest == (other.digests or {}).get(page)
 
 
 def _only(owner: int) -> bytes:
