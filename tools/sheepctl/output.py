@@ -89,9 +89,9 @@ def _first_line() -> str:
     """Read a line of standard input, which may be a file that Windows has saved as UTF-16."""
     if not isinstance(sys.stdin, io.TextIOWrapper):
         return str(sys.stdin.readline())
-    line: bytes = sys.stdin.buffer.readline()
+    line = bytes(sys.stdin.buffer.readline())
     if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        line += sys.stdin.buffer.read()
+        line += bytes(sys.stdin.buffer.read())
         return line.decode("utf-16").partition("\n")[0]
     return line.removeprefix(codecs.BOM_UTF8).decode(sys.stdin.encoding)
 
