@@ -3,8 +3,7 @@
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
   had what (I8). Only a member that is peering adopts the copy of another node.
-- After an outage, a returning node keeps in quarantine what an older version replaces (I4),
-  unless it has no room for both and the group takes no writes without it (I14).
+- After an outage, a returning node keeps in quarantine what an older version replaces (I4).
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
@@ -21,7 +20,6 @@ import trio
 
 from sheepfs.core.errors import (
     CorruptError,
-    NoSpaceError,
     ObjectNotFoundError,
     RecoveringError,
     RetryableError,
@@ -322,27 +320,18 @@ class Transfer:
         """Replace the copy here by the older one that its group has resumed with.
 
         The newer copy goes to quarantine, so the patch needs new blocks. Without room for them,
-        this node waits if the group takes writes. If the group does not, no discard can make room,
-        so the newer copy is overwritten.
+        this node waits even if its group needs it, because a flush may exist only in this copy.
         """
         oid, local = self.oid, self._local
-        place = local.gate.place_of(oid)
-        level, outcome = logging.INFO, "quarantined"
-        try:
-            # Check first: once the quarantine shares the blocks, they cannot be overwritten.
-            if patch.size:
-                floor = max(local.resync_floor(*place, oid), local.directory.space.quarantine_floor)
-                self._store.check_room(patch.size, floor)
-            await when_ready(self._store.keep_newer, oid)
-        except NoSpaceError:
-            if local.gate.map.writable(*place):
-                raise
-            level, outcome = logging.WARNING, "no room to keep the newer one in quarantine"
+        # Check first: once the quarantine shares the blocks, they cannot be overwritten.
+        if patch.size:
+            self._store.check_room(patch.size, local.resync_floor(*local.gate.place_of(oid), oid))
+        await when_ready(self._store.keep_newer, oid)
         try:
             await local.patch(oid, patch, check=self._check_group)
         finally:  # A patch that is cancelled may have taken effect.
             local.rollbacks += 1
-        log.log(level, "%s: its group resumed with an older copy; %s", describe_oid(oid), outcome)
+        log.info("%s: its group resumed with an older copy; quarantined", describe_oid(oid))
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""

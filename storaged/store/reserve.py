@@ -51,8 +51,6 @@ class SpaceGuard:
         self.urgent_floor = -reserve_bytes * 3 // 4
         self.resync_floor = self.urgent_floor
         """For the resync of a group that takes no writes."""
-        self.quarantine_floor = -reserve_bytes // 2
-        """Limits what an urgent resync keeps in quarantine, so that the resync itself has room."""
         self.packing_floor = -reserve_bytes * 5 // 8
         self.repacking_floor = -reserve_bytes * 7 // 8
         self.holder_floor = -reserve_bytes * 15 // 16

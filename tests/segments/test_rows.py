@@ -164,8 +164,9 @@ def test_a_copy_in_quarantine_keeps_only_the_packs_that_it_uses(rig):
     packed = {n: Block(checksum=block_sum(block(n + 1)), source=p) for n, p in sources.items()}
     rebase(rig, A, packed)
     rig.write(A, 0, block(20))
+    rig.write(kept := quarantined(A, 2), 0, 0, A)
     rig.apply(Move(A, rig.stat(A).version, aside := quarantined(A, 1)))
-    assert rig.stat(aside).packs == (PACK + 1,)
+    assert rig.stat(kept).packs == rig.stat(aside).packs == (PACK + 1,)
 
 
 def test_packed_blocks_take_no_room_and_are_verified_when_lent(rig):

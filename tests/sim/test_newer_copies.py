@@ -11,9 +11,10 @@ from sheepfs.api.analysis import cluster_check
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import is_map_object
-from sim.directories import roll_back
+from sim.directories import copy_of, roll_back
 from sim.outages import LATER, NEW, OLD, WAIT_S, ZEROS, content, end, oldest, prepare, start
 from sim.stories import MIB, change, tell
+from storaged.replica.local import Local
 from storaged.store.reserve import SpaceGuard
 from storaged.store.rows import Write
 
@@ -29,28 +30,40 @@ def fixed_reserve(monkeypatch):
     monkeypatch.setattr(SpaceGuard, "__init__", lambda s, d, _: real(s, d, RESERVE))
 
 
+def first_blocks(node):
+    with Drive(node.disk).view() as view:
+        return list(view.blocks(oldest(node), range(2)))
+
+
 def write_unflushed(node, data):
     version = Drive(node.disk).version(oid := oldest(node))
     Drive(node.disk).apply([Write(oid, 0, data, version, version + 1)])
 
 
-@pytest.mark.parametrize("left", [0, pytest.param(RESERVE * 3 // 4, marks=in_soak)])
-def test_a_full_node_gives_up_its_newer_copy_if_the_group_needs_it(left):
+@pytest.mark.parametrize("has_room", [False, pytest.param(True, marks=in_soak)])
+def test_a_full_node_keeps_the_last_copy_of_a_flush_although_its_group_needs_it(has_room):
+    """Of two last members, the first one back has lost its last flush and passes for current."""
+    flushed = LATER * (1 if has_room else 1024)
+
     async def story(world, cluster):
-        first, second, late = await prepare(world, cluster)
-        await end(world.nodes)
-        write_unflushed(late, LATER)
-        for node in world.nodes:
-            node.disk.fill(left)
-        await start([first, second], 2 * WAIT_S)
+        first, late, dead = await prepare(world, cluster)
+        await end([dead])
+        await change(cluster, "v.raw", 0, NEW * 1024)
+        earlier = copy_of(first.disk)
+        await change(cluster, "v.raw", 0, flushed)
+        await end([first, late])
+        roll_back(first.disk, oid := oldest(first), earlier)
+        late.disk.fill(0)
+        await start([first], 2 * WAIT_S)
         assert await content(cluster) == [NEW] * 3
         await start([late], WAIT_S)
-        assert Drive(late.disk).read(oldest(late)) == LATER, "two copies take writes"
-        await end([second])
+        if not has_room:
+            assert Drive(late.disk).read(oid) == LATER
+            late.disk.fill(RESERVE // 2)
         await change(cluster, "v.raw", 4 * MIB, OLD)
-        assert await content(cluster) == [NEW, OLD, NEW]
-        assert Drive(late.disk).read(oldest(late)) == NEW
-        assert bool(Drive(late.disk).quarantined()) == bool(left)
+        late.disk.fill(16 * RESERVE)
+        assert await ClusterCheck(cluster).restore("quarantined") == [oid]
+        assert await content(cluster) == [LATER, OLD, NEW]
 
     tell(story, groups=1, as_it_is=True)
 
@@ -140,5 +153,45 @@ def test_a_restore_that_finds_no_room_leaves_the_current_map():
             node.disk.fill(16 * RESERVE)
         await ClusterCheck(cluster).restore("quarantined")
         assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@in_soak
+@pytest.mark.parametrize("victims", [(0,), (1,), (0, 1)], ids=str)
+@pytest.mark.parametrize("is_patched", [False, True])
+def test_a_restore_can_be_repeated_after_daemons_died_in_it(victims, is_patched, monkeypatch):
+    async def story(world, cluster):
+        first, late = await prepare(world, cluster)
+        await end(world.nodes)
+        write_unflushed(late, ZEROS + LATER)  # The restore has to remove a block, too.
+        await start([first], WAIT_S)
+        assert await content(cluster) == [NEW] * 3
+        await start([late])
+        await world.wait_whole()
+        real, halfway = Local.patch, trio.Event()
+
+        async def hang(local, *arguments):
+            is_victim = local.gate.node == victims[0] + 1
+            if is_patched or not is_victim:
+                await real(local, *arguments)
+            if is_victim:
+                await local.store.flush()
+                halfway.set()
+                await trio.sleep_forever()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Local, "patch", hang)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(ClusterCheck(cluster).restore, "quarantined")
+                await halfway.wait()
+                nursery.cancel_scope.cancel()
+            await end(dead := [world.nodes[n] for n in victims], "power")
+        await start(dead, WAIT_S)
+        await world.wait_whole()
+        assert first_blocks(first) == first_blocks(late) in ([NEW, ZEROS], [ZEROS, LATER])
+        assert await ClusterCheck(cluster).restore("quarantined") == [oldest(late)]
+        assert first_blocks(first) == first_blocks(late) == [ZEROS, LATER]
+        assert (await ClusterCheck(cluster).run()).clean
 
     tell(story, groups=1, nodes=2, as_it_is=True)
