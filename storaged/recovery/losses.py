@@ -63,7 +63,10 @@ class Losses:
                     self._was_behind = False
                     log.warning("this node is current again", extra=fields(event="current"))
                     self._announce(False)
-                if directory.lost_segments and self._is_damage_examined():
+                # Only the superblock makes the next start look for blocks that have no room.
+                has_room = not local.store.has_unallocated
+                if directory.lost_segments and has_room and self._is_damage_examined():
+                    await local.store.flush()  # A crash must not revive such blocks.
                     await local.disk.write(directory.forget_lost_segments)
                     del local.store.in_lost_segments[:]
             except ShortageError as error:
@@ -83,6 +86,8 @@ class Losses:
         """Describe lost segments, for health."""
         count = len(self._directory.lost_segments)
         text = f"node {self._gate.node} has lost {count} segment files, and repairs their objects"
+        if count and self._local.store.has_unallocated:
+            text += " as far as they fit: free some space on its drive"
         return [text] if count else []
 
     def _has_rejoined(self) -> bool:

@@ -294,6 +294,11 @@ class Store:
         """Raise NoSpaceError unless `need_bytes` more leave `floor` bytes above the reserve."""
         self._space.check(need_bytes, floor - self._segments.pooled_bytes)
 
+    @property
+    def has_unallocated(self) -> bool:
+        """Whether blocks of lost segments still wait for room on the drive."""
+        return self._segments.has_unallocated
+
     def compact_if_short(self) -> None:
         """Start to give gaps between blocks back to the file system, if that is short of room."""
         self._segments.compact_if_short()

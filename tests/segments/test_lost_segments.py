@@ -3,9 +3,10 @@
 import pytest
 from legacy.serving import serving
 
-from segments.rig import MEDIUM, Rig, block, oid
+from segments.rig import MEDIUM, SMALL, Rig, block, oid
 from segments.test_damage import page_of
 from segments.test_lost_files import HOWS, lose, losses
+from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of
 from storaged.store.disk import FileDisk
@@ -66,3 +67,33 @@ def test_the_bitmaps_of_a_lost_segment_get_their_room_again(how):
     rig.delete(A)
     rig.call("settle")
     assert not rig.health.failed
+
+
+@pytest.mark.parametrize("way_out", ["free", "delete"])
+def test_lost_blocks_whose_room_is_taken_are_not_written_until_they_have_room(way_out):
+    rig = Rig()
+    rig.write(A, 0, block(1) * 40, NOTHING)
+    rig.used()
+    lose(rig, "segments/0", "missing")
+    rig.disk.fill(SMALL.reserve * BLOCK_SIZE)
+    losses(rig)
+    assert list(rig.store.prepare_repair({0})) == [A]
+    repairs = [Repair(A, 1, dict.fromkeys(range(n, n + 20), block(1))) for n in (0, 20)]
+    refusals = rig.call("apply", repairs)
+    rig.call("settle")
+    assert all(isinstance(refusal, NoSpaceError) for refusal in refusals)
+    assert rig.disk.space().free >= SMALL.reserve // 2 * BLOCK_SIZE
+    rig.restart()
+    assert list(rig.store.prepare_repair({0})) == [A]
+    rig.disk.fill(0)
+    with pytest.raises(NoSpaceError):
+        rig.write(A, 39, block(2))
+    assert rig.store.has_unallocated
+    if way_out == "free":
+        rig.disk.fill(1000 * BLOCK_SIZE)
+        rig.apply(*repairs)
+        assert rig.read(A, 0, 40) == block(1) * 40
+    else:
+        rig.delete(A)
+    rig.call("settle")
+    assert not rig.store.has_unallocated

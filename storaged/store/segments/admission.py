@@ -33,6 +33,7 @@ from storaged.store.segments.listing import table_of
 from storaged.store.segments.planning import PLANS
 from storaged.store.segments.state import State
 from storaged.store.segments.tasks import Reply, Task
+from storaged.store.segments.unallocated import UnallocatedError
 from storaged.store.waiting import NotReadyError, Retry
 
 _MOST_ROWS = 64
@@ -197,7 +198,7 @@ class Admission:
         self.arrived += 1
         results: list[SheepError | None] = []
         loaded: Loaded = {}
-        has_made_room, borrower = False, -1
+        has_made_room, borrower, allocated_for = False, -1, -1
         try:
             if self.decided < turn:
                 # Or else the drive would get the reads of all that wait one after the other.
@@ -223,6 +224,9 @@ class Admission:
                     elif isinstance(error, NoBlocksError) and borrow and borrower < done:
                         self._is_short, borrower = True, done
                         yield from self._checkpoints.lend(error.count, borrow)
+                    elif isinstance(error, UnallocatedError) and allocated_for < done:
+                        self._is_short, allocated_for = True, done
+                        yield from state.unallocated.allocate(state.tasks, error.addresses, borrow)
                     else:
                         results.append(error)
                 if retries and len(results) > done:

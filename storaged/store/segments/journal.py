@@ -126,6 +126,8 @@ class Journal:
         state, sizes = self._state, self._state.sizes
         if not draft.puts:
             return 0
+        if state.unallocated.masks:
+            state.unallocated.check(draft.logged)
         header = OVERHEAD + sum(map(len, (*draft.puts.values(), *draft.spills)))
         header += (KEY.size + 8) * len(draft.puts) + 16 * len(draft.logged)
         header += 8 * (len(draft.taken) + len(draft.freed) + len(draft.spills))
@@ -215,6 +217,8 @@ class Journal:
             state.cache.unwritten.pop(address, None)
         state.taken += draft.taken
         state.freed += draft.freed
+        if state.unallocated.masks:
+            state.unallocated.forget(draft.freed)
         self._large |= draft.bypassing
         self._bypassed += len(draft.bypassing)
         self._unplaced += len(draft.bypassing)

@@ -30,7 +30,7 @@ _STEP = 256
 
 
 def prepare_repair(state: State, lost: set[int]) -> Iterator[int]:
-    """Yield the objects with blocks in some segments, and allocate those again (S7).
+    """Yield the objects with blocks in some segments, and allocate the blocks that fit (S7).
 
     Raises CorruptError, DiskError.
     """
@@ -42,14 +42,13 @@ def prepare_repair(state: State, lost: set[int]) -> Iterator[int]:
     except OSError as error:
         raise disk_error(error, "lost segments") from error
     state.files.sync(lost & state.files.segments.keys())
-    if not search.has_room:
+    if state.unallocated.masks:
         log.error("the drive has no room for its lost segments: free some for their repair")
 
 
 class _Search:
     def __init__(self, state: State, lost: set[int]) -> None:
-        self._files, self._space, self._lost = state.files, state.data, lost
-        self.has_room = True
+        self._files, self._unallocated, self._lost = state.files, state.unallocated, lost
         self._unharmed = {
             number: array("H", self._skim(number))
             for number in self._files.segments
@@ -79,7 +78,7 @@ class _Search:
                 blocks.update(hit)
                 if hit and record.name < SHELF:
                     oids.append(record.name)
-        self.has_room &= self._space.stored.allocate_again(blocks)
+        self._unallocated.allocate_at_start(blocks)
         return oids.tobytes()
 
     def _addresses(self, record: Record) -> Iterator[int]:

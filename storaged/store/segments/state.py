@@ -17,6 +17,7 @@ from storaged.store.segments.record import Record
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.space import Space
 from storaged.store.segments.tasks import Tasks
+from storaged.store.segments.unallocated import Unallocated
 
 
 class State:
@@ -39,6 +40,7 @@ class State:
         self.index = Index(self.cache, manifest.root)
         self.data = Space(files, sizes, 0, manifest.segments)
         self.tables = Space(files, sizes, TABLES, manifest.tables)
+        self.unallocated = Unallocated(files, self.data, sizes.reserve)
         self.packed = PackedBlocks()
         self.on_accept: Callable[[dict[bytes, bytes]], None] = lambda puts: None
         self.on_scattered: Callable[[int], None] = lambda name: None

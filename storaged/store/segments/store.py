@@ -280,6 +280,11 @@ class SegmentStore(StoreReader):
         """Room for data that the file system counts as used."""
         return self._state.data.unused * BLOCK_SIZE
 
+    @property
+    def has_unallocated(self) -> bool:
+        """Whether blocks of lost segments still wait for room on the drive."""
+        return bool(self._state.unallocated.masks)
+
     def gap_bytes(self) -> int:
         """Return the part of `pooled_bytes` that is known to lie in gaps. Any thread."""
         return self._state.data.certain_gaps * BLOCK_SIZE
