@@ -12,6 +12,7 @@ from importlib import import_module
 _PUBLIC = {
     "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
     "sheepfs.api.connection": ("connect_async",),
+    "sheepfs.api.drives": ("Drive",),
     "sheepfs.api.health": ("Health",),
     "sheepfs.api.damage": ("DamageReport", "DamagedFile", "DamagedRange"),
     "sheepfs.api.classes": ("HotClass",),

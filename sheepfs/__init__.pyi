@@ -10,6 +10,7 @@ from sheepfs.api.connection import connect_async as connect_async
 from sheepfs.api.damage import DamagedFile as DamagedFile
 from sheepfs.api.damage import DamagedRange as DamagedRange
 from sheepfs.api.damage import DamageReport as DamageReport
+from sheepfs.api.drives import Drive as Drive
 from sheepfs.api.health import Health as Health
 from sheepfs.api.nodes import NodeStatus as NodeStatus
 from sheepfs.api.records import ColdSpace as ColdSpace

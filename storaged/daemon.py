@@ -42,6 +42,7 @@ from sheepfs.tasks import first_error, sleep_about
 from storaged.leader.ping import ping
 from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
+from storaged.membership.drive_report import node_that_cannot_start, report_failure
 from storaged.membership.epoch_memory import refuse_restored, seen_by
 from storaged.membership.etcd_witness import saved_memory
 from storaged.membership.log_positions import LogPositions
@@ -75,6 +76,7 @@ log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 2.0
 RECORD_S = 1.0
+REPORT_FAILURE_S = 10.0
 LONGEST_RESTART_S = 30.0
 START_RETRY_S = 1.0
 CAPACITY_EVERY_S = 60.0
@@ -127,6 +129,8 @@ class Daemon:
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
         self._objects: Store | None = None
+        self._node = 0
+        """The node's id, once the data directory has been opened."""
         self._is_stopping = False
         self._is_removed = False
         self._twin: TwinError | None = None
@@ -149,7 +153,10 @@ class Daemon:
                 return
             except (DiskError, ExceptionGroup) as raised:
                 error = first_error(raised)
-                if not (self._was_short and isinstance(error, DiskError)):
+                if not isinstance(error, DiskError):
+                    raise
+                if not self._was_short:
+                    await self._report_failure(error)
                     raise
                 if self._is_stopping:
                     raise NoSpaceError(str(error)) from error
@@ -159,6 +166,21 @@ class Daemon:
             pause_s = min(max(START_RETRY_S, 2 * pause_s * is_again), LONGEST_RESTART_S)
             with trio.move_on_after(pause_s):
                 await self._stop.wait()
+
+    async def _report_failure(self, error: DiskError) -> None:
+        """Tell the cluster not to wait for this node, which serves nothing any more."""
+        if self._machine.disk is not None:
+            return  # Only real drives are recorded in etcd.
+        path, keys = self._options.data_dir, Keys(self._options.cluster)
+        try:
+            async with Etcd(self._options.etcd) as store:
+                store.trust(keys.fencing)
+                records = Records(store, keys)
+                with trio.fail_after(REPORT_FAILURE_S):
+                    if node := self._node or await node_that_cannot_start(records, path, error):
+                        await report_failure(records, node, str(error))
+        except Exception as problem:  # The exit code must stay that of a failed drive (I5).
+            log.warning("the drive's failure is not recorded in etcd: %r", problem)
 
     @property
     def _was_short(self) -> bool:
@@ -229,7 +251,7 @@ class Daemon:
             directory, objects = opened
             self._objects = objects
             try:
-                node = await _identify(store, keys, directory, objects.last_layer)
+                node = self._node = await _identify(store, keys, directory, objects.last_layer)
                 async with self._machine.keep_events(Records(store, keys), f"node {node}"):
                     await self._serve(store, keys, config, directory, objects, node, ready)
             finally:

@@ -19,6 +19,7 @@ from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snaps
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
+from sheepfs.api.drives import Drive, list_drives
 from sheepfs.api.lazy_steps import at_target, find_damage, transfer
 from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.records import (
@@ -284,6 +285,10 @@ class Connection:
     def nodes(self) -> list[nodes.NodeStatus]:
         """Return the storage nodes."""
         return self._run(nodes.list_nodes)
+
+    def drives(self) -> list[Drive]:
+        """Return each node's drive: its host, device, serial number and state."""
+        return self._run(list_drives)
 
     def set_node_class(self, node: int, device_class: str) -> str:
         """Set a node's class: `ssd`, `hdd` or `auto`. Returns the one that it has then."""

@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from sheepfs.api.analysis.health import Health, PoolHealth, assess
+from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
+from sheepfs.api.drives import drives_with
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
@@ -92,7 +94,10 @@ async def get_health(session: Session) -> Health:
     """Ask all nodes and etcd's members; return the verdict and its reasons."""
     cluster_map = await session.cluster_map()
     statuses, members = await session.statuses(cluster_map), await session.store.members()
-    return assess(cluster_map, statuses, members, await read_settings(session, cluster_map))
+    cold = await read_settings(session, cluster_map)
+    drives = await drives_with(session, cluster_map, statuses)
+    lost = await find_lost_mounts(session, cluster_map, statuses)
+    return assess(cluster_map, statuses, members, cold, drives, lost)
 
 
 @with_session
@@ -101,13 +106,15 @@ async def get_status(session: Session) -> ClusterStatus:
     cluster_map = await session.cluster_map()
     statuses = await session.statuses(cluster_map)
     cold = await read_settings(session, cluster_map)
+    drives = await drives_with(session, cluster_map, statuses)
+    lost = await find_lost_mounts(session, cluster_map, statuses)
     vdis = [record for _, record, _ in await session.catalog.vdis.all()]
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
-        assess(cluster_map, statuses, await session.store.members(), cold),
+        assess(cluster_map, statuses, await session.store.members(), cold, drives, lost),
         len(vdis),
-        tuple(node_statuses(cluster_map, statuses)),
+        tuple(node_statuses(cluster_map, statuses, drives)),
         provisioned_bytes=sum(vdi.size for vdi in vdis),
         provisioned_raw_bytes=sum(vdi.size * vdi.copies for vdi in vdis),
     )

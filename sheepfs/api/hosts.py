@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of
+from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, with_state
+from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.client import with_session
+from sheepfs.api.drives import drives_with
 from sheepfs.api.nodes import (
     NodeNotFoundError,
     StopCheck,
@@ -50,8 +52,13 @@ async def hosts_with(
     used: dict[str, list[str]] = defaultdict(list)
     for vdi, lock in (await session.catalog.vdis.locks()).items():
         used[lock.owner.partition(":")[0]].append(names.get(vdi, f"VDI {vdi}"))
-    wishes = await all_wishes(session)
-    return hosts_of(cluster_map, statuses, await session.store.members(), used, wishes)
+    lost = await find_lost_mounts(session, cluster_map, statuses)
+    for mount in lost:
+        used[mount.host] += mount.disks
+    wishes, members = await all_wishes(session), await session.store.members()
+    drives = await drives_with(session, cluster_map, statuses)
+    hosts = hosts_of(cluster_map, statuses, members, used, wishes, drives)
+    return [with_state(host, drives, members, lost) for host in hosts]
 
 
 @with_session
@@ -83,8 +90,13 @@ def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> li
     problems += after.obstacles
     if after.stopped:
         problems.append(say_without(after))
-    if host.disks:
-        problems.append(f"programs there have {', '.join(host.disks)} open: move or stop them")
+    if served := [disk for disk in host.disks if disk not in host.lost_disks]:
+        problems.append(f"programs there have {', '.join(served)} open: move or stop them")
+    if host.lost_disks:
+        problems.append(
+            f"its mount has vanished with {', '.join(host.lost_disks)} open: start the mount, or"
+            " if the host is dead, release each disk with `sheepctl vdi unlock --force`"
+        )
     return list(filter(None, problems))
 
 

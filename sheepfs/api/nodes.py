@@ -14,6 +14,7 @@ from typing import Any
 import trio
 
 from sheepfs.api.analysis.classes import class_without, leaving_problem
+from sheepfs.api.analysis.drives import FAILED, MAINTENANCE, Drive
 from sheepfs.api.analysis.health import held_until, sickness
 from sheepfs.api.analysis.node_groups import (
     Holding,
@@ -29,6 +30,7 @@ from sheepfs.api.analysis.restore_health import etcd_refusals
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.client import with_session
+from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
@@ -121,6 +123,7 @@ class NodeDetails:
     sick: str
     removal_problem: str
     status: Mapping[str, Any] | str
+    drive: Drive | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,10 +165,13 @@ class Drain:
 async def list_nodes(session: Session) -> list[NodeStatus]:
     """Ask all nodes for their status; ordered by id."""
     cluster_map = await session.cluster_map()
-    return node_statuses(cluster_map, await session.statuses(cluster_map))
+    statuses = await session.statuses(cluster_map)
+    return node_statuses(cluster_map, statuses, await drives_with(session, cluster_map, statuses))
 
 
-def node_statuses(cluster_map: ClusterMap, statuses: Answers) -> list[NodeStatus]:
+def node_statuses(
+    cluster_map: ClusterMap, statuses: Answers, drives: Mapping[int, Drive] | None = None
+) -> list[NodeStatus]:
     """Like `list_nodes`, from a map and statuses that were already fetched."""
     found = []
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
@@ -185,16 +191,27 @@ def node_statuses(cluster_map: ClusterMap, statuses: Answers) -> list[NodeStatus
                 held_until=held_until(node) or None,
                 sick=sickness(cluster_map, node, status) or None,
                 answers=bool(known),
-                problem=status if isinstance(status, str) else None,
+                problem=why_silent(status, (drives or {}).get(node.id)),
                 **reported,
             )
         )
     return found
 
 
-def rows_of(cluster_map: ClusterMap, statuses: Answers) -> list[dict[str, Any]]:
+def why_silent(status: Mapping[str, Any] | str, drive: Drive | None) -> str | None:
+    """Return why a node does not answer; None if it does."""
+    if not isinstance(status, str):
+        return None
+    if drive and drive.state == FAILED:
+        return f"its drive has failed: {drive.failure}"
+    return "its host is in maintenance" if drive and drive.state == MAINTENANCE else status
+
+
+def rows_of(
+    cluster_map: ClusterMap, statuses: Answers, drives: Mapping[int, Drive] | None = None
+) -> list[dict[str, Any]]:
     """Like `node_statuses`, as JSON."""
-    return [asdict(node) for node in node_statuses(cluster_map, statuses)]
+    return [asdict(node) for node in node_statuses(cluster_map, statuses, drives)]
 
 
 @with_session
@@ -205,8 +222,9 @@ async def node_details(session: Session, node: int) -> NodeDetails:
     known = found.nodes[node]
     status = (await session.statuses(replace(found, nodes={node: known})))[node]
     sick = sickness(found, known, status)
+    drive = (await drives_with(session, found, {node: status}))[node]
     return NodeDetails(
-        known, wanted, holding(found, node), sick, removal_problem(found, node), status
+        known, wanted, holding(found, node), sick, removal_problem(found, node), status, drive
     )
 
 

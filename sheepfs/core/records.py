@@ -43,6 +43,10 @@ class NodeRecord(Record):
     host: str = field(default="", metadata=LATER)
     directory: str = field(default="", metadata=LATER)
     mount_point: str = field(default="", metadata=LATER)
+    unit: str = field(default="", metadata=LATER)
+    device: str = field(default="", metadata=LATER)
+    model: str = field(default="", metadata=LATER)
+    serial: str = field(default="", metadata=LATER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +87,9 @@ class NodeWish(Record):
     """... provided that this incarnation was its last: a restart ends the maintenance."""
     device_class: str = field(default="", metadata=LATER)
     """Empty: what the node announces."""
+    failure: str = field(default="", metadata=LATER)
+    """Written by the node itself: the drive's error that ended its incarnation `failure_of`."""
+    failure_of: int = field(default=0, metadata=LATER)
 
     @property
     def has_weight(self) -> bool:
@@ -97,6 +104,10 @@ class NodeWish(Record):
     def may_be_down_s(self, incarnation: int) -> float:
         """Return for how long the node is expected to be away after this run of it, in seconds."""
         return self.maintenance_s if self.maintenance_of == incarnation else 0.0
+
+    def drive_failure(self, incarnation: int) -> str:
+        """Return the drive's error that ended this run of the node; empty if none did."""
+        return self.failure if self.failure_of == incarnation else ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -561,7 +561,7 @@ class Etcd:
             )
         return UnreachableError(
             f"etcd at {self.endpoints} does not answer ({reason}). "
-            "Check that etcd runs and that the address is right"
+            "Check that etcd runs on more than half of its hosts, and that the address is right"
         )
 
 

@@ -8,6 +8,7 @@ Always holds:
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from sheepfs.core.records import NodeRecord
 from sheepfs.metadata.transactions import Draft, Records
@@ -23,14 +24,20 @@ async def read_places(records: Records) -> list[NodeRecord]:
 
 
 async def put_place(
-    records: Records, node: int, host: str, directory: str, mount_point: str
+    records: Records, node: int, host: str, directory: str, mount_point: str, **drive: Any
 ) -> None:
-    """Record a node's place. Raises UnreachableError; calling again is safe."""
+    """Record a node's place. Raises UnreachableError; calling again is safe.
+
+    Args:
+        drive: `unit`, `device`, `model` and `serial`, as far as they are known.
+    """
     keys = records.keys
 
     async def decide(draft: Draft) -> None:
         if known := await draft.get(keys.node(node), NodeRecord):
-            placed = replace(known, host=host, directory=directory, mount_point=mount_point)
+            placed = replace(
+                known, host=host, directory=directory, mount_point=mount_point, **drive
+            )
             if placed != await draft.get(keys.place(node), NodeRecord):
                 draft.put(keys.place(node), placed)
             if known.host:

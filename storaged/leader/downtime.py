@@ -4,6 +4,7 @@ Always holds:
 - Downtime counts from when this daemon learned of it. So a node is never given up too soon, even if
   this leader or the previous one has a wrong clock.
 - Followers track it too, so a new leader continues with what it saw before.
+- A node whose drive has failed is given up at once, unless its host is in maintenance.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from sheepfs.core.clustermap import Node, NodeState
+from sheepfs.core.records import NodeWish
 from storaged.leader.nodes import Wishes
 
 
@@ -45,10 +47,12 @@ class Downtimes:
             out_after_s: how long a node may be down by default.
         """
         return {
-            node: max(0.0, since + max(out_after_s, _expected_s(wishes, node, run)) - now)
+            node: max(0.0, since + _patience_s(wishes.get(node), run, out_after_s) - now)
             for (node, run, _), since in self._since.items()
         }
 
 
-def _expected_s(wishes: Wishes, node: int, run: int) -> float:
-    return wishes[node].may_be_down_s(run) if node in wishes else 0.0
+def _patience_s(wish: NodeWish | None, run: int, out_after_s: float) -> float:
+    if wish is None:
+        return out_after_s
+    return max(0.0 if wish.drive_failure(run) else out_after_s, wish.may_be_down_s(run))

@@ -19,23 +19,28 @@ MOUNTS = mountinfo.TABLE
 def detect_class(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -> str:
     """Return `hdd` if any drive below the directory's file system rotates, else `ssd`."""
     try:
-        number = data_dir.stat().st_dev
-        device = sysfs / "dev" / "block" / f"{os.major(number)}:{os.minor(number)}"
-        if not device.exists():
-            # btrfs reports a number of its own, not its drive's.
-            device = _by_name(_mount_source(data_dir.resolve(), mounts), sysfs)
-        return HDD if _rotates(device.resolve()) else SSD
+        # The flag of a dm or md device does not always follow those of its drives.
+        flags = (drive / "queue" / "rotational" for drive in drives_below(data_dir, sysfs, mounts))
+        return HDD if any(flag.read_text().strip() == "1" for flag in flags) else SSD
     except OSError:
         return SSD
 
 
-def _rotates(device: Path) -> bool:
+def drives_below(data_dir: Path, sysfs: Path, mounts: Path) -> list[Path]:
+    """Return the sysfs directories of the drives that hold a directory. Raises OSError."""
+    number = data_dir.stat().st_dev
+    device = sysfs / "dev" / "block" / f"{os.major(number)}:{os.minor(number)}"
+    if not device.exists():
+        # btrfs reports a number of its own, not its drive's.
+        device = _by_name(_mount_source(data_dir.resolve(), mounts), sysfs)
+    return sorted(_whole_drives(device.resolve(strict=True)))
+
+
+def _whole_drives(device: Path) -> set[Path]:
     if (device / "partition").exists():
         device = device.parent
-    # The flag of a dm or md device does not always follow those of its drives.
-    if below := list((device / "slaves").glob("*")):
-        return any(_rotates(each.resolve()) for each in below)
-    return (device / "queue" / "rotational").read_text().strip() == "1"
+    below = (device / "slaves").glob("*")
+    return {drive for each in below for drive in _whole_drives(each.resolve())} or {device}
 
 
 def _by_name(source: Path, sysfs: Path) -> Path:

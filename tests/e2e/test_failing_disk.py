@@ -71,6 +71,7 @@ class Site:
         assert daemon.exit_code == EXIT_DISK_FAILED, daemon.last_words()
         said = daemon.last_words(200)
         assert "the disk failed, leaving the cluster for good" in said
+        assert "its drive has failed: /dev/loop" in " ".join(self.mounted.status()["reasons"])
         return said
 
     def start_again(self) -> None:

@@ -109,7 +109,9 @@ def status(system: System, steps: Steps) -> dict[str, Any]:
 def wait_healthy(system: System, steps: Steps, nodes: int = len(NAMES)) -> None:
     def is_healthy() -> bool:
         found = status(system, steps)
-        return found["verdict"] == "ok" and len(found["nodes"]) == nodes
+        return (
+            found["verdict"] == "ok" and not found.get("activity") and len(found["nodes"]) == nodes
+        )
 
     try:
         wait_for(is_healthy, SETTLE_S, "the cluster to be well")

@@ -5,6 +5,7 @@ import os
 import pytest
 
 from storaged.membership.device_class import detect_class
+from storaged.membership.drive_report import identify_drive
 
 
 class Host:
@@ -63,3 +64,15 @@ def test_all_else_is_an_ssd(host, device):
 def test_a_file_system_without_a_device_number_is_found_among_the_mounts(host):
     assert host.detect(source="/dev/sda1") == host.detect(source="/dev/mapper/slow") == "hdd"
     assert host.detect(source="/dev/mapper/fast") == "ssd"
+
+
+def test_each_drive_below_a_directory_is_identified(host):
+    host.device("sdb", {"device/model": "Big   Drive ", "device/vpd_pg80": "\0X\0$  ZA12"})
+    host.device("sdb/sdb1", {"partition": 1})
+    host.device("vda", {"serial": "V1"})
+    host.device("md1", {}, ["sdb1", "vda"])
+    host.detect()
+    assert identify_drive(host.data, host.sysfs, host.root / "mounts") == {}
+    host.detect("md1")
+    found = identify_drive(host.data, host.sysfs)
+    assert found == {"device": "/dev/sdb, /dev/vda", "model": "Big Drive, ?", "serial": "ZA12, V1"}

@@ -16,10 +16,12 @@ from sheepfs.api.alerts import status as alerts
 from sheepfs.api.alerts.ledger import Alert
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
+from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
+from sheepfs.api.drives import drives_with
 from sheepfs.api.events import Event, list_events
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
@@ -211,7 +213,10 @@ class Outlook:
         self.told = cluster_map, await self.session.statuses(cluster_map)
         members = await self._members.get()
         cold = await self._cold_settings.get() if cluster_map.cold else None
-        return ClusterState(rows_of(*self.told), assess(*self.told, members or (), cold))
+        drives = await drives_with(self.session, *self.told)
+        lost = await find_lost_mounts(self.session, *self.told)
+        health = assess(*self.told, members or (), cold, drives, lost)
+        return ClusterState(rows_of(*self.told, drives), health)
 
     async def _measure(self) -> Mapping[str, Any]:
         if trio.current_time() - self._measured_at > LONG_AGO_S:

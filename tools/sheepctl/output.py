@@ -16,7 +16,7 @@ from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.host_settings import BYTE_ORDER_MARK
 from sheepfs.units import format_size
 
-COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "active": "green"}
+COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "failed": "red", "active": "green"}
 
 
 def print_json(content: Any, *, in_one_line: bool = False) -> None:

@@ -85,7 +85,8 @@ def of_etcd(host: str, error: str) -> Condition:
     return Condition(
         ETCD,
         "etcd is unavailable",
-        f"{host} cannot use etcd: {error}\nOpen disks keep working while no node fails. Nothing"
+        f"{host} cannot use etcd: {error}\nIf a storage node is down too, as when its host is off,"
+        " writes may wait until etcd is back. Otherwise open disks keep working. Nothing"
         " can be opened or changed, no backup runs, and there are no other alerts.",
         "start a majority of etcd's members (`systemctl status etcd` on their hosts), and check"
         " the network; see docs/metadata.md",

@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.clocks import clock_advice, clock_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
+from sheepfs.api.analysis.drives import FAILED, HANGING, MAINTENANCE, MANY_UNREADABLE, SICK, Drive
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.loss_assessment import waiting_groups
+from sheepfs.api.analysis.lost_mounts import LostMount
 from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import etcd_refusals, hold_lines, restore_stops
@@ -37,8 +39,6 @@ from sheepfs.units import format_duration
 
 NO_ANSWER = "no answer"
 """Part of the error text for a node that timed out instead of refusing the connection."""
-MANY_UNREADABLE = 16
-"""Unreadable blocks before a disk is reported; a bad sector or two are just repaired."""
 AUTHORITY_ENDS_SOON_S = 180 * 86400.0
 """Warn this long before an authority expires."""
 Statuses = Mapping[int, Mapping[str, Any] | str]
@@ -83,6 +83,8 @@ class Health:
     """The device class of all replicated pools."""
     hot_free_bytes: int = 0
     """The part of `free_bytes` that replicated data can use."""
+    activity: tuple[str, ...] = ()
+    """Work in the background that makes no data less safe."""
 
 
 def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> PoolHealth:
@@ -109,60 +111,94 @@ def assess(
     statuses: Statuses,
     members: Sequence[EtcdMember] = (),
     cold_settings: ColdSettings | None = None,
+    drives: Mapping[int, Drive] | None = None,
+    lost_mounts: Sequence[LostMount] = (),
 ) -> Health:
     """Return the verdict; the most urgent reasons come first.
 
     Args:
         members: the known etcd members.
         cold_settings: without them, cold pools go by their ids, and no policy is checked.
+        drives: by node; without them, it is not known why a node is down.
     """
     by_node = {n: status for n, status in statuses.items() if not isinstance(status, str)}
     rooms = {n: room for n, room in portions(by_node).items() if room.total}
-    pools = tuple(
-        pool_health(cluster_map, copies, rooms) for copies in sorted(cluster_map.used_pools)
-    )
+    pools = tuple(pool_health(cluster_map, n, rooms) for n in sorted(cluster_map.used_pools))
     answers = [status for status in statuses.values() if not isinstance(status, str)]
-    corrupt, repaired = _sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
     cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
     down = restore_stops(cluster_map, by_node)
     down += _what_stops(cluster_map, pools, bool(answers)) + cold.down
-    reasons = etcd_refusals(statuses)
+    reasons = etcd_refusals(statuses) + [mount.reason for mount in lost_mounts]
     reasons += [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
-    expected_s = _expected_s(answers)
-    for node in cluster_map.nodes.values():
-        status = statuses.get(node.id, "not asked")
-        sick = _sick_reasons(cluster_map, node, status)
-        reasons += sick or _node_reasons(node, status, expected_s)
+    is_whole = not down and all(pool.whole == pool.groups for pool in pools)
+    reasons += _all_node_reasons(cluster_map, statuses, drives or {}, is_whole)
     reasons += sorted({str(line) for a in answers for line in a.get("complaints") or ()})
-    reasons += _metadata_reasons(members)
-    reasons += etcd_shortages(members)
+    reasons += _metadata_reasons(members) + etcd_shortages(members)
     reasons += [line for n in sorted(by_node) for line in node_shortages(n, by_node[n])]
     reasons += _room_reasons(cluster_map, {n: room_of(by_node[n]) for n in rooms})
     for pool in pools:
-        reasons += _pool_reasons(pool, len(cluster_map.nodes))
+        reasons += _pool_reasons(pool, len(cluster_map.nodes), is_whole)
     held, hold_advice = hold_lines(cluster_map)
     reasons += cold.reasons + held
-    if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
+    recovery = whole_recovery(node_recoveries(statuses))
+    if recovery is not None and (recovery.waits or not is_whole):
         reasons.append(sentence(recovery))
     reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
     reasons += clock_reasons(statuses) + _certificate_reasons(answers)
     reasons += _authority_reasons(answers) + export_reasons(answers)
     reasons += _damage_reasons(answers) + scrub_reasons(by_node)
+    advice = [*(mount.remedy for mount in lost_mounts), *hold_advice, *cold.advice]
     return Health(
         "down" if down else "degraded" if reasons else "ok",
         (*down, *reasons),
         pools,
-        corrupt,
-        repaired,
-        _sum(answers, "restored_objects"),
-        _sum(answers, "suspects"),
+        *(_sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")),
+        *(_sum(answers, "restored_objects"), _sum(answers, "suspects")),
         stalled,
         *together(rooms.values()),
-        (*hold_advice, *cold.advice, *_all_advice(cluster_map, statuses, answers)),
+        (*advice, *_all_advice(cluster_map, statuses, answers, drives or {})),
         cluster_map.hot_class or "any",
         sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
+        _rebalancing(pools) if is_whole else (),
     )
+
+
+def _rebalancing(pools: Sequence[PoolHealth]) -> tuple[str, ...]:
+    if not (moving := sum(pool.joining for pool in pools)):
+        return ()
+    return (f"rebalancing: {moving} groups are moving, and keep all their copies meanwhile",)
+
+
+def _all_node_reasons(
+    cluster_map: ClusterMap, statuses: Statuses, drives: Mapping[int, Drive], is_whole: bool
+) -> list[str]:
+    """`is_whole`: every group has all its copies, so a node that resyncs is only rebalancing."""
+    expected_s = _expected_s([s for s in statuses.values() if not isinstance(s, str)])
+    reasons = []
+    for node in cluster_map.nodes.values():
+        status = statuses.get(node.id, "not asked")
+        if is_whole and node.state is NodeState.RECOVERING:
+            node = replace(node, state=NodeState.ACTIVE)
+        reasons += (
+            _explained_absence(node, drives.get(node.id), expected_s)
+            or _sick_reasons(cluster_map, node, status)
+            or _node_reasons(node, status, expected_s)
+        )
+    return reasons
+
+
+def _explained_absence(
+    node: Node, drive: Drive | None, expected_s: Mapping[int, float]
+) -> list[str]:
+    down = f"node {node.id} at {node.address} is down"
+    if drive and drive.state == FAILED:
+        return [f"{down} because its drive has failed: {drive.label}"]
+    if drive and drive.state == MAINTENANCE:
+        left_s = expected_s.get(node.id)
+        back = f"; it is expected back within {format_duration(left_s)}" if left_s else ""
+        return [f"{down} for the maintenance of {drive.host}{back}"]
+    return []
 
 
 def _damage_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
@@ -182,18 +218,33 @@ def _damage_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
 
 
 def _all_advice(
-    cluster_map: ClusterMap, statuses: Statuses, answers: list[Mapping[str, Any]]
+    cluster_map: ClusterMap,
+    statuses: Statuses,
+    answers: list[Mapping[str, Any]],
+    drives: Mapping[int, Drive],
 ) -> tuple[str, ...]:
     lines = []
     for node in cluster_map.nodes.values():
-        status = statuses.get(node.id, "")
-        if sickness(cluster_map, node, status):
+        status, drive = statuses.get(node.id, ""), drives.get(node.id)
+        if drive and drive.state == MAINTENANCE:
+            continue
+        # If a failed node's address answers, the new drive is there already.
+        if drive and drive.remedy and (drive.state != FAILED or isinstance(status, str)):
+            lines.append(drive.remedy)
+        elif sickness(cluster_map, node, status):
             lines.append(
                 f"check the disk and the network of node {node.id}; it returns by itself once"
                 f" probes find it well. To replace it: sheepctl node drain {node.id}"
             )
         else:
             lines.append(_advice(node, status))
+        if drive and drive.state in (HANGING, SICK):
+            lines.append(f"node {node.id} uses {drive.label}")
+    if any(room.total and room.used > NEARLY_FULL for room in map(room_of, answers)):
+        lines.append(
+            "a deleted disk or snapshot keeps its space while it is in the trash: see"
+            " `sheepctl trash list`, and free the space with `sheepctl trash purge ID`"
+        )
     if answers and waiting_groups(cluster_map):
         lines.append(
             "if the nodes that groups wait for are gone for good: sheepctl cluster recover"
@@ -273,12 +324,12 @@ def _waiting_reasons(cluster_map: ClusterMap) -> list[str]:
     ]
 
 
-def _pool_reasons(pool: PoolHealth, nodes: int) -> list[str]:
+def _pool_reasons(pool: PoolHealth, nodes: int, is_whole: bool) -> list[str]:
     of_all = f"of {pool.groups} groups of the pool of {pool.copies} copies"
     reasons = []
     if pool.degraded:
         reasons.append(f"{pool.degraded} {of_all} have fewer good copies than they should")
-    if pool.joining:
+    if pool.joining and not is_whole:
         reasons.append(f"{pool.joining} {of_all} are resyncing")
     if nodes and pool.copies > nodes:
         reasons.append(

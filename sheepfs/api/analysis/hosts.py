@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from sheepfs.api.analysis.drives import DRAINING, FAILED, MAINTENANCE, OK, Drive
+from sheepfs.api.analysis.lost_mounts import LostMount
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.records import NodeWish
@@ -19,6 +21,9 @@ class Host(NamedTuple):
         keeps_metadata: whether it has a member of etcd.
         disks: VDIs and snapshots that programs have open there.
         maintenance_s: how long its nodes may be down before they are given up, if set.
+        state: `up`, `degraded` (it has problems), `down` (nothing there answers) or `maintenance`.
+        problems: what is wrong there.
+        lost_disks: those of `disks` whose mount has vanished.
     """
 
     name: str
@@ -27,6 +32,9 @@ class Host(NamedTuple):
     keeps_metadata: bool = False
     disks: tuple[str, ...] = ()
     maintenance_s: float = 0.0
+    state: str = "up"
+    problems: tuple[str, ...] = ()
+    lost_disks: tuple[str, ...] = ()
 
 
 def hosts_of(
@@ -35,11 +43,13 @@ def hosts_of(
     members: Iterable[EtcdMember],
     used: Mapping[str, Iterable[str]],
     wishes: Iterable[NodeWish] = (),
+    drives: Mapping[int, Drive] | None = None,
 ) -> list[Host]:
     """Group nodes, etcd members and open disks by host, matching addresses and names.
 
     Args:
         used: name of a host -> disks that are open there.
+        drives: by node; they name the hosts of nodes that are down.
     """
     expected = {wish.id: wish for wish in wishes}
     found: dict[str, Host] = {}
@@ -48,7 +58,7 @@ def hosts_of(
         address = endpoint(node.address).rpartition(":")[0].strip("[]")
         # A silent node reports no host name; its zone is usually that name.
         name = node.zone if isinstance(status, str) else str(status.get("host", node.zone))
-        host = found.get(address) or Host(name, address)
+        host = found.get(address) or Host(drives[node.id].host if drives else name, address)
         maintenance_s = expected.get(node.id, NodeWish(node.id)).may_be_down_s(node.incarnation)
         found[address] = host._replace(
             nodes=(*host.nodes, node.id), maintenance_s=max(host.maintenance_s, maintenance_s)
@@ -66,6 +76,35 @@ def hosts_of(
         host = found.get(address) or Host(name, "")
         found[address] = host._replace(disks=tuple(sorted(disks)))
     return sorted(found.values())
+
+
+def with_state(
+    host: Host,
+    drives: Mapping[int, Drive],
+    members: Iterable[EtcdMember],
+    lost_mounts: Iterable[LostMount],
+) -> Host:
+    """Fill in how a host is doing, given the drives, etcd members and lost mounts of all hosts."""
+    own = [drives[node] for node in host.nodes]
+    etcd = [member.answers for member in members if member.is_asked and is_at(member, host)]
+    mounts = [mount for mount in lost_mounts if mount.host == host.name]
+    lost_disks = tuple(disk for mount in mounts for disk in mount.disks)
+    problems = [_drive_problem(d) for d in own if d.state not in (OK, DRAINING)]
+    problems += [] if all(etcd) else ["etcd does not answer"]
+    problems += [f"the mount {mount.path} has vanished" for mount in mounts]
+    has_live_mount = len(host.disks) > len(lost_disks)
+    is_alive = any(etcd) or has_live_mount or any(drive.total is not None for drive in own)
+    state = "up" if not problems else "degraded" if is_alive else "down"
+    # A host that stays away for longer than announced counts as down.
+    if host.maintenance_s and (state != "down" or any(d.state == MAINTENANCE for d in own)):
+        state = MAINTENANCE
+    return host._replace(state=state, problems=tuple(problems), lost_disks=lost_disks)
+
+
+def _drive_problem(drive: Drive) -> str:
+    if drive.state == FAILED:
+        return f"the drive of node {drive.node} has failed"
+    return f"node {drive.node} is {'down' if drive.state == MAINTENANCE else drive.state}"
 
 
 def metadata_hosts(known: Sequence[str], members: Iterable[EtcdMember]) -> Sequence[str]:

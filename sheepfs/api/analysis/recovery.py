@@ -87,7 +87,8 @@ def whole_recovery(nodes: list[NodeRecovery]) -> Recovery | None:
         sum(node.objects_left for node in busy),
         left,
         sum(node.bytes_per_s for node in busy),
-        100 * done // (done + left) if left else 99,
+        # Nodes report no bytes at all until they have listed what they lack.
+        min(99, 100 * done // max(1, done + left)),
         None if None in times else max(time for time in times if time is not None),
         tuple(f"node {node.node}: {node.waits}" for node in busy if node.waits),
     )

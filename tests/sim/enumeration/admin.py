@@ -84,11 +84,11 @@ class Admin:
         assert code == 0, f"sheepctl {line} ends with {code}: {output}"
 
     async def complaints(self) -> str:
-        """Return health's reasons and advice; nothing if it is ok."""
+        """Return health's reasons and advice; nothing if it is ok, and no data moves."""
         health = json.loads((await self.run("cluster status --json"))[1])
-        text = "; ".join([*health["reasons"], *health["advice"]])
+        text = "; ".join([*health["reasons"], *health["activity"], *health["advice"]])
         self.world.history.say("admin", f"health: {health['verdict']}: {text}")
-        return "" if health["verdict"] == "ok" else text
+        return "" if health["verdict"] == "ok" and not health["activity"] else text
 
     async def wait_ok(self, seconds: float) -> str:
         """Return the complaints that are left after some time."""

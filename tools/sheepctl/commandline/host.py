@@ -25,7 +25,8 @@ AREA = Area(
           sheepctl host list
 
         Shows each host's storage daemons, whether it keeps metadata (runs etcd), and
-        how many disks are open there.
+        how many disks are open there. Its state is up, degraded (some part has a
+        problem), down (nothing there answers) or maintenance.
         """,
         flag("--names", "only the names, one a line"),
     ),

@@ -12,6 +12,7 @@ from sheepctl.commandline import (
     cold,
     completion,
     console,
+    drive,
     ebs,
     events,
     host,
@@ -38,7 +39,7 @@ from sheepctl.commandline.command import Area, where
 from sheepfs.service import Parser, add_version
 
 AREAS = (
-    *(quickstart, status, cluster, join, leave, host, node, scrub, top, events),
+    *(quickstart, status, cluster, join, leave, host, drive, node, scrub, top, events),
     *(vdi, object, snapshot, trash, cold, backup, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )

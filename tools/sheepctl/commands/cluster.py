@@ -177,6 +177,7 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
             ),
             ("stalled", "; ".join(health.stalled) or "no volume"),
             *([("backups", str(backups))] if backups.ages else []),
+            *(("activity", line) for line in health.activity),
             *(("to do", advice) for advice in health.advice),
         )
     )

@@ -30,19 +30,24 @@ async def host_list(arguments: Namespace) -> int:
         print_json([host._asdict() for host in hosts])
     else:
         print_table(
-            ("HOST", "ADDRESS", "NODES", "METADATA", ">DISKS OPEN", ""),
+            ("HOST", "ADDRESS", "NODES", "METADATA", ">DISKS OPEN", "STATE", ""),
             (
                 (
                     *(host.name, host.address, " ".join(map(str, host.nodes)) or "-"),
                     *("yes" if host.keeps_metadata else "-", len(host.disks)),
-                    f"in maintenance, for {format_duration(host.maintenance_s)} at most"
-                    if host.maintenance_s
-                    else "",
+                    *(host.state, _remarks(host)),
                 )
                 for host in hosts
             ),
         )
     return 0
+
+
+def _remarks(host: Host) -> str:
+    if host.state != "maintenance":
+        return "; ".join(host.problems)
+    announced = f"in maintenance, for {format_duration(host.maintenance_s)} at most"
+    return "; ".join((announced, *host.problems))
 
 
 async def host_ok_to_stop(arguments: Namespace) -> int:

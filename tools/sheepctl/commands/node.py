@@ -22,6 +22,7 @@ from sheepfs.api.nodes import (
     remove,
     set_weight,
     undrain,
+    why_silent,
 )
 from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
@@ -100,6 +101,7 @@ async def node_info(arguments: Namespace) -> int:
     if arguments.json:
         content = {**asdict(node), "wish": wanted.content(), "groups": held._asdict()}
         content["sick"] = sick or None
+        content["drive"] = found.drive and asdict(found.drive)
         print_json(
             {**content, "removable": not problem, "why_not": problem or None, "status": status}
         )
@@ -111,6 +113,8 @@ async def node_info(arguments: Namespace) -> int:
         ("node", node_id),
         ("state", state),
         ("address", f"{node.address}, incarnation {node.incarnation}"),
+        *([("drive", found.drive.label)] if found.drive else []),
+        *([("unit", found.drive.unit)] if found.drive and found.drive.unit else []),
         ("zone", node.zone),
         *([("rack", node.rack)] if node.rack else []),
         ("class", node.device_class + (" (set)" if wanted.device_class else "")),
@@ -134,7 +138,7 @@ async def node_info(arguments: Namespace) -> int:
     if wanted.leaves:
         facts.append(("wanted", "removed" if wanted.removed else "drained"))
     if isinstance(status, str):
-        facts.append(("problem", status))
+        facts.append(("problem", why_silent(status, found.drive)))
     facts.append(("to remove", problem or f"sheepctl node remove {node_id}"))
     print_facts(facts)
     return 0

@@ -1,0 +1,114 @@
+"""Each node's drive: where it is, and how it is doing. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.records import NodeRecord, NodeWish
+
+MANY_UNREADABLE = 16
+"""Unreadable blocks before a disk is reported; a bad sector or two are just repaired."""
+FAILED, MAINTENANCE, DOWN, HANGING, FAILING = "failed", "maintenance", "down", "hanging", "failing"
+SICK, DRAINING, OK = "sick", "draining", "ok"
+
+
+@dataclass(frozen=True, slots=True)
+class Drive:
+    """A node's drive, as the node found it at its last start. Unknown texts are empty.
+
+    Attributes:
+        state: `ok`, `draining`, `sick`, `failing`, `hanging`, `down`, `maintenance` or `failed`.
+        unit: the systemd unit that runs the node.
+        device: the kernel's name, which may change at a boot; `serial` does not.
+        failure: the error with which the drive has failed.
+        total: bytes, as is `free`; None if the node does not answer.
+    """
+
+    node: int
+    state: str
+    host: str
+    directory: str
+    mount_point: str
+    unit: str
+    device: str
+    model: str
+    serial: str
+    device_class: str
+    failure: str
+    total: int | None
+    free: int | None
+
+    @property
+    def label(self) -> str:
+        """What somebody needs to find the drive: `/dev/sdb on host2 (MODEL, serial X, at DIR)`."""
+        details = self.model, self.serial and f"serial {self.serial}"
+        known = ", ".join(filter(None, (*details, self.directory and f"at {self.directory}")))
+        name = f"{self.device or 'the drive'} on {self.host}"
+        return f"{name} ({known})" if known else name
+
+    @property
+    def remedy(self) -> str:
+        """How to replace the drive; empty unless it has failed or is failing."""
+        if self.state not in (FAILED, FAILING):
+            return ""
+        drain = " --drain" if self.state == FAILING else ""
+        disable = f" and `systemctl disable {self.unit}`" if self.unit else ""
+        return (
+            f"replace {self.label}: run `sheepctl host add-disk DEVICE` there for the new drive,"
+            f" then `sheepctl node remove {self.node}{drain}`{disable}"
+        )
+
+
+def drives_of(
+    cluster_map: ClusterMap,
+    statuses: Mapping[int, Mapping[str, Any] | str],
+    places: Iterable[NodeRecord],
+    wishes: Iterable[NodeWish],
+) -> dict[int, Drive]:
+    """Return the drives of the map's nodes, by node."""
+    place_of, wish_of = {place.id: place for place in places}, {wish.id: wish for wish in wishes}
+    # A new node may answer at the address of the node that it replaces.
+    answers = {
+        n: s for n, s in statuses.items() if not isinstance(s, str) and s.get("node", n) == n
+    }
+    waits = (answer.get("given_up_in_s") or {} for answer in answers.values())
+    given_up = {int(node) for each in waits for node, left_s in each.items() if not left_s}
+    drives = {}
+    for n, node in sorted(cluster_map.nodes.items()):
+        place, wish = place_of.get(n, NodeRecord(n, "")), wish_of.get(n, NodeWish(n))
+        status = answers.get(n, {})
+        failure = "" if status else wish.drive_failure(node.incarnation)
+        state = FAILED if failure else _state(node, status, is_sick=bool(cluster_map.sickness(n)))
+        if state == DOWN and wish.may_be_down_s(node.incarnation) and n not in given_up:
+            state = MAINTENANCE
+        drives[n] = Drive(
+            node=n,
+            state=state,
+            host=str(status.get("host") or place.host or node.zone),
+            directory=place.directory,
+            mount_point=place.mount_point,
+            unit=place.unit,
+            device=place.device,
+            model=place.model,
+            serial=place.serial,
+            device_class=node.device_class,
+            failure=failure,
+            total=status.get("total"),
+            free=status.get("free"),
+        )
+    return drives
+
+
+def _state(node: Node, status: Mapping[str, Any], *, is_sick: bool) -> str:
+    if status.get("disk_hangs_s"):
+        return HANGING
+    if status and is_sick:
+        return SICK
+    if not status or node.state is NodeState.DOWN:
+        return DOWN
+    if int(status.get("unreadable_blocks") or 0) >= MANY_UNREADABLE:
+        return FAILING
+    return DRAINING if node.state is NodeState.DRAINING else OK

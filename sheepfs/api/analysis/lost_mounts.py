@@ -1,0 +1,106 @@
+"""Finding the mounts that have vanished while programs were writing to their disks.
+
+Always holds:
+- A mount counts as lost only if it has no lease in etcd, and no storage node hears it. A mount that
+  merely cannot reach etcd goes on working (I10).
+- The evidence is each disk's holder record (sheepfs.metadata.claims). So a mount is reported until
+  it returns, or until each of its disks is attached elsewhere or unlocked.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from sheepfs.api.session import Answers, Session
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.errors import ProtocolError, VdiNotFoundError
+from sheepfs.core.heartbeat import witnesses
+from sheepfs.core.names import DELETED
+from sheepfs.core.quoting import command
+from sheepfs.core.records import HolderRecord
+from sheepfs.core.wire import Op
+from sheepfs.metadata.claims import ASKED
+from sheepfs.tasks import for_each
+
+NAMED = 5
+"""Disks that a message lists."""
+AT_ONCE = 16
+
+
+class LostMount(NamedTuple):
+    """A mount that has vanished, and the disks that it held."""
+
+    host: str
+    path: str
+    disks: tuple[str, ...]
+
+    @property
+    def reason(self) -> str:
+        """What is wrong."""
+        more = f" and {len(self.disks) - NAMED} more" if len(self.disks) > NAMED else ""
+        return (
+            f"the mount {self.path} on {self.host} has vanished with open disks: the programs that"
+            f" use {', '.join(self.disks[:NAMED])}{more} hang, or have died with their host"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """What to do about it."""
+        return (
+            f"start the mount on {self.host}; `journalctl -u 'sheepfs-mount@*'` there says why it"
+            " ended. If that host is dead or has rebooted, start its VMs again, or release each"
+            f" disk: {command('sheepctl vdi unlock --force', self.disks[0])}"
+        )
+
+
+async def find_lost_mounts(
+    session: Session, cluster_map: ClusterMap, statuses: Answers
+) -> list[LostMount]:
+    """Return the lost mounts, by host. If all holders have locks, this is one read of etcd."""
+    suspects = await _holders_without_lease(session)
+    lost: dict[str, list[str]] = defaultdict(list)
+
+    async def examine(client: str) -> None:
+        up = [n for n in witnesses(cluster_map, client) if not isinstance(statuses.get(n, ""), str)]
+        nodes = [cluster_map.nodes[n] for n in up[:ASKED]]
+        answers = (await session.ask(nodes, Op.STATUS, {"client": client})).values()
+        heard = [answer.get("heard", True) for answer in answers if not isinstance(answer, str)]
+        if not heard or any(heard):
+            return
+        for vdi, holder in suspects[client].items():
+            with suppress(VdiNotFoundError, ProtocolError):
+                name, record, _ = await session.catalog.vdis.find(vdi)
+                if record.generation == holder.generation and not name.startswith(DELETED):
+                    lost[holder.owner].append(name)
+
+    await for_each(examine, list(suspects), AT_ONCE)
+    return sorted(LostMount(*_place(owner), tuple(sorted(disks))) for owner, disks in lost.items())
+
+
+async def _holders_without_lease(session: Session) -> Mapping[str, Mapping[int, HolderRecord]]:
+    """Return a mount's client id -> VDI -> holder record, for the disks of programs."""
+    keys, records = session.keys, session.catalog.records
+    found = (await session.store.read((), (keys.holders, keys.locks), 0)).changed
+    there = {kv.key for kv in found}
+    # These keys are leased. They show a mount that offers a disk for a migration, which has no
+    # lock, and a new mount after a reboot of the host.
+    openers = (key.removeprefix(keys.holders) for key in there if key.startswith(keys.holders))
+    alive = {_place(unquote(opener.partition("/")[2])) for opener in openers}
+    suspects: dict[str, dict[int, HolderRecord]] = defaultdict(dict)
+    for kv in found:
+        number = kv.key.removeprefix(keys.holders)
+        if not number.isdecimal() or keys.lock(vdi := int(number)) in there:
+            continue
+        holder = records.parsed(kv, lambda kv: HolderRecord.decode(kv.value))
+        if holder and holder.resumes and holder.client and _place(holder.owner) not in alive:
+            suspects[holder.client][vdi] = holder
+    return suspects
+
+
+def _place(owner: str) -> tuple[str, str]:
+    """Return the host and the mount point of `host:pid:mountpoint`."""
+    return owner.partition(":")[0], owner.split(":", 2)[-1]

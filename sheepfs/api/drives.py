@@ -1,0 +1,29 @@
+"""The drives of a cluster. Their descriptions are in etcd, so those of dead nodes are known too."""
+
+from __future__ import annotations
+
+from sheepfs.api.analysis.drives import Drive, drives_of
+from sheepfs.api.client import with_session
+from sheepfs.api.session import Answers, Session
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.records import NodeWish
+from sheepfs.metadata.node_places import read_places
+
+__all__ = ["Drive", "drives_with", "list_drives"]
+
+
+@with_session
+async def list_drives(session: Session) -> list[Drive]:
+    """Return the drive of each node, ordered by host and node."""
+    cluster_map = await session.cluster_map()
+    drives = await drives_with(session, cluster_map, await session.statuses(cluster_map))
+    return sorted(drives.values(), key=lambda drive: (drive.host, drive.node))
+
+
+async def drives_with(
+    session: Session, cluster_map: ClusterMap, statuses: Answers
+) -> dict[int, Drive]:
+    """Return the drives by node, from a map and statuses that were already fetched."""
+    records = session.catalog.records
+    wishes = await records.read_all(session.keys.wishes, lambda kv: NodeWish.decode(kv.value))
+    return drives_of(cluster_map, statuses, await read_places(records), wishes)

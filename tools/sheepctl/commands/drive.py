@@ -1,0 +1,31 @@
+"""The commands of `sheepctl drive`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from dataclasses import asdict
+
+from sheepctl.output import print_json, print_table, size_or_dash
+from sheepfs.api.drives import Drive, list_drives
+from sheepfs.api.session import open_session
+from sheepfs.api.text import printable
+
+_COLUMNS = ("HOST", "NODE", "STATE", "DEVICE", "MODEL", "SERIAL", ">SIZE", "DIRECTORY")
+
+
+async def drive_list(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        drives = await list_drives(session)
+    if arguments.json:
+        print_json([{**asdict(drive), "remedy": drive.remedy} for drive in drives])
+        return 0
+    print_table(_COLUMNS, map(_row, drives))
+    for drive in drives:
+        if drive.remedy:
+            print(printable(f"to do: {drive.remedy}"))
+    return 0
+
+
+def _row(drive: Drive) -> list[object]:
+    facts = drive.device, drive.model, drive.serial, size_or_dash(drive.total), drive.directory
+    return [drive.host, drive.node, drive.state, *(fact or "-" for fact in facts)]
