@@ -116,6 +116,7 @@ _OPTIONS = frozenset(
     [
         *("allow_other", "ro", "subtype", "etcd", "cluster", "cluster_id", "identity"),
         *("log_file", "log_format", "log_level", "metrics", "cache", "create_mask", "sigterm"),
+        "hide_snapshots",
     ]
 )
 _IGNORED_OPTIONS = frozenset(
@@ -173,6 +174,7 @@ class Settings:
     create_mask: int = CREATE_MASK
     sigterm: str = STAY
     cluster_id: str = ""
+    hide_snapshots: bool = False
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -214,7 +216,8 @@ def _parser() -> argparse.ArgumentParser:
         f"type shown is fuse.SUBTYPE; default: {mountpoints.SUBTYPE}, which libvirt knows), etcd=, "
         "cluster=, cache=, log_file=, log_format=, log_level=, metrics=, create_mask= (default: "
         "600), sigterm= (stay or unmount, while files are open), cluster_id= (confirms the cluster "
-        "of a mount that an older version has served); the usual options of fstab are accepted",
+        "of a mount that an older version has served), hide_snapshots (folders do not list them, "
+        "but they still open by name); the usual options of fstab are accepted",
     )
     parser.add_argument(
         "--cache",
@@ -280,6 +283,7 @@ def parse(arguments: Sequence[str]) -> Settings:
         create_mask=create_mask,
         sigterm=options.get("sigterm", STAY),
         cluster_id=options.get("cluster_id", ""),
+        hide_snapshots="hide_snapshots" in options,
     )
     if settings.log_format not in FORMATS or settings.log_level not in LEVELS:
         parser.error(f"log_format= takes {', '.join(FORMATS)}; log_level= {', '.join(LEVELS)}")
@@ -334,7 +338,7 @@ def _find_place(settings: Settings) -> Place:
     again = [] if settings.foreground else [os.getcwd(), *sys.orig_argv]
     return Place(
         path, settings.allow_other, settings.read_only, again, kept, settings.subtype,
-        settings.create_mask,
+        settings.create_mask, settings.hide_snapshots,
     )  # fmt: skip
 
 

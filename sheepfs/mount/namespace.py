@@ -3,6 +3,7 @@
 Always holds:
 - An inode number is the id of a VDI, snapshot, folder or link, so nothing has to be remembered
   between requests. The backend knows names with their folders: `_path` makes them.
+  Ids are never reused, so a file handle (open_by_handle_at(2)) is valid for as long as its file.
 - A file that programs have open lives on without its name, here and on other hosts, whether it was
   deleted or replaced; then it is in the trash. So the disk of a running virtual machine that was
   deleted by mistake can be brought back.
@@ -20,16 +21,23 @@ import os
 import stat
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
 import pyfuse3
+import trio
 
 from sheepfs.core.backend import Attributes, Namespace
-from sheepfs.core.errors import UsageError, VdiExistsError, VdiNotFoundError
+from sheepfs.core.errors import (
+    SheepError,
+    UnreachableError,
+    UsageError,
+    VdiExistsError,
+    VdiNotFoundError,
+)
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
-from sheepfs.core.names import MAX_ATTRIBUTES_BYTES, MAX_NAME_BYTES
+from sheepfs.core.names import MAX_ATTRIBUTES_BYTES, MAX_NAME_BYTES, folder_of
 from sheepfs.metadata import audit_events
 from sheepfs.monitoring import logs
 from sheepfs.mount.handles import Handle, Handles, code_of
@@ -38,6 +46,8 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 1.0
 """How long the kernel caches names and attributes: another host may change them."""
+ROOT_PATIENCE_S = 1.0
+"""How long `stat` of the mount point waits for etcd, before it shows the last known attributes."""
 FAMILY = b"sheepfs.family"
 """Extended attribute that is not listed: the number of the family of a VDI or snapshot, decimal.
 
@@ -148,13 +158,20 @@ def _kind(attributes: Attributes) -> int:
 class Directory(pyfuse3.Operations):
     """Handlers of everything that `sheepfs.mount.file_requests` does not answer."""
 
-    supports_dot_lookup = False
+    supports_dot_lookup = True
 
     def __init__(
-        self, namespace: Namespace, handles: Handles, create_mask: int = CREATE_MASK
+        self,
+        namespace: Namespace,
+        handles: Handles,
+        create_mask: int = CREATE_MASK,
+        hide_snapshots: bool = False,
     ) -> None:
         super().__init__()
         self._create_mask = create_mask
+        self._hide_snapshots = hide_snapshots
+        self._root: Attributes | None = None
+        """The attributes of the mount point, as last shown."""
         self._namespace = namespace
         self.handles = handles
         self._uid = os.getuid()
@@ -182,8 +199,10 @@ class Directory(pyfuse3.Operations):
         entry.entry_timeout = entry.attr_timeout = TIMEOUT_S
         if self._follows_other_hosts(attributes.id):
             entry.attr_timeout = 0
-        if attributes.id == pyfuse3.ROOT_INODE and not attributes.changed:
-            entry.st_uid, entry.st_gid = self._uid, self._gid
+        if attributes.id == pyfuse3.ROOT_INODE:
+            self._root = attributes
+            if not attributes.changed:
+                entry.st_uid, entry.st_gid = self._uid, self._gid
         return entry
 
     def _follows_other_hosts(self, inode: int) -> bool:
@@ -215,15 +234,38 @@ class Directory(pyfuse3.Operations):
     async def lookup(
         self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        """Attributes by name."""
+        """Attributes by name. The kernel asks for `.` and `..` to find the file of a handle."""
+        if name == b".":
+            return self._entry(await self._attributes(parent_inode))
+        if name == b"..":
+            folder = folder_of((await self._attributes(parent_inode)).name)
+            if not folder:
+                return self._entry(await self._root_attributes())
+            return self._entry(await self._namespace.lookup(folder))
         return self._entry(await self._namespace.lookup(await self._path(parent_inode, name)))
 
     @_by_inode
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         """Attributes by inode."""
+        if inode == pyfuse3.ROOT_INODE:
+            return self._entry(await self._root_attributes())
         if self._follows_other_hosts(inode):
             await self.handles.sharing.revalidate(inode)
         return self._entry(await self._attributes(inode))
+
+    async def remember_root(self) -> None:
+        """Read the attributes of the mount point, in case etcd is away when they are needed."""
+        with suppress(SheepError):
+            found = await self._namespace.get(pyfuse3.ROOT_INODE)
+            self._root = self._root or found
+
+    async def _root_attributes(self) -> Attributes:
+        """Answer without etcd too: `df` and monitoring agents call `stat` on every mount point."""
+        if self._root is None:
+            return await self._namespace.get(pyfuse3.ROOT_INODE)
+        with trio.move_on_after(ROOT_PATIENCE_S), suppress(UnreachableError):
+            return await self._namespace.get(pyfuse3.ROOT_INODE)
+        return self._root
 
     async def _attributes(self, inode: int) -> Attributes:
         node = self.handles.nodes.get(inode)
@@ -251,7 +293,7 @@ class Directory(pyfuse3.Operations):
         )
         if inode == pyfuse3.ROOT_INODE:
             # Whoever mounts it owns it until that is changed. From then on it is kept.
-            now = await self.getattr(inode, ctx)
+            now = self._entry(await self._attributes(inode))
             mode, uid, gid, modified = changes
             changes = (
                 mode,
@@ -504,7 +546,10 @@ class Directory(pyfuse3.Operations):
         """List names with attributes; the listing is taken at its start and then stays."""
         if start_id == 0 or fh not in self._listings:
             folder = await self._namespace.get(fh & (1 << _ID_BITS) - 1)
-            self._listings[fh] = await self._namespace.list(folder.name)
+            found = await self._namespace.list(folder.name)
+            if self._hide_snapshots:
+                found = [each for each in found if not each.read_only]
+            self._listings[fh] = found
         listing = self._listings.get(fh, ())
         for position in range(start_id, len(listing)):
             attributes = listing[position]

@@ -74,6 +74,7 @@ class Place:
         kept: the descriptors of the mount to take over; None: there is none yet.
         create_mask: the permissions that a new file keeps if the program asked for none in
             particular.
+        hide_snapshots: leave snapshots out of listings.
     """
 
     path: str
@@ -83,6 +84,7 @@ class Place:
     kept: Kept | None = None
     subtype: str = mountpoints.SUBTYPE
     create_mask: int = CREATE_MASK
+    hide_snapshots: bool = False
 
     def mount(self, journal: Journal) -> int:
         """Mount and start the keeper, or take over the mount that it kept.
@@ -150,9 +152,7 @@ async def serve(
         namespace: what the directory shows; its changes invalidate the kernel's cache.
         ready: called once when programs can use the mount.
 
-    Raises:
-        MountError: the mount could not be made.
-
+    Raises: MountError.
     Durability: on return all that was written is durable, or the log says what is not.
     Cancellation: a mount that is not ready yet ends; any other waits for the next process.
     """
@@ -177,7 +177,8 @@ async def serve(
         async with trio.open_nursery() as nursery:
             handles = Handles(namespace, nursery, journal)
             wishes.is_in_use = lambda: bool(handles.by_fh)
-            directory = Directory(namespace, handles, place.create_mask)
+            directory = Directory(namespace, handles, place.create_mask, place.hide_snapshots)
+            nursery.start_soon(directory.remember_root)
             pyfuse3.init(directory, f"/dev/fd/{pair.libfuse.detach()}", set())
             library.callback(pyfuse3.close, unmount=False)
             tap = Tap(device, pair.ours, handles, nursery, journal, is_ready, limit)
