@@ -132,7 +132,9 @@ def held(site, sheepctl):
 
 
 def test_a_mount_that_vanishes_with_open_disks_is_an_alarm(site, sheepctl, held):
-    (reason,) = site.status()["reasons"]
+    status = site.status()
+    assert status["stalled"] == ["the open disks of /mnt/vdis on vms"]
+    (reason,) = status["reasons"]
     assert reason.startswith("the mount /mnt/vdis on vms has vanished")
     host = site.host("vms")
     assert (host["state"], host["disks"]) == ("down", ["vm.raw"])

@@ -155,7 +155,7 @@ def assess(
         pools,
         *(_sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")),
         *(_sum(answers, "restored_objects"), _sum(answers, "suspects")),
-        stalled,
+        (*stalled, *(f"the open disks of {m.path} on {m.host}" for m in lost_mounts)),
         *together(rooms.values()),
         (*advice, *_all_advice(cluster_map, statuses, answers, drives or {})),
         cluster_map.hot_class or "any",
