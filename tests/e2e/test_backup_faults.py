@@ -208,7 +208,9 @@ def test_a_killed_prune_harms_no_point_and_the_next_one_finishes(site, seed):
     site.backup(*BACK_UP, "--full")
     site.backup(*PRUNE, "--abandoned-after", "0")
     (only,) = site.restorable()
-    assert not [each for each in site.store.list("") if "/" in each.name and only not in each.name]
+    left = [each.name for each in site.store.list("") if "/" in each.name and only not in each.name]
+    # A run keeps its own catalogue and the one before.
+    assert [name.split(".")[0] for name in left] == ["backups/catalogue"] * 2
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
