@@ -109,7 +109,7 @@ class Reporter:
             self._cpu_s[file_of(report)][tier] += properties.get("cpu_s", 0)
             self._finished[file_of(report)][tier] += report.nodeid not in self._cut_short
         terminal = self._config.pluginmanager.get_plugin("terminalreporter")
-        if report.failed and terminal and self._config.get_verbosity() <= 0:
+        if report.failed and terminal:
             crash = str(getattr(report.longrepr, "reprcrash", report.longrepr))
             terminal.write(f"\n{report.nodeid} failed: {crash[:500]}\n", red=True, flush=True)
 
