@@ -19,21 +19,23 @@ STORE = ("log", "manifest", "segments/", "tables/")
 """The paths of a segment store begin so."""
 
 
-def with_store(usage: Usage, disk: Disk, store_bytes: int) -> Usage:
+def with_store(usage: Usage, disk: Disk, store_bytes: int, with_gaps: bool = True) -> Usage:
     """Count a segment store's files by the blocks and pages that its last checkpoint uses.
 
-    Its log and its pools would hide all else; what it takes beyond their limits counts too.
+    Its log and its pools would hide all else. Free blocks that it keeps allocated beyond their
+    limits count too, unless `with_gaps` is false.
     """
     with closing(Files(disk, DiskHealth(), 0, is_read_only=True)) as files:
         files.drop_caches = lambda: None
         found = Manifests(files).load()
     used = sum(each.used for each in (*found.segments, *found.tables, *found.tables)) * BLOCK_SIZE
-    used = max(used, store_bytes - 5 * found.log * BLOCK_SIZE)
+    if with_gaps:
+        used = max(used, store_bytes - 5 * found.log * BLOCK_SIZE)
     lag_s = (store._CHECKPOINT_TICKS + 4) * store.TICK_S
     return Usage(usage.bytes - store_bytes + used, usage.files, lag_s)
 
 
-def du(directory: Path) -> Usage:
+def du(directory: Path, with_gaps: bool = True) -> Usage:
     """Measure the files of a running node, but for its logs."""
     sizes, store_bytes = {}, 0
     for folder, _, names in os.walk(directory):
@@ -49,4 +51,4 @@ def du(directory: Path) -> Usage:
                     store_bytes += size
     usage = Usage(sum(sizes.values()), len(sizes))
     is_made = (directory / "tables/0").exists()
-    return with_store(usage, FileDisk(directory), store_bytes) if is_made else usage
+    return with_store(usage, FileDisk(directory), store_bytes, with_gaps) if is_made else usage

@@ -69,8 +69,9 @@ class Site:
         wait_for((path := self.mount / f"{name}.raw").exists, 30, f"{name} to appear")
         return path
 
-    def du(self):
-        return max(du(self._cluster.node_directory(n)).bytes for n in self._cluster.nodes)
+    def du(self, with_gaps=True):
+        directories = map(self._cluster.node_directory, self._cluster.nodes)
+        return max(du(directory, with_gaps).bytes for directory in directories)
 
     def verify(self, path):
         is_same = blocks_of(path) == self.kept[path][0]
@@ -111,7 +112,8 @@ def test_every_kept_snapshot_is_right_and_du_stays_flat(quickstart, tmp_path):  
             live, used = live_in([release, *(each[0] for each in site.kept.values())]), site.du()
             print(f"run {run}: du {used >> 10:,} KiB, {live}, {machine.commits()}")
             assert used <= live.allowed_bytes + UNSEEN_BYTES
-            beyond_live.append(used - live.blocks * BLOCK_SIZE)
+            # Gaps may grow with the data, to a quarter of it. The limit above covers them.
+            beyond_live.append(site.du(with_gaps=False) - live.blocks * BLOCK_SIZE)
         assert "I/O error" not in machine.console()
     finally:
         machine.kill()
