@@ -258,8 +258,22 @@ def cycle_power(storage: Sequence[System], guests: System, steps: Steps) -> None
     lose_power(storage)
     guests.boot()
     wait_well()
+    misspell_a_mount_option(writers[1])
     for writer in writers:
         writer.remove()
+
+
+def misspell_a_mount_option(writer: Writer) -> None:
+    """The old process of the mount serves until the mistake is corrected."""
+    system, unit = writer.system, "sheepfs-mount@mnt-vdis"
+    system.type("echo 'MOUNT_OPTIONS=--cahce writethrough # safer' >>/etc/default/sheepfs")
+    assert "--cahce" in system.type("! sheepctl host check-settings 2>&1")
+    system.type(f"! systemctl restart {unit}")
+    writer.wait_commits()
+    system.type("sed -i s/cahce/cache/ /etc/default/sheepfs; sheepctl host check-settings")
+    state = f"systemctl is-active {unit} || true"
+    wait_for(lambda: system.type(state).strip() == "active", PATIENCE_S, "the next process")
+    writer.wait_commits()
 
 
 @in_soak
