@@ -1,7 +1,8 @@
 """Two sites go through random changes, outages and failovers; a dict says what they must hold.
 
-From one complete update to the next, the standby may fetch 1.3 times the bytes that were written.
-That counts packs, not the index.
+After its first copies, the standby may fetch 1.3 times the bytes that were written. That counts
+packs, not the index. A new disk could hide waste in that sum, so the bound also holds from each
+complete update to the next, except for what interrupted runs fetched: that may be fetched again.
 These histories are short: test_points.py bounds what compaction adds in long ones.
 """
 
@@ -28,6 +29,8 @@ class Model:
         self.rng, self.active, self.standby, self.target = rng, active, standby, target
         self.disks = {}
         self.changed = 0
+        self.changed_before = self.fetched_before = 0
+        """What the check of the next complete update leaves out."""
         self.longest_write = rng.choice((1, 8, 48))
 
     def noise(self, blocks):
@@ -88,7 +91,9 @@ class Model:
 
     async def update_is_cut(self):
         await run(self.active, "out")
+        before = self.target.fetched
         await self.cut_run(self.standby, "dr")
+        self.fetched_before += self.target.fetched - before
 
     async def prune(self):
         self.target.age(days=2)
@@ -103,7 +108,9 @@ class Model:
         assert (await catalogue.read(self.target.open())).current.keys() == self.disks.keys()
         print("fetched per changed byte:", self.target.fetched / max(self.changed, 1))
         assert self.target.fetched <= 1.3 * self.changed
-        self.changed = self.target.fetched = 0  # Or a new disk would hide later waste.
+        fetched = self.target.fetched - self.fetched_before
+        assert fetched <= 1.3 * (self.changed - self.changed_before)
+        self.changed_before, self.fetched_before = self.changed, self.target.fetched
 
     async def fail_over(self):
         """Every second one is a failback. The target may be down for the promotion."""
@@ -126,6 +133,8 @@ async def test_a_standby_ends_with_the_right_disks_and_fetches_only_changes(seed
         for name in NAMES[:2]:
             await model.create(name)
         await model.catch_up()
+        # The first copies would hide later waste.
+        model.changed = model.target.fetched = model.changed_before = model.fetched_before = 0
         events = [model.standby_is_away, model.backup_is_cut, model.update_is_cut, model.prune]
         for event in rng.choices([*events, model.catch_up, *[model.fail_over] * 3], k=6):
             for _ in range(rng.randint(1, 3)):
