@@ -27,7 +27,7 @@ SUMMED = ("etcd keys", "etcd bytes", "items in memory")
 READ_BLOCKS = 256
 BOUNDED = ("curves", "events", "sheepfs-transactions")
 """Keys in etcd: the slots of two ring buffers, and marks that expire after an hour."""
-OF_NODES = ("nodes", "places", "wishes")
+OF_NODES = ("nodes", "places", "wishes", "positions/node")
 """These stay when a node is removed, so that its drive is refused if it ever comes back."""
 
 
@@ -156,8 +156,9 @@ class Oracle:
         session, figures = self._site.client.session, growth.Figures()
         nodes = set(map(str, (await session.cluster_map()).nodes))
         for kv in (await session.store.list("/"))[0]:
-            kind, _, rest = kv.key.removeprefix(session.keys.root).lstrip("/").partition("/")
-            if kind not in BOUNDED and (kind not in OF_NODES or rest in nodes):
+            key = kv.key.removeprefix(session.keys.root).lstrip("/")
+            kind, (folder, _, node) = key.partition("/")[0], key.rpartition("/")
+            if kind not in BOUNDED and (folder not in OF_NODES or node in nodes):
                 figures["etcd keys", kind] += 1
                 figures["etcd bytes", kind] += len(kv.value)
         return figures

@@ -20,8 +20,10 @@ from ageing.workload import RUNS_PER_WEEK, Workload
 
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
-from sheepfs.cluster import accounts
+from sheepfs.cluster import accounts, lookups
 from sheepfs.cluster.connecting import join
+from sheepfs.core import map_delta
+from sheepfs.metadata import snapshot_records
 from sheepfs.net.transport import TCP
 from sim import meters
 from sim import world as worlds
@@ -32,6 +34,7 @@ from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
+from storaged.space import ledger
 from storaged.store import streams, token_log
 from storaged.store.segments import kin, store
 
@@ -50,13 +53,21 @@ LIMITS = {
     (store, "_CHECKPOINT_TICKS"): 2,
 }
 """What grows up to a limit gets one that it reaches in the first weeks."""
+AGEING_LIMITS = {
+    (lookups, "REMEMBERED"): 4,
+    (snapshot_records, "REMEMBERED"): 16,
+    (map_delta, "KEPT_DELTAS"): 8,
+    (ledger, "ROUTINE_S"): 300,
+}
+"""The same for what only this workload fills. Other tests share `LIMITS`."""
+ROOT_INDEX = "sheepfs.metadata.root_index."
 EXEMPT = (
     # The fences of deleted disks are merged only once there are hundreds.
     *("FenceTable._keys", ".tokens", "._tokens", "Fences.holders"),
     # A removed node is never forgotten.
-    *(".NodeWish", "EtcdState.wishes"),
+    *(".NodeWish", "EtcdState.wishes", "Inputs.wishes"),
     # Instances in the fake etcd, and in `lru_cache`s. Attributes that hold them still count.
-    *(".KeyValue", ".Candidate"),
+    *(".KeyValue", ".Candidate", ".AliveRecord"),
 )
 
 
@@ -109,6 +120,11 @@ class SimSite:
 
     def memory(self):
         found = meters.items_in_memory()
+        # Which nodes need an index changes with the placement, so compare the average index.
+        indexes = f"{ROOT_INDEX}RootIndex"
+        for name in found:
+            if name.startswith(ROOT_INDEX) and name != indexes:
+                found[name] //= max(1, found[indexes])
         return Counter({("items in memory", n): found[n] for n in found if not n.endswith(EXEMPT)})
 
     async def replace_drive(self):
@@ -134,6 +150,7 @@ def prepare(world: World) -> None:
     world.sizes = world.sizes._replace(cache=32)
     world.knobs = {
         **LIMITS,
+        **AGEING_LIMITS,
         (worlds, "FaultyDisk"): meters.MeteredDisk,
         (trio._path, "run_sync"): world.threads.run_sync,
     }
