@@ -20,6 +20,7 @@ async def list_drives(session: Session) -> list[Drive]:
     return sorted(drives.values(), key=lambda drive: (drive.host, drive.node))
 
 
+@with_session
 async def drives_with(
     session: Session, cluster_map: ClusterMap, statuses: Answers
 ) -> dict[int, Drive]:
