@@ -72,10 +72,8 @@ async def without_latency(etcd):
     """Simulating the delay of each call to etcd would take much of a long run's time."""
 
 
-@in_soak
-@pytest.mark.parametrize("updates", always_or_at_full_length([300], [10_000]))
-def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
-    world, requests, seen = World(0, nodes=1, harsh=False), Counter(), []
+def world_for_long_run(monkeypatch):
+    world = World(0, nodes=1, harsh=False)
     world.pg_count, world.scrub_every_s = 1, 0.0
     # What grows up to a limit gets one that it reaches within the first 100 updates.
     world.knobs = LIMITS | {(fence_compaction, "SLACK"): 8, (fence_compaction, "LOOK_EVERY_S"): 2}
@@ -85,6 +83,26 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
     monkeypatch.setattr(SimEtcd, "_call", without_latency)
     # Each commit still ends the leases that are due, so the watches need not search for them.
     monkeypatch.setattr(world.etcd, "next_expiry", lambda: float("inf"))
+    return world
+
+
+def holdings(world):
+    """Count what is in memory and in etcd, without the bounded rings of events and metrics."""
+    rings = (world.keys.events, world.keys.curves)
+    world.etcd.history.clear()
+    found = meters.items_in_memory()
+    found["keys"] = sum(not key.startswith(rings) for key in world.etcd.keys)
+    found["bytes in etcd"] = sum(
+        len(kv.value) for key, kv in world.etcd.keys.items() if not key.startswith(rings)
+    )
+    found["leases"] = len(world.etcd._leases)
+    return found
+
+
+@in_soak
+@pytest.mark.parametrize("updates", always_or_at_full_length([300], [10_000]))
+def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
+    world, requests, seen = world_for_long_run(monkeypatch), Counter(), []
     meters.count_requests(monkeypatch.setattr, requests)
 
     async def age(client):
@@ -114,18 +132,7 @@ def test_after_many_updates_a_standby_is_as_after_100(updates, monkeypatch):
                 requests["bytes from the target"] = sum(target.read)
                 cost = requests + Counter({"reads of the target": len(target.read)})
                 await trio.sleep(70)
-                seen.append(cost + holdings())
-
-    def holdings():
-        rings = (world.keys.events, world.keys.curves)
-        world.etcd.history.clear()
-        found = meters.items_in_memory()
-        found["keys"] = sum(not key.startswith(rings) for key in world.etcd.keys)
-        found["bytes in etcd"] = sum(
-            len(kv.value) for key, kv in world.etcd.keys.items() if not key.startswith(rings)
-        )
-        found["leases"] = len(world.etcd._leases)
-        return found
+                seen.append(cost + holdings(world))
 
     async def main():
         async with world.running():
