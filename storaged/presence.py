@@ -57,6 +57,7 @@ class Presence:
         silent_s = trio.current_time() - max(self._since, *connected, gone.since if gone else 0.0)
         return {
             "heard": bool(connected) and max(connected) > trio.current_time() - SILENT_S,
+            "known": bool(connected) or gone is not None,
             "ended": gone is not None and gone.ended,
             "silent_s": silent_s,
         }

@@ -32,14 +32,24 @@ async def test_a_client_is_heard_until_it_is_silent(autojump_clock: MockClock) -
     presence = Presence([client])
     assert presence.describe("one")["heard"]
     await trio.sleep(SILENT_S + 1)
-    assert presence.describe("one") == {"heard": False, "ended": False, "silent_s": SILENT_S + 1}
+    assert presence.describe("one") == {
+        "heard": False,
+        "ended": False,
+        "known": True,
+        "silent_s": SILENT_S + 1,
+    }
 
 
 async def test_silence_counts_from_the_start_of_who_tells(autojump_clock: MockClock) -> None:
     await trio.sleep(1000)
     presence = Presence([])
     await trio.sleep(3)
-    assert presence.describe("unknown") == {"heard": False, "ended": False, "silent_s": 3}
+    assert presence.describe("unknown") == {
+        "heard": False,
+        "ended": False,
+        "known": False,
+        "silent_s": 3,
+    }
 
 
 async def test_who_has_another_connection_has_not_ended(autojump_clock: MockClock) -> None:

@@ -141,6 +141,8 @@ def test_a_mount_that_vanishes_with_open_disks_is_an_alarm(site, sheepctl, held)
     assert "no: its mount has vanished with vm.raw" in sheepctl("host ok-to-stop vms").out
     site.said["heard"] = True
     assert site.status()["verdict"] == "ok", "it has only lost etcd"
+    site.said.update(heard=False, known=False)
+    assert site.status()["verdict"] == "ok", "it ended in a blackout, together with the nodes"
 
 
 @pytest.mark.parametrize("case", ["locked", "offered", "mounted anew", "a tool", "taken over"])

@@ -3,6 +3,8 @@
 Always holds:
 - A mount counts as lost only if it has no lease in etcd, and no storage node hears it. A mount that
   merely cannot reach etcd goes on working (I10).
+- Some node must have seen the mount since its own start. Otherwise a blackout would leave an alarm
+  for each VM that is not started again.
 - The evidence is each disk's holder record (sheepfs.metadata.claims). So a mount is reported until
   it returns, or until each of its disks is attached elsewhere or unlocked.
 """
@@ -68,8 +70,10 @@ async def find_lost_mounts(
         up = [n for n in witnesses(cluster_map, client) if not isinstance(statuses.get(n, ""), str)]
         nodes = [cluster_map.nodes[n] for n in up[:ASKED]]
         answers = (await session.ask(nodes, Op.STATUS, {"client": client})).values()
-        heard = [answer.get("heard", True) for answer in answers if not isinstance(answer, str)]
-        if not heard or any(heard):
+        said = [answer for answer in answers if not isinstance(answer, str)]
+        is_heard = any(answer.get("heard", True) for answer in said)
+        is_known = any(answer.get("known", True) for answer in said)
+        if is_heard or not is_known:
             return
         for vdi, holder in suspects[client].items():
             with suppress(VdiNotFoundError, ProtocolError):
