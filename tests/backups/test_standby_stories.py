@@ -92,6 +92,10 @@ def holdings(world):
     world.etcd.history.clear()
     found = meters.items_in_memory()
     found["keys"] = sum(not key.startswith(rings) for key in world.etcd.keys)
+    # The rings fill with time, whatever the standby does, and are in memory too.
+    found["sheepfs.core.kv.KeyValue"] -= len(world.etcd.keys) - found["keys"]
+    del found["sheepfs.core.curves.CurvePoint"]
+    del found["storaged.leader.curve_keeper.CurveKeeper._known"]
     found["bytes in etcd"] = sum(
         len(kv.value) for key, kv in world.etcd.keys.items() if not key.startswith(rings)
     )
