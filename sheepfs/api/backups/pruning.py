@@ -118,9 +118,7 @@ async def prune(
     overwritten = await _find_overwritten(repository)
     failure: SheepError | None = overwritten
     for group in by_disk(arrivals):
-        old = retention.surplus_despite_false_dates(
-            group, keep, lambda point: point.created, arrivals.__getitem__, period
-        )
+        old = _surplus(group, keep, arrivals, period)
         old = _with_expired(group, old, expired, also_manual=deleted_s is not None)
         old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
         try:
@@ -137,6 +135,18 @@ async def prune(
     if failure is not None:
         raise failure
     return Pruned(tuple(forgotten), 0, 0)
+
+
+def _surplus(
+    points: list[Point],
+    keep: Keep,
+    arrivals: dict[Point, float],
+    period: Callable[[float, str], str],
+) -> list[Point]:
+    """Return the points of one disk that `keep` does not keep."""
+    return retention.surplus_despite_false_dates(
+        points, keep, lambda point: point.created, arrivals.__getitem__, period
+    )
 
 
 async def _carry_out(
