@@ -1,5 +1,5 @@
 # Alerts for a sheepfs cluster and its etcd. Add this file to `rule_files` of Prometheus.
-# The jobs are called `sheepfs` and `etcd`, as in monitoring.md.
+# The jobs are called `sheepfs` and `etcd`, as in operation/monitoring.md.
 groups:
   - name: sheepfs
     rules:

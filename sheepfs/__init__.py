@@ -3,8 +3,9 @@
     with sheepfs.connect() as cluster:
         disk = cluster.create_vdi("vm1.raw", "20G")
 
-The names here are the public API; docs/python.md explains them. Each is imported on first use:
-the daemons import this package too, and need none of them. Type checkers read `__init__.pyi`.
+The names here are the public API; docs/reference/python.md explains them. Each is imported on
+first use: the daemons import this package too, and need none of them. Type checkers read
+`__init__.pyi`.
 """
 
 from importlib import import_module

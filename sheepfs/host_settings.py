@@ -4,8 +4,8 @@ systemd reads the same file for the services. It takes a comment after a value f
 value, and drops a first line that begins with a byte order mark. `correct_service` undoes both.
 
 Always holds:
-- `SETTINGS` names every setting of every program. A test compares the units and docs/settings.md
-  with it.
+- `SETTINGS` names every setting of every program. A test compares the units and
+  docs/reference/settings.md with it.
 - Other variables, such as a proxy's address, may be in the file too.
 """
 

@@ -1,4 +1,4 @@
-"""The gate stays within its budget; see docs/testing.md."""
+"""The gate stays within its budget; see docs/internals/testing.md."""
 
 from harness import costs
 

@@ -1,4 +1,4 @@
-"""The blocking, thread-safe form of the API: `sheepfs.connect()`. docs/python.md explains it.
+"""The blocking, thread-safe form of the API: `sheepfs.connect()` (docs/reference/python.md).
 
 Each method is one operation of the async modules, run on the connection's loop. Every one may
 raise SheepError.

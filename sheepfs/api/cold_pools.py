@@ -1,4 +1,4 @@
-"""Operations on cold pools, and on packing as a whole (docs/cold.md).
+"""Operations on cold pools, and on packing as a whole (docs/guide/cold.md).
 
 Always holds:
 - A change that is refused stores nothing.

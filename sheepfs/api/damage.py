@@ -48,7 +48,7 @@ _PAGE_COVERS = MAP_ENTRIES_PER_BLOCK * OBJECT_SIZE
 
 @dataclass(frozen=True, slots=True, order=True)
 class DamagedRange:
-    """The bytes [start, end) of a disk or snapshot. docs/scrub.md explains each `cause`."""
+    """The bytes [start, end) of a disk or snapshot. docs/operation/scrub.md has each `cause`."""
 
     start: int
     end: int

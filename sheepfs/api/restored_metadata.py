@@ -1,4 +1,4 @@
-"""The operator's decisions after a restore of metadata (docs/metadata.md)."""
+"""The operator's decisions after a restore of metadata (docs/operation/metadata.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The counters that can run out, and how much of them is used. Pure.
 
 Always holds: a counter at its end refuses, and never wraps (I4).
-Source: docs/limits.md.
+Source: docs/reference/limits.md.
 """
 
 from __future__ import annotations

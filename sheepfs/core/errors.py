@@ -41,7 +41,7 @@ class Status(IntEnum):
 
 
 class ErrorCode(StrEnum):
-    """What went wrong, for programs. A code keeps its meaning; docs/python.md explains each."""
+    """What went wrong, for programs. A code keeps its meaning (docs/reference/python.md)."""
 
     NOT_FOUND = "not_found"
     EXISTS = "exists"

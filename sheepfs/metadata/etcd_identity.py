@@ -62,5 +62,5 @@ def describe(found: Mapping[str, Identity]) -> str:
     return (
         f"these are separate etcd clusters, not one: {clusters}. Debian starts etcd as a cluster of"
         " its own when it is installed. Keep the one that has your data, and let the other hosts"
-        ' join it: see "Merge separate etcd clusters" in docs/metadata.md'
+        ' join it: see "Merge separate etcd clusters" in docs/operation/metadata.md'
     )

@@ -43,7 +43,7 @@ async def refuse_older_daemons(store: Store, keys: Keys, patience_s: float = 0.0
         raise UsageError(
             f"this version cannot work with storage daemons older than 64228979 ({_some(older)})."
             " Stop all storage daemons, then start them with this version. To keep VMs running,"
-            " upgrade all hosts to 64228979 first. See docs/upgrade.md"
+            " upgrade all hosts to 64228979 first. See docs/operation/upgrade.md"
         )
 
 

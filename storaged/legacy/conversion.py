@@ -162,7 +162,7 @@ def _begin(
         raise NoRoomToConvertError(
             f"no room to convert the data directory: {error}. Its data is unchanged. Make room on"
             " its file system and start again; or run the older version, and first delete disks"
-            " or lower this node's weight (docs/upgrade.md)"
+            " or lower this node's weight (docs/operation/upgrade.md)"
         ) from error
     # Only now can a missing file be told from one that is converted.
     if vanished := old.count_vanished():

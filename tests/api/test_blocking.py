@@ -57,7 +57,7 @@ def test_the_stub_names_what_the_package_exports() -> None:
 
 
 def test_the_manual_names_every_public_method() -> None:
-    told = set(re.findall(r"`(\w+)[`(]", (REPOSITORY / "docs/python.md").read_text()))
+    told = set(re.findall(r"`(\w+)[`(]", (REPOSITORY / "docs/reference/python.md").read_text()))
     for kind in (sheepfs.Connection, sheepfs.Vdi, sheepfs.Snapshot):
         assert {name for name in vars(kind) if not name.startswith("_")} <= told
 

@@ -62,7 +62,7 @@ def test_no_class_anywhere_invents_a_code() -> None:
 
 
 def test_the_manual_explains_each_code() -> None:
-    table = (REPOSITORY / "docs/python.md").read_text().partition("| code | meaning |")[2]
+    table = (REPOSITORY / "docs/reference/python.md").read_text().partition("| code | meaning |")[2]
     assert re.findall(r"^\| `(\w+)` \|", table.partition("\n\n")[0], re.MULTILINE) == list(
         ErrorCode
     )

@@ -32,7 +32,7 @@ from sheepfs.core.errors import UnreachableError
 
 pytestmark = pytest.mark.slow
 
-MANUAL = Path(__file__).parents[2] / "docs/ransomware.md"
+MANUAL = Path(__file__).parents[2] / "docs/guide/ransomware.md"
 KEY, DAY, LAST = Key.generate(), 86400, Keep(last=1)
 DISK = Blocks(1 << 20, dict.fromkeys(range(99), b"a" * BLOCK))
 

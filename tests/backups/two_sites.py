@@ -1,4 +1,4 @@
-"""Two clusters with the schedules of docs/schedules.md, and a target in memory between them."""
+"""Two clusters with the schedules of docs/guide/schedules.md, and a shared target in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures QEMU's `aio` modes on a mount, with and without an iothread (docs/guests.md).
+"""Measures QEMU's `aio` modes on a mount, with and without an iothread (docs/guide/guests.md).
 
     cd tests && python -m e2e.aio_modes [--debian-kernel]
 

@@ -1,4 +1,4 @@
-"""When a test runs, and whether at full length: see docs/testing.md."""
+"""When a test runs, and whether at full length: see docs/internals/testing.md."""
 
 from __future__ import annotations
 

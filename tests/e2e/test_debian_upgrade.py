@@ -1,4 +1,4 @@
-"""From Debian 12 to 13 by the steps of docs/upgrade.md: one system, and a cluster under guests."""
+"""From Debian 12 to 13 by docs/operation/upgrade.md: one system, and a cluster under guests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ WITHOUT_OURS = "apt-get dist-upgrade python3"
 
 def documented():
     """Return the commands that stop a host, update apt's lists, and upgrade."""
-    text = (REPOSITORY / "docs/upgrade.md").read_text()
+    text = (REPOSITORY / "docs/operation/upgrade.md").read_text()
     section = text.split("\n## Upgrade Debian\n")[1].split("\n## ")[0]
     *stop, update, upgrade = re.findall(r"^ {8}(\S.*)", section, re.MULTILINE)
     return "\n".join(stop), update, upgrade

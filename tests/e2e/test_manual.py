@@ -15,7 +15,7 @@ from e2e.soak import in_soak
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/guide"
 PAGES = ("disks.md", "snapshots.md", "backup.md")
 NEED_A_GUEST_OR_A_DRIVE = (
     "Freeze the guest's file systems",

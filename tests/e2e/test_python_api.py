@@ -22,7 +22,9 @@ from sheepctl.quickstart.processes import wait_for
 pytestmark = slow
 
 REPOSITORY = Path(__file__).parents[2]
-EXAMPLES = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/python.md").read_text(), re.S)
+EXAMPLES = re.findall(
+    r"```python\n(.*?)```", (REPOSITORY / "docs/reference/python.md").read_text(), re.S
+)
 MIB = 1 << 20
 
 

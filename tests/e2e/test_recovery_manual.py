@@ -1,4 +1,4 @@
-"""The procedures of docs/rescue.md and docs/metadata.md, on real clusters with packed data."""
+"""The procedures of docs/operation/rescue.md and metadata.md, on real clusters with packs."""
 
 from __future__ import annotations
 

@@ -312,7 +312,7 @@ def test_any_one_of_two_hosts_and_a_witness_may_die(
 
 
 def change_address(system: System, address: str, others: Sequence[System]) -> None:
-    """Move a host that keeps metadata, as docs/hosts.md says."""
+    """Move a host that keeps metadata, as docs/operation/hosts.md says."""
     former = system.take_address().partition("/")[0]
     system.give_address(f"{address}/24")
     typed(system, f"{others[0].type('sheepctl cluster token').strip()} --replaces {former}")

@@ -26,7 +26,7 @@ GATE_BUDGET_S = 1890
 REFERENCE_S = 0.0074
 """What the work in `slowness` takes on the reference machine, with all its processors busy."""
 HEADER = """\
-# Written by tools/test-costs; see "The budget" in docs/testing.md.
+# Written by tools/test-costs; see "The budget" in docs/internals/testing.md.
 # Processor seconds of the quick and of the slow tests, number of test functions, file.
 """
 

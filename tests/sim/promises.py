@@ -1,6 +1,6 @@
 """How long a virtual machine waits at most when one thing goes wrong: what users are promised.
 
-The same table stands in docs/reliability.md; test_promises.py compares them.
+The same table stands in docs/reference/reliability.md; test_promises.py compares them.
 """
 
 from __future__ import annotations

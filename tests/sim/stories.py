@@ -20,7 +20,7 @@ from sim.world import CLUSTER, World, determined
 
 MIB = 1 << 20
 LONGEST_WAIT_S = 10.0
-"""Of a client, when one thing fails (docs/reliability.md)."""
+"""Of a client, when one thing fails (docs/reference/reliability.md)."""
 
 
 def tell(

@@ -8,7 +8,7 @@ from pathlib import Path
 from sim.promises import PROMISES, QUIET
 from sim.tolerated import Tolerated
 
-RELIABILITY = Path(__file__).parents[2] / "docs/reliability.md"
+RELIABILITY = Path(__file__).parents[2] / "docs/reference/reliability.md"
 ROW = re.compile(r"^\|[^|]+\| `(\w+)` \| ([^|]+) \| ([^|]+) \|$", re.MULTILINE)
 
 

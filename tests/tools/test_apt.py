@@ -32,6 +32,8 @@ def test_the_hook_stops_only_a_removal_for_another_python(plan, is_stopped):
     assert (done.returncode, "would remove sheepfs" in done.stderr) == (is_stopped, is_stopped)
 
 
-@pytest.mark.parametrize("page", ["README", "docs/install", "docs/proxmox", "docs/upgrade"])
+@pytest.mark.parametrize(
+    "page", ["README", "docs/guide/install", "docs/guide/proxmox", "docs/operation/upgrade"]
+)
 def test_no_install_line_names_a_package_that_conflicts_with_proxmox(page):
     assert not re.findall(r"apt-get install [^#`\n]*qemu", (REPOSITORY / f"{page}.md").read_text())

@@ -1,4 +1,4 @@
-"""The layout rules of docs/contributing.md that `lint-imports` does not check."""
+"""The layout rules of docs/internals/contributing.md that `lint-imports` does not check."""
 
 from graphlib import TopologicalSorter
 from pathlib import Path

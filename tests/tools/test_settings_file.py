@@ -53,7 +53,7 @@ def start(unit, argv, **variables):
 
 
 def test_the_manual_and_the_units_agree_with_the_table():
-    manual = (REPOSITORY / "docs/settings.md").read_text()
+    manual = (REPOSITORY / "docs/reference/settings.md").read_text()
     rows = re.findall(r"^\| `(\w+)` \| (.*) \|$", manual, re.MULTILINE)
     assert rows == [(name, setting.meaning) for name, setting in SETTINGS.items()]
     units = [path.read_text() for path in REPOSITORY.glob("systemd/*.service")]

@@ -1,1 +1,1 @@
-"""`tools/torture`: checked I/O on a real cluster whose parts fail (docs/reliability.md)."""
+"""`tools/torture`: checked I/O on a cluster whose parts fail (docs/reference/reliability.md)."""

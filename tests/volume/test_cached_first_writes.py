@@ -266,7 +266,7 @@ async def test_a_discard_that_waits_for_it_fails_when_the_holder_is_fenced(tmp_p
 
 
 async def test_a_successor_that_knows_no_first_writes_reports_the_loss(tmp_path, monkeypatch):
-    """As 31ff734b after a kill (docs/upgrade.md)."""
+    """As 31ff734b after a kill (docs/operation/upgrade.md)."""
     async with disk(tmp_path) as (cluster, mount):
         answer_writes(cluster, lambda *request: None)
         write_at_once(mount)

@@ -70,7 +70,7 @@ def measure(path: Path, size_bytes: int, runtime_s: float, quiet: bool) -> list[
 
 
 def table(results: Sequence[Result]) -> str:
-    """Return the results as a Markdown table, ready for docs/performance.md."""
+    """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     lines = ["| job | result | mean ms | 99 % ms | max ms |", "| --- | --- | --- | --- | --- |"]
     lines += [
         f"| {r.job} | {r.value:,.0f} {r.unit} | {r.mean_ms:.2f} | {r.p99_ms:.2f} | {r.max_ms:.1f} |"

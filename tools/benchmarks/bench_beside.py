@@ -123,7 +123,7 @@ def _processor_times() -> Processes:
 
 
 def table(found: Sequence[Comparison]) -> str:
-    """Return the comparison as a Markdown table, ready for docs/performance.md."""
+    """Return the comparison as a Markdown table, ready for docs/reference/performance.md."""
     lines = [
         "| job | result | beside | share (lowest, highest) | 99 % ms | beside |"
         " µs mount, user + system | µs daemons |",

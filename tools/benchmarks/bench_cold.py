@@ -410,7 +410,7 @@ def _line(found: Row) -> str:
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as a Markdown table, ready for docs/performance.md."""
+    """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     lines = ["| part | figure | median (lowest, highest) | target | met | note |"]
     lines += ["| --- " * 6 + "|", *map(_line, results["figures"])]
     lines += ["", f"Code {results['code']}; it took {sum(results['seconds'].values()):.0f} s."]

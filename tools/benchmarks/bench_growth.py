@@ -243,7 +243,7 @@ def measure(directory: Path, count: int, is_short: bool) -> dict[str, Any]:
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as Markdown tables, ready for docs/performance.md."""
+    """Return the results as Markdown tables, ready for docs/reference/performance.md."""
     how = "nothing cached" if results["is_cold"] else "cached, as only root can drop caches"
     rows = {
         f"start after a crash, {how}": f"{results['crash']['seconds']:.1f} s",

@@ -143,7 +143,7 @@ def _drive_name(iops: int | None) -> str:
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as a Markdown table, ready for docs/performance.md."""
+    """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     lines = [
         "| drive | neighbour | quiet disk | median ms alone | beside | longest ms |"
         " plain files: median, longest | neighbour alone | beside | verdict |",

@@ -279,7 +279,7 @@ def _beside_clients(bench: Bench, nodes: int, quiet_s: float, idle: Copied) -> d
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as Markdown tables, ready for docs/performance.md."""
+    """Return the results as Markdown tables, ready for docs/reference/performance.md."""
     lines = ["| recovery | moved | seconds | MB/s |", "| --- | --- | --- | --- |"]
     for key, title in (("idle", "without clients"), ("beside_clients", "beside clients")):
         if row := results.get(key):

@@ -185,7 +185,7 @@ def _unpack(commit: str, directory: Path) -> Path:
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as a Markdown table, ready for docs/performance.md."""
+    """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     mean = mean_ratio(results["jobs"])
     titles = ["job", *(title for _, title, _ in COLUMNS)]
     titles += [f"× {results['beside']} (lowest, highest)"] if mean else []  # noqa: RUF001

@@ -41,7 +41,8 @@ with a password:
 
 From elsewhere, without HTTPS:  ssh -L 8780:{DEFAULT_LISTEN} HOST
 
-The service is stateless: run it on one host or on all. See docs/console.md for what it offers.
+The service is stateless: run it on one host or on all.
+See docs/guide/console.md for what it offers.
 """
 
 

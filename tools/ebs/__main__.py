@@ -39,7 +39,8 @@ Volumes are the VDIs of the cluster, and files in MOUNTPOINT. Clients need an ac
   eval "$(sheepctl ebs key create ci --env)"
   aws ec2 create-volume --availability-zone us-east-1a --size 8
 
-The service is stateless: run it on one host or on all. See docs/ebs.md for what it supports.
+The service is stateless: run it on one host or on all.
+See docs/reference/ebs.md for what it supports.
 """
 
 

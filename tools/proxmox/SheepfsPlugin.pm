@@ -1,4 +1,4 @@
-# The storage type `sheepfs` of Proxmox VE 8 and 9: see docs/proxmox.md.
+# The storage type `sheepfs` of Proxmox VE 8 and 9: see docs/guide/proxmox.md.
 #
 # sheepctl makes every change to a disk. What Proxmox VE polls is read from the mount, since a
 # start of sheepctl costs half a second.
@@ -166,7 +166,7 @@ my sub await_gone ($path) {
 
 # -- sheepctl --------------------------------------------------------------------------------------
 
-# Return sheepctl's answer, or undef and its error (docs/python.md#handle-errors).
+# Return sheepctl's answer, or undef and its error (docs/reference/python.md#handle-errors).
 my sub attempt ($words, %how) {
     my ($output, $errors) = ('', '');
     my $exit_code = PVE::Tools::run_command(

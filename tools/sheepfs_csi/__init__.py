@@ -1,1 +1,1 @@
-"""`sheepfs-csi`: sheepfs as a storage driver of Kubernetes. docs/kubernetes.md explains it."""
+"""`sheepfs-csi`: sheepfs as a storage driver of Kubernetes (docs/guide/kubernetes.md)."""

@@ -27,7 +27,7 @@ Run it as root on every host of Kubernetes, beside the mount. It registers itsel
   systemctl enable --now sheepfs-csi
   kubectl apply -f /usr/share/sheepfs/kubernetes.yaml
 
-Pods keep their volumes while it is stopped. See docs/kubernetes.md.
+Pods keep their volumes while it is stopped. See docs/guide/kubernetes.md.
 """
 
 

@@ -1,5 +1,5 @@
 # sheepfs for Kubernetes. The driver itself is the service sheepfs-csi of each host; these are the
-# standard sidecars that call it, and a StorageClass. See docs/kubernetes.md.
+# standard sidecars that call it, and a StorageClass. See docs/guide/kubernetes.md.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:

@@ -52,7 +52,8 @@ def of_health(health: Health) -> list[Condition]:
             HEALTH,
             f"health is {health.verdict}",
             "\n".join(health.reasons),
-            "\n".join(advice) or "run `sheepctl cluster status`; see docs/troubleshooting.md",
+            "\n".join(advice)
+            or "run `sheepctl cluster status`; see docs/operation/troubleshooting.md",
             "\n".join((health.verdict, *sorted(causes))),
         )
     ]
@@ -89,5 +90,5 @@ def of_etcd(host: str, error: str) -> Condition:
         " writes may wait until etcd is back. Otherwise open disks keep working. Nothing"
         " can be opened or changed, no backup runs, and there are no other alerts.",
         "start a majority of etcd's members (`systemctl status etcd` on their hosts), and check"
-        " the network; see docs/metadata.md",
+        " the network; see docs/operation/metadata.md",
     )

@@ -42,7 +42,7 @@ _REASONS = (
 _BAD_URL = (
     "this is no valid URL of a receiver. Examples: mailtos://USER:PASSWORD@example.com?to=ADDRESS,"
     " https://example.com/hook, slack://TOKEN/CHANNEL. Percent-encode special characters of a"
-    " password; see docs/alerts.md"
+    " password; see docs/operation/alerts.md"
 )
 _logged: ContextVar[list[str]] = ContextVar("logged")
 _loading = threading.Lock()

@@ -1,4 +1,4 @@
-"""Import, export and comparison of disks (docs/images.md)."""
+"""Import, export and comparison of disks (docs/guide/images.md)."""
 
 from __future__ import annotations
 

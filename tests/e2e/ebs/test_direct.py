@@ -144,8 +144,8 @@ def test_a_copy_from_another_region_is_completed_by_the_next_service(ebs: Ebs) -
 
 
 def copy_of_the_guide() -> Any:
-    """Return the function `copy` as docs/ebs.md has it."""
-    text = (Path(__file__).parents[3] / "docs/ebs.md").read_text()
+    """Return the function `copy` as docs/reference/ebs.md has it."""
+    text = (Path(__file__).parents[3] / "docs/reference/ebs.md").read_text()
     start, end = text.index("    def copy("), text.index("    here = boto3")
     known: dict[str, Any] = {"ThreadPoolExecutor": ThreadPoolExecutor}
     exec(textwrap.dedent(text[start:end]), known)

@@ -303,7 +303,7 @@ async def backup_prune(arguments: Namespace) -> int:
     if arguments.require_lock and not (done.locked_until or arguments.dry_run):
         complain(
             "the points are not locked: that needs a bucket with Object Lock and a default"
-            " retention, and the rights that docs/ransomware.md lists"
+            " retention, and the rights that docs/guide/ransomware.md lists"
         )
         return 1
     return 0

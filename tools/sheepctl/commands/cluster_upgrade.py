@@ -21,7 +21,7 @@ SILENT_POLLS = 10
 """A node that has not answered so many times is doing more than an ordinary restart."""
 CONVERSION = (
     'a node with "files to convert" in sheepctl node list converts all of them at its restart,'
-    " and serves nothing meanwhile: see docs/upgrade.md"
+    " and serves nothing meanwhile: see docs/operation/upgrade.md"
 )
 Hosts = dict[str, list[int]]
 """Address of a host -> nodes there."""

@@ -48,7 +48,7 @@ async def leave(arguments: Namespace) -> int:
     if not (is_init_begun() or (IDENTITY / KEY).exists()):
         raise UsageError(
             "`sheepctl join` did not bring this host into a cluster, or it has left. What was set"
-            ' up by hand: see "Remove a node" in docs/nodes.md'
+            ' up by hand: see "Remove a node" in docs/operation/nodes.md'
         )
     if programs := programs_with_disks():
         raise TerminalError(
