@@ -19,7 +19,7 @@ COUNTS = [{"calls": 7, "idle_calls": 1}, {"calls": 9, "idle_calls": 2}]
 
 
 def run(rate=1.0, steal=0.0):
-    return Run(rate, 1.0, None, 4.0, steal, 2.0)
+    return Run(rate, 1.0, None, 4.0, steal, 2.0, 50.0)
 
 
 def test_counters_are_the_kernels_fields():
@@ -44,7 +44,7 @@ def test_the_ratio_is_the_median_of_the_turns_and_a_disturbed_job_is_marked():
     jobs = [summary(workloads.WORKLOADS[0], turns, COUNTS)]
     printed = table({"beside": "old", "jobs": jobs, "peak_mib": peaks})
     assert "90 / 80 MiB in a daemon, 70 / 60 MiB in a mount" in printed
-    costs = "- / - | 4 / 4 | 2.0 / 2.0 | 7.0 / 9.0 | 1.0 / 2.0"
+    costs = "50 / 50 | - / - | 4 / 4 | 2.0 / 2.0 | 7.0 / 9.0 | 1.0 / 2.0"
     assert f" ~ | 4 / 10 | 1.0 / 1.0 | {costs} | 0.30 (0.10, 0.50) |" in printed
     assert "0.30 times old" in printed
 
@@ -56,7 +56,7 @@ def test_the_mean_of_the_ratios_is_geometric():
 def test_counts_alone_give_no_rate_and_no_ratio():
     jobs = [summary(workloads.WORKLOADS[0], [], COUNTS)]
     printed = table({"beside": "old", "jobs": jobs, "peak_mib": [{"daemon": 1, "mount": 1}]})
-    assert f"depth 32 |{' - / - |' * 5} 7.0 / 9.0 | 1.0 / 2.0 |\n" in printed
+    assert f"depth 32 |{' - / - |' * 6} 7.0 / 9.0 | 1.0 / 2.0 |\n" in printed
     assert " old" not in printed
 
 

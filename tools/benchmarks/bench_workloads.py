@@ -31,6 +31,7 @@ REPOSITORY = Path(__file__).parents[2]
 COLUMNS = (
     ("rate", "requests/s", ",.0f"),
     ("p99_ms", "p99 ms", ".1f"),
+    ("processor_us", "processor µs per request", ",.0f"),
     ("flushes", "device flushes per request", ".2f"),
     ("written_kib", "KiB written per request", ".0f"),
     ("syscalls", "read and write syscalls per request", ".1f"),
@@ -132,7 +133,8 @@ def _measure_job(
     for number in range(0 if arguments.calls_only else arguments.turns):
         turns.append([timed(testbed) for testbed in testbeds])
         rates = _cell([run.rate for run in turns[-1]], ",.0f")
-        say(f"  turn {number + 1}/{arguments.turns}: {rates} a second")
+        costs = _cell([run.processor_us for run in turns[-1]], ",.0f")
+        say(f"  turn {number + 1}/{arguments.turns}: {rates} a second, {costs} processor µs each")
     if not arguments.no_calls:
         counts = [counted(testbed) for testbed in testbeds]
         calls, idle = ([count[key] for count in counts] for key in ("calls", "idle_calls"))

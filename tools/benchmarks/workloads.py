@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks import call_counter, postgres
 from benchmarks.fio_jobs import MIB, in_use, lay_out
-from benchmarks.machine_counters import peak_mib, processor_s
+from benchmarks.machine_counters import SECTOR, peak_mib, processor_s
 from benchmarks.own_directory import say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import ManagedProcess
@@ -125,6 +125,10 @@ class Testbed(LocalCluster):
             _make(path, size_bytes or self.size_bytes)
             lay_out(path, size_bytes or self.size_bytes)
         return path
+
+    def remote(self) -> Path:
+        """Return a full disk whose mount reads as if the nodes were on other hosts."""
+        return self.full("far", mount=self.far)
 
     def spread(self) -> Path:
         """Return a large disk with one block in each object."""
@@ -268,7 +272,10 @@ _READS = f"--rw=randread --iodepth=32 {_AGAIN}"
 _COMMITS = f"--rw=randwrite --fsync=1 {_AGAIN}"
 _ONE_BLOCK = f"--blockalign={OBJECT_SIZE}"
 _EACH_ONCE = "--rw=randread --iodepth=32"
+_ONE_AT_A_TIME = "--rw=randread --iodepth=1"
 _LARGE = "--bs=1M --iodepth=4"
+_FROM_SECTOR_63 = f"--offset={63 * SECTOR}"
+"""Older Windows guests start their partition there, so each write covers parts of two blocks."""
 
 WORKLOADS = (
     Workload("spread-writes", "spread writes, depth 32", Testbed.spread, f"{_WRITES} {_ONE_BLOCK}"),
@@ -305,15 +312,29 @@ WORKLOADS = (
         "batches", "16 writes, then fsync", Testbed.full, f"--rw=randwrite --fsync=16 {_AGAIN}"
     ),
     Workload("many-commits", f"commits on {DISKS} disks at once", Testbed.several, _COMMITS),
+    Workload("cold-reads-1", "uncached reads, depth 1", Testbed.full, _ONE_AT_A_TIME, is_cold=True),
     Workload("cold-reads", "uncached reads, depth 32", Testbed.full, _EACH_ONCE, is_cold=True),
+    Workload(
+        "remote-reads-1",
+        "uncached reads, depth 1, not local",
+        Testbed.remote,
+        _ONE_AT_A_TIME,
+        is_cold=True,
+    ),
     Workload(
         "remote-reads",
         "uncached reads, depth 32, not local",
-        lambda testbed: testbed.full("far", mount=testbed.far),
+        Testbed.remote,
         _EACH_ONCE,
         is_cold=True,
     ),
     Workload("writes", "writes, depth 32", lambda testbed: testbed.full("warm"), _WRITES),
+    Workload(
+        "misaligned-writes",
+        "writes, depth 32, partition at sector 63",
+        lambda testbed: testbed.full("warm"),
+        f"{_WRITES} {_FROM_SECTOR_63}",
+    ),
     Workload(
         "mixed",
         "70/30, depth 16",
