@@ -26,3 +26,12 @@ async def test_each_read_of_a_batch_gets_its_own_reply(nursery, monkeypatch):
             answer({6: b"a"}, [])
         assert sorted(unique for unique, code in replies.items() if code) == [2, 6, 7]
         assert handle.node.traffic.read.count == 3
+
+
+async def test_a_lone_read_is_a_batch_too(nursery, monkeypatch):
+    async with writing(nursery, monkeypatch) as (tap, handle, replies):
+        handle.node.volume.read_many = lambda reads, answer: answer({2: b"batched"}, [])
+        tap._replies.answered = tap._asked
+        burst(tap, read(2, handle.fh, 7))
+        assert replies == {2: 0}
+        assert handle.node.traffic.read.bytes == 7
