@@ -149,6 +149,23 @@ def begin_batch(rig):
         rig.rest()
 
 
+def test_a_batch_leaves_most_long_runs_to_large_writes():
+    rig = thinned(step=4, objects=32)
+    rig.disk.fill((SIZES.reserve + 8 * PIECE) * BLOCK_SIZE)
+    rig.store.compact_if_short()
+    begin_batch(rig)
+    pieces = sum(map(len, rig.state.data.vacating.values()))
+    assert pieces * PIECE <= (8 * PIECE + SIZES.pool) // 4
+
+
+def test_data_that_is_newer_than_the_checkpoint_is_not_taken_for_gaps():
+    rig = filled(objects=1)
+    rig.write(oid(2, 0), 0, block(1) * 2 * PIECE, NOTHING)
+    assert rig.state.taken
+    piece = addresses(rig, oid(2, 0))[PIECE] & -PIECE
+    assert dict(rig.state.data.gaps_by_piece(0))[piece] == 0
+
+
 def test_a_batch_that_clients_interrupt_is_tried_again_later():
     rig = thinned(step=2)
     rig.restart()

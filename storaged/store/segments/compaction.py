@@ -12,6 +12,7 @@ Nothing leads from an address to its records, so each batch takes one walk throu
 Always holds:
 - A batch is only a hint in memory. A block that cannot move stays, and a start begins anew.
 - A batch takes at most half of the free room, and ends when clients need the rest (I18).
+- While large writes still get long runs, a batch of sparse pieces leaves them most of those.
 - Work that gains too little is not repeated, so an idle store comes to rest (I16).
 - An interrupted batch says nothing about the gain, so it is tried again after a delay.
 """
@@ -182,7 +183,7 @@ class Compaction:
         """Move pieces from `pieces` to `batch`, as one run each."""
         space, span = self._space, self._state.files.span
         busy = {at & -space.piece for at in pooled}
-        room, wanted = (max(0, space.room()) + space.unused) // 2, self._gaps // 2
+        room, wanted = self._batch_blocks(), self._gaps // 2
         chosen: dict[int, array[int]] = defaultdict(lambda: array("I"))
         for gaps in sorted(pieces, reverse=True):
             while pieces[gaps] and room >= space.piece and wanted > 0:
@@ -191,6 +192,19 @@ class Compaction:
                     room, wanted = room - space.piece, wanted - gaps
         for index, starts in chosen.items():
             batch[index] = Runs((start, start + space.piece) for start in starts)
+
+    def _batch_blocks(self) -> int:
+        """Return how many blocks the pieces of one batch may have. Blocks.
+
+        Moves take long runs at once, but their pieces come back only when the walk has ended.
+        A large batch would leave nothing but gaps for the large writes of that time.
+        """
+        space = self._space
+        room = max(0, space.room())
+        free, in_long_runs = room + space.unused, room + len(space.pool)
+        # A smaller batch would not be worth its walk.
+        least = max(free // 16, min(free // 2, 4 * space.piece))
+        return max(in_long_runs // 4, least)
 
     # -- fragments --------------------------------------------------------------------------
 

@@ -555,8 +555,12 @@ class Space:
     def gaps_by_piece(self, index: int) -> Iterator[tuple[int, int]]:
         """Yield each piece's first address and free allocated blocks, as a hint for any thread."""
         span, piece = self._files.span, self.piece
+        gaps = mask_of(self._files.layout(index), span)
+        # The bitmap still shows blocks as free that were written since the last checkpoint.
+        if taken := set(self._out.get(index, ())):
+            gaps &= ~mask_of(extents(taken.difference(self.gap_pool)), span)
         if bitmap := self.stored.read(index):
-            gaps = mask_of(self._files.layout(index), span) & ~int.from_bytes(bitmap, "little")
+            gaps &= ~int.from_bytes(bitmap, "little")
             digits = f"{gaps:b}"[::-1]
             for at in range(self._head + -self._head % piece, span, piece):
                 yield index * span + at, digits.count("1", at, at + piece)
