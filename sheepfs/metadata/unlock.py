@@ -59,8 +59,8 @@ async def force_unlock(
             return owner  # It detached by itself.
         if now is not None and (lock is None or now.mod_revision != lock.mod_revision):
             successor = LockRecord.decode(now.value)
-            if successor.owner != owner and successor.purpose == Purpose.RESYNC:
-                # The fenced holder has let go, and a mount that only resyncs yields to any writer.
+            if successor.owner != owner and successor.purpose in (Purpose.RESYNC, Purpose.WORK):
+                # The fenced holder has let go, and such a successor yields to any writer.
                 draft.delete(keys.opener(vdi, owner))
                 return owner
             holder = await catalog.claims.holder(record)

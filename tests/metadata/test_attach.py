@@ -542,14 +542,15 @@ async def test_force_unlock_leaves_the_lock_of_who_came_meanwhile(world: World) 
     assert lock.owner == "other:1:/mnt"
 
 
-async def test_force_unlock_succeeds_if_only_a_resync_came_meanwhile(world):
+@pytest.mark.parametrize("purpose", [Purpose.RESYNC, Purpose.WORK])
+async def test_force_unlock_succeeds_if_no_writer_came_meanwhile(world, purpose):
     held, other = await world.one.attach(), world.other
 
     async def fence(vdi, token):
         await world.nodes.fence(vdi, token)
         await held.detach(keep)
         await attach(
-            other.catalog, vdi, other.owner, other.lease, world.nodes.fence, purpose=Purpose.RESYNC
+            other.catalog, vdi, other.owner, other.lease, world.nodes.fence, purpose=purpose
         )
 
     assert await force_unlock(other.catalog, world.vdi, fence) == world.one.owner
