@@ -59,7 +59,8 @@ WAITING_RETRY_S = 1.0
 REST = 10.0
 LONGEST_REST_S = 300.0
 """A round that copied nothing backs off for `REST` times its comparison time, up to this, or until
-the map changes: a disk may stay full for long, and listing millions of objects is expensive."""
+the map changes: a disk may stay full for long, and listing millions of objects is expensive.
+Fetching a patch that then finds no room counts as comparison time."""
 PAUSED = "paused"
 NO_ROOM = "the disk is full up to the reserve"
 
@@ -441,7 +442,7 @@ class Recovery:
     async def _resync_one(self, oid: int, size_bytes: int, join: Join) -> None:
         """Resync an object, unless a client's change has been faster."""
         counters = self._replica.counters
-        before = counters.pulled_bytes
+        before, began = counters.pulled_bytes, trio.current_time()
         try:
             while oid not in join.in_sync and self._joins.is_current(join):
                 await self._try_to_resync(oid, join)
@@ -449,6 +450,7 @@ class Recovery:
             log.debug("%s: no longer exists", describe_oid(oid))
         except NoSpaceError:
             join.too_large[oid] = size_bytes
+            self._compared_s += trio.current_time() - began
             self._note_room(False)
         except SheepError as error:
             log.debug("%s: cannot be resynced yet: %s", describe_oid(oid), error)
@@ -456,6 +458,8 @@ class Recovery:
             if oid in join.in_sync:
                 moved = counters.pulled_bytes - before
                 self.progress.done(join.group, size_bytes, moved, trio.current_time())
+                if join.too_large.pop(oid, None) is not None:
+                    self._note_room(True)
             self._slots.release_on_behalf_of((join.group, oid))
 
     async def _try_to_resync(self, oid: int, join: Join) -> None:
@@ -492,7 +496,8 @@ class Recovery:
             self._replica.store.check_room(missing + BLOCK_SIZE + TABLE_SIZE, floor)
         except NoSpaceError:
             return self._note_room(False)
-        return self._note_room(True)
+        # A patch that was refused may need more than `missing`, so only its success shows room.
+        return oid in join.too_large or self._note_room(True)
 
     def _note_room(self, room: bool) -> bool:
         if room and self.progress.waits == NO_ROOM:

@@ -41,10 +41,10 @@ async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> Non
     blocks, unsent = _blocks(table, patch)
     await turn.give_way()
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
-        await _change(store, rows.Repair(oid, table.stat.version, mended))
+        await _change(store, rows.Repair(oid, table.stat.version, mended), floor)
         blocks = {n: block for n, block in blocks.items() if n not in mended}
     with store.keep_addresses():
-        shared, like = await from_relatives(store, oid, blocks)
+        shared, like = await from_relatives(store, oid, blocks, floor)
         if not patch.damaged and unsent.difference(shared):
             raise _changed(oid)
         stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
@@ -102,7 +102,7 @@ async def put(store: Store, row: rows.Patch, floor: Floor) -> None:
     await _change(store, row, floor, sum(bool(b.data) for b in row.blocks.values()) - freed)
 
 
-async def _change(store: Store, row: rows.Row, floor: Floor = int, grows: int = 0) -> None:
+async def _change(store: Store, row: rows.Row, floor: Floor, grows: int = 0) -> None:
     def attempt() -> None:
         least = floor()
         if grows > 0:
@@ -127,7 +127,9 @@ async def read_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> Con
     return read
 
 
-async def from_relatives(store: Store, oid: int, blocks: Blocks) -> tuple[Blocks, tuple[int, ...]]:
+async def from_relatives(
+    store: Store, oid: int, blocks: Blocks, floor: Floor = int
+) -> tuple[Blocks, tuple[int, ...]]:
     """Return the blocks that relatives have from the same source, as shared ones; and `like`."""
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
     if not sought:
@@ -140,7 +142,7 @@ async def from_relatives(store: Store, oid: int, blocks: Blocks) -> tuple[Blocks
             read = await read_held(store, holder, {n: slots[n] for n in sent})
             bad = {n: sent[n] for n in sent if not is_intact(slots[n][1], read.found[n])}
             if bad:
-                await _change(store, rows.Repair(holder, read.table.stat.version, bad))
+                await _change(store, rows.Repair(holder, read.table.stat.version, bad), floor)
             for n in (n for n in sent if n not in bad and read.data[n] != sent[n]):
                 del shared[n]
     return shared, like

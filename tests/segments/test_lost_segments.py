@@ -69,7 +69,7 @@ def test_the_bitmaps_of_a_lost_segment_get_their_room_again(how):
     assert not rig.health.failed
 
 
-@pytest.mark.parametrize("way_out", ["free", "delete"])
+@pytest.mark.parametrize("way_out", ["free", "free without a repair", "delete"])
 def test_lost_blocks_whose_room_is_taken_are_not_written_until_they_have_room(way_out):
     rig = Rig()
     rig.write(A, 0, block(1) * 40, NOTHING)
@@ -78,6 +78,7 @@ def test_lost_blocks_whose_room_is_taken_are_not_written_until_they_have_room(wa
     rig.disk.fill(SMALL.reserve * BLOCK_SIZE)
     losses(rig)
     assert list(rig.store.prepare_repair({0})) == [A]
+    rig.disk.fill(SMALL.reserve * BLOCK_SIZE)  # The start has given a few blocks back.
     repairs = [Repair(A, 1, dict.fromkeys(range(n, n + 20), block(1))) for n in (0, 20)]
     refusals = rig.call("apply", repairs)
     rig.call("settle")
@@ -93,7 +94,13 @@ def test_lost_blocks_whose_room_is_taken_are_not_written_until_they_have_room(wa
         rig.disk.fill(1000 * BLOCK_SIZE)
         rig.apply(*repairs)
         assert rig.read(A, 0, 40) == block(1) * 40
-    else:
+    elif way_out == "delete":
         rig.delete(A)
+    else:
+        rig.disk.fill(1000 * BLOCK_SIZE)
+        for _ in range(0, 40, SMALL.pool):
+            rig.store.compact_if_short()
+            rig.rest()
+        assert not rig.store.has_unallocated
     rig.call("settle")
     assert not rig.store.has_unallocated

@@ -148,6 +148,7 @@ class Checkpoints:
             if state.data.lacking_spare:
                 yield from state.tasks.write(state.data.keep_spare)
             yield from state.tables.refill(state.tasks)
+            yield from state.unallocated.allocate_some(state.tasks, state.sizes.pool)
             yield from state.data.refill(state.tasks)
             self._set_limits()
             if self._loans:

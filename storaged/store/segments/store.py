@@ -233,7 +233,6 @@ class SegmentStore(StoreReader):
         self._sweeper = Sweeper(state, self._admission, self.kin.bequeathed)
         self._defragmenter = Defragmenter(state, self._admission, self._checkpoints)
         self.keep_addresses = self._defragmenter.paused
-        self.compact_if_short = self._defragmenter.check_room
         self._accepted_at_tick = self._ticks = 0
         self.walk = partial(Walk, state)
         self.prepare_repair = partial(lost_segments.prepare_repair, state)
@@ -284,6 +283,12 @@ class SegmentStore(StoreReader):
     def has_unallocated(self) -> bool:
         """Whether blocks of lost segments still wait for room on the drive."""
         return bool(self._state.unallocated.masks)
+
+    def compact_if_short(self) -> None:
+        """Look at the file system's room, which other programs may have taken or freed."""
+        self._defragmenter.check_room()
+        if self.has_unallocated and self._state.data.last_room > 0:
+            self._run(self._checkpoints.make_room(), _report)
 
     def gap_bytes(self) -> int:
         """Return the part of `pooled_bytes` that is known to lie in gaps. Any thread."""

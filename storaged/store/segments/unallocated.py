@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from sheepfs.core.errors import NoSpaceError
 from storaged.store.segments.files import Files, extents
-from storaged.store.segments.masks import mask_of
+from storaged.store.segments.masks import first_blocks, mask_of, runs_in
 from storaged.store.segments.space import Space
 from storaged.store.segments.tasks import Task, Tasks
 
@@ -55,6 +55,15 @@ class Unallocated:
         if (yield from tasks.write(self._allocate, set(addresses), borrow)):
             yield from tasks.write(self._files.sync, self._space.stored.by_file(addresses))
             self.forget(addresses)
+
+    def allocate_some(self, tasks: Tasks, most: int) -> Task[None]:
+        """Allocate up to `most` blocks above the reserve, since no repair may ever write them."""
+        if self.masks:
+            index, mask = next(iter(self.masks.items()))
+            runs = runs_in(mask, index * self._files.span)
+            count = min(most, (yield from tasks.write(self._space.room)))
+            if addresses := [at for run in first_blocks(runs, count) for at in run]:
+                yield from self.allocate(tasks, addresses, 0)
 
     def forget(self, addresses: Iterable[int]) -> None:
         """Stop guarding blocks that have been allocated or freed."""
