@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from sheepfs.api.analysis.drives import Drive, drives_of
+from sheepfs.api.analysis.drives import OK, Drive, drives_of
 from sheepfs.api.client import with_session
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.records import NodeWish
-from sheepfs.metadata.node_places import read_places
 
-__all__ = ["Drive", "drives_with", "list_drives"]
+__all__ = ["Drive", "drives_for_health", "drives_with", "list_drives"]
 
 
 @with_session
@@ -27,4 +26,15 @@ async def drives_with(
     """Return the drives by node, from a map and statuses that were already fetched."""
     records = session.catalog.records
     wishes = await records.read_all(session.keys.wishes, lambda kv: NodeWish.decode(kv.value))
-    return drives_of(cluster_map, statuses, await read_places(records), wishes)
+    return drives_of(cluster_map, statuses, await session.catalog.places.all(), wishes)
+
+
+@with_session
+async def drives_for_health(
+    session: Session, cluster_map: ClusterMap, statuses: Answers
+) -> dict[int, Drive]:
+    """Like `drives_with`, but read nothing while all drives are well: no message names one then."""
+    unnamed = drives_of(cluster_map, statuses, (), ())
+    if all(drive.state == OK for drive in unnamed.values()):
+        return unnamed
+    return await drives_with(session, cluster_map, statuses)

@@ -10,7 +10,7 @@ from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
-from sheepfs.api.drives import drives_with
+from sheepfs.api.drives import drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
@@ -95,7 +95,7 @@ async def get_health(session: Session) -> Health:
     cluster_map = await session.cluster_map()
     statuses, members = await session.statuses(cluster_map), await session.store.members()
     cold = await read_settings(session, cluster_map)
-    drives = await drives_with(session, cluster_map, statuses)
+    drives = await drives_for_health(session, cluster_map, statuses)
     lost = await find_lost_mounts(session, cluster_map, statuses)
     return assess(cluster_map, statuses, members, cold, drives, lost)
 
@@ -106,7 +106,7 @@ async def get_status(session: Session) -> ClusterStatus:
     cluster_map = await session.cluster_map()
     statuses = await session.statuses(cluster_map)
     cold = await read_settings(session, cluster_map)
-    drives = await drives_with(session, cluster_map, statuses)
+    drives = await drives_for_health(session, cluster_map, statuses)
     lost = await find_lost_mounts(session, cluster_map, statuses)
     vdis = [record for _, record, _ in await session.catalog.vdis.all()]
     return ClusterStatus(

@@ -316,7 +316,9 @@ class HolderRecord(Record):
     shared: int = field(default=0, metadata=LATER)
     """The revision in which its last finished sharing began. Losing it only costs reclaim reads."""
     since: int = field(default=0, metadata=LATER)
-    """This record's revision before `shared` was set: the holder's token follows from it."""
+    """This record's revision before its first change: the holder's token follows from it."""
+    is_abandoned: bool = field(default=False, metadata=LATER)
+    """Its host has mounted anew, so no program waits for it. Only the cluster's health cares."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,9 @@ from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
+from sheepfs.metadata.holders import Holders
 from sheepfs.metadata.layer_records import LayerRecords
+from sheepfs.metadata.node_places import Places
 from sheepfs.metadata.reclaim_requests import ReclaimRequests
 from sheepfs.metadata.roots import RootReader
 from sheepfs.metadata.snapshot_records import SnapshotRecords
@@ -59,6 +61,8 @@ class Catalog:
         self.keys = keys
         self.records = Records(store, keys, clock)
         self.claims = Claims(store, keys)
+        self.holders = Holders(self.records)
+        self.places = Places(self.records)
         self.moves = FolderMoves(self.records)
         self.names = VdiNames(self.records, self.moves)
         self.entries = EntryRecords(self.records, self.names, self.moves)

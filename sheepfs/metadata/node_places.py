@@ -11,16 +11,30 @@ from dataclasses import replace
 from typing import Any
 
 from sheepfs.core.records import NodeRecord
+from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 
 
+class Places:
+    """The places of all nodes. A caller that asks again reads only the changes."""
+
+    def __init__(self, records: Records) -> None:
+        self._sources = [
+            Followed(records, prefix, lambda kv: NodeRecord.decode(kv.value))
+            for prefix in (records.keys.places, records.keys.nodes)
+        ]
+
+    async def all(self) -> list[NodeRecord]:
+        """Return the nodes whose place is known. Raises UnreachableError."""
+        places: dict[int, NodeRecord] = {}
+        for source in self._sources:
+            places |= {node.id: node for node in await source.all() if node.host}
+        return list(places.values())
+
+
 async def read_places(records: Records) -> list[NodeRecord]:
-    """Return the nodes whose place is known. Raises UnreachableError."""
-    places: dict[int, NodeRecord] = {}
-    for prefix in (records.keys.places, records.keys.nodes):
-        found = await records.read_all(prefix, lambda kv: NodeRecord.decode(kv.value))
-        places |= {node.id: node for node in found if node.host}
-    return list(places.values())
+    """Read the places once. Raises UnreachableError."""
+    return await Places(records).all()
 
 
 async def put_place(

@@ -6,7 +6,7 @@ Always holds:
 - Some node must have seen the mount since its own start. Otherwise a blackout would leave an alarm
   for each VM that is not started again.
 - The evidence is each disk's holder record (sheepfs.metadata.claims). So a mount is reported until
-  it returns, or until each of its disks is attached elsewhere or unlocked.
+  it returns, its host mounts anew, or each of its disks is attached elsewhere or unlocked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
-from urllib.parse import unquote
 
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap
@@ -54,7 +53,7 @@ class LostMount(NamedTuple):
         """What to do about it."""
         return (
             f"start the mount on {self.host}; `journalctl -u 'sheepfs-mount@*'` there says why it"
-            " ended. If that host is dead or has rebooted, start its VMs again, or release each"
+            " ended. If that host is dead, start its VMs on other hosts, or release each"
             f" disk: {command('sheepctl vdi unlock --force', self.disks[0])}"
         )
 
@@ -62,7 +61,7 @@ class LostMount(NamedTuple):
 async def find_lost_mounts(
     session: Session, cluster_map: ClusterMap, statuses: Answers
 ) -> list[LostMount]:
-    """Return the lost mounts, by host. If all holders have locks, this is one read of etcd."""
+    """Return the lost mounts, by host. If all holders have locks, no node is asked."""
     suspects = await _holders_without_lease(session)
     lost: dict[str, list[str]] = defaultdict(list)
 
@@ -85,22 +84,23 @@ async def find_lost_mounts(
     return sorted(LostMount(*_place(owner), tuple(sorted(disks))) for owner, disks in lost.items())
 
 
+async def dismiss_lost_mount(session: Session, host: str, path: str) -> None:
+    """End the alarm about a mount whose programs are gone, as after a reboot of its host."""
+    records, openers = await session.catalog.holders.without_lock()
+    for vdi, holder in records.items():
+        if _place(holder.owner) == (host, path) and holder.owner not in openers:
+            await session.catalog.holders.abandon(vdi, holder)
+
+
 async def _holders_without_lease(session: Session) -> Mapping[str, Mapping[int, HolderRecord]]:
     """Return a mount's client id -> VDI -> holder record, for the disks of programs."""
-    keys, records = session.keys, session.catalog.records
-    found = (await session.store.read((), (keys.holders, keys.locks), 0)).changed
-    there = {kv.key for kv in found}
-    # These keys are leased. They show a mount that offers a disk for a migration, which has no
+    records, openers = await session.catalog.holders.without_lock()
+    # Openers have leases. They show a mount that offers a disk for a migration, which has no
     # lock, and a new mount after a reboot of the host.
-    openers = (key.removeprefix(keys.holders) for key in there if key.startswith(keys.holders))
-    alive = {_place(unquote(opener.partition("/")[2])) for opener in openers}
+    alive = set(map(_place, openers))
     suspects: dict[str, dict[int, HolderRecord]] = defaultdict(dict)
-    for kv in found:
-        number = kv.key.removeprefix(keys.holders)
-        if not number.isdecimal() or keys.lock(vdi := int(number)) in there:
-            continue
-        holder = records.parsed(kv, lambda kv: HolderRecord.decode(kv.value))
-        if holder and holder.resumes and holder.client and _place(holder.owner) not in alive:
+    for vdi, holder in records.items():
+        if _place(holder.owner) not in alive:
             suspects[holder.client][vdi] = holder
     return suspects
 

@@ -28,7 +28,6 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
-from sheepfs.metadata.node_places import read_places
 from sheepfs.metadata.store import LeaseKeeper
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors
@@ -187,7 +186,7 @@ class Service:
     async def _daemons_on(self, session: Session, hosts: list[str]) -> tuple[str, ...]:
         if not hosts:
             return ()
-        records = await read_places(self._catalog.records)
+        records = await self._catalog.places.all()
         there = {record.id for record in records if record.host in hosts}
         nodes = (await session.cluster_map()).nodes.values()
         return tuple(node.address for node in nodes if node.id in there)
