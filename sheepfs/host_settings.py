@@ -23,6 +23,8 @@ from sheepfs.core.quoting import excerpt
 BYTE_ORDER_MARK = "\ufeff"
 UNIT_VARIABLE = "SHEEPFS_UNIT"
 """Each of our units sets this variable to its own name."""
+LEAST_PREALLOCATE_MIB = 64
+"""A quarter of it is a node's log, and half of the log must hold a whole object."""
 
 
 class Setting(NamedTuple):
@@ -44,7 +46,10 @@ SETTINGS = {
     "SHEEPFS_CLUSTER": Setting("the cluster's name in etcd (default: `default`)"),
     "SHEEPFS_IDENTITY": Setting("the directory with this host's certificate"),
     "SHEEPFS_RACK": Setting("the rack of this host's nodes"),
-    "SHEEPFS_PREALLOCATE_MIB": Setting("the most space that an empty node takes; at least 64"),
+    "SHEEPFS_NETWORK": Setting("the storage network of this host's nodes, such as 10.1.0.0/24"),
+    "SHEEPFS_PREALLOCATE_MIB": Setting(
+        f"the most space that an empty node takes; at least {LEAST_PREALLOCATE_MIB}"
+    ),
     "SHEEPFS_KERNELS": Setting("`0` replaces the compiled C modules with slower Python code"),
     "STORAGED_OPTIONS": _options("sheepfs-storaged"),
     "MOUNT_OPTIONS": _options("sheepfs"),
@@ -128,6 +133,16 @@ def _note_unknown(found: SettingsFile, name: str, problem: str) -> None:
         found.warnings.append(f"{problem}, so that line has no effect. Did you mean {meant}?")
     elif name.startswith("SHEEPFS_") or name.endswith(("_OPTIONS", "_OPTS", "_ARGS")):
         found.warnings.append(f"{problem}, so that line has no effect")
+
+
+def preallocation_bytes(value: str) -> int:
+    """Parse the value of SHEEPFS_PREALLOCATE_MIB. Raises UsageError."""
+    if not value.isdecimal() or int(value) < LEAST_PREALLOCATE_MIB:
+        raise UsageError(
+            f"SHEEPFS_PREALLOCATE_MIB must be a number, at least {LEAST_PREALLOCATE_MIB},"
+            f" not {value!r}"
+        )
+    return int(value) << 20
 
 
 def split_options(value: str) -> list[str]:

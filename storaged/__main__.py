@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import logging
 import os
 import signal
@@ -39,9 +40,12 @@ from sheepfs.service import (
     raise_open_files,
     run_program,
 )
+from sheepfs.storage_network import address_in, check_network
 from sheepfs.tasks import plain_errors
 from sheepfs.units import parse_count, parse_number, parse_size
 from storaged.daemon import Daemon, Options
+from storaged.membership.own_address import is_everywhere, join
+from storaged.ownership import explain_denial
 from storaged.standstill import Standstill
 
 log = logging.getLogger(__name__)
@@ -106,6 +110,15 @@ def build_parser() -> argparse.ArgumentParser:
         type=argument_type(_advertised),
         help="address for others (default: the listen address, or the one that routes to etcd)",
     )
+    network = parser.add_argument(
+        "--network",
+        metavar="CIDR",
+        type=argument_type(check_network),
+        default=os.environ.get("SHEEPFS_NETWORK") or None,
+        help="listen on this host's address in that network, unless --listen or --advertise names"
+        " an address (default: SHEEPFS_NETWORK, or none)",
+    )
+    added_in(3, network)
     _add_placement_options(parser)
     add_metrics_option(parser)
     add_log_options(parser)
@@ -183,6 +196,13 @@ def _ready(line: str) -> None:
     notify(f"READY=1\nSTATUS={line}")
 
 
+def _listen_address(args: argparse.Namespace) -> str:
+    """Return where to listen. Raises TerminalError: the storage network is not up yet."""
+    if args.network and is_everywhere(args.listen) and not args.advertise:
+        return join(address_in(args.network), args.listen.rpartition(":")[2])
+    return str(args.listen)
+
+
 def main() -> None:
     """Run the daemon until a signal or a disk error.
 
@@ -197,7 +217,7 @@ def main() -> None:
         check_cluster_name(cluster)
         TCP.use_identity(find_identity(args.identity))
         options = Options(
-            args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
+            args.data_dir, etcd, cluster, _listen_address(args), args.advertise, args.zone,
             args.weight, args.pgs, args.metrics, args.device_class, args.rack or "",
         )  # fmt: skip
         become_io_flusher()
@@ -207,6 +227,10 @@ def main() -> None:
         print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(2) from error
     except DiskError as error:
+        # By its text, because the store passes its first error on as a message.
+        if os.strerror(errno.EACCES) in str(error):
+            print(f"sheepfs-storaged: {message(explain_denial(args.data_dir))}", file=sys.stderr)
+            raise SystemExit(2) from error
         print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(EXIT_DISK_FAILED) from error
     except (SheepError, OSError) as error:

@@ -95,7 +95,7 @@ def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> li
     if host.lost_disks:
         problems.append(
             f"its mount has vanished with {', '.join(host.lost_disks)} open: start the mount, or"
-            " if the host is dead, release each disk with `sheepctl vdi unlock --force`"
+            f" if the host is dead for good, run `sheepctl host remove {host.name}`"
         )
     return list(filter(None, problems))
 

@@ -192,7 +192,7 @@ def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(
         attach_s = time.monotonic() - start
         (reason,) = (r for r in mounted.status()["reasons"] if r.startswith(f"node {VICTIM} "))
         # Where a write to the page cache waits for the disk too, all of the daemon hangs.
-        assert "is down: its disk hangs, for " in reason or "is down, and silent" in reason
+        assert "is down: its drive hangs, for " in reason or "is down, and silent" in reason
     mounted.wait_healthy()
     until_fsyncs(writer, 20)
     assert site.cluster.nodes[VICTIM].exit_code is None

@@ -45,7 +45,7 @@ def read_steps() -> Steps:
     )
     (look,) = re.findall(r"`(sheepctl cluster status)`", section)
     # The hosts of the test have their disk already.
-    return Steps(install, init.partition(" --disk")[0], look)
+    return Steps(install, re.split(" --disk| --drive", init)[0], look)
 
 
 def installed(steps: Steps, suite: str, directory: Path, *more: str) -> list[Path]:

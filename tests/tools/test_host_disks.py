@@ -68,8 +68,8 @@ def test_a_place_in_fstab_is_for_the_disk_that_is_listed_there(
     monkeypatch.setattr(host_plan, "_is_device", lambda _: True)
     monkeypatch.setattr(host_plan, "_signatures", lambda _: ["ext4 sheepfs"])
     monkeypatch.setattr(host_plan, "_uuid", lambda disk: disk.name)
-    assert host_disks._place_for(host / "sdc").name == "disk2"
-    assert host_disks._place_for(host / "sdd").name == "disk3"
+    assert host_disks.place_for(host / "sdc").name == "disk2"
+    assert host_disks.place_for(host / "sdd").name == "disk3"
 
 
 def test_a_quoted_zone_of_a_disk_counts_before_that_of_the_host(host: Path) -> None:
@@ -116,7 +116,7 @@ def test_no_other_command_chooses_a_place_meanwhile(
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return host / "lib/disk2"
 
-    monkeypatch.setattr(host_disks, "_place_for", choose)
+    monkeypatch.setattr(host_disks, "place_for", choose)
     add(host / "b")
     assert list(options(host)) == ["disk2"]
 

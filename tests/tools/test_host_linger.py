@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -23,6 +24,8 @@ from sheepfs.api.analysis.hosts import Host
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.holders import Holders
+from sheepfs.metadata.transactions import Records
 
 HOSTS = [Host(f"host{n}", f"10.0.0.{n}", (), True) for n in (1, 2, 3)]
 
@@ -32,7 +35,7 @@ class Site:
 
     def __init__(self, store: FakeEtcd) -> None:
         self.store, self.keys = store, KEYS
-        self.catalog = SimpleNamespace(vdis=self)
+        self.catalog = SimpleNamespace(vdis=self, holders=Holders(Records(store, KEYS)))
         self.held = {1: LockRecord(1, 1, "host3:1:/mnt")}
         self.answers = True
 
@@ -72,6 +75,7 @@ def site(fake_etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch) -> Site:
         return HOSTS
 
     monkeypatch.setattr(fake_etcd, "members", made.members, raising=False)
+    monkeypatch.setattr(host_linger, "with_current_members", AsyncMock())
     monkeypatch.setattr(host_linger, "open_session", open_session)
     monkeypatch.setattr(host_locks, "open_session", open_session)
     monkeypatch.setattr(host_linger, "hosts_with", hosts_with)

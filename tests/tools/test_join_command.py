@@ -151,7 +151,7 @@ def test_a_disk_with_signatures_of_two_kinds_is_left_alone(disk: Path) -> None:
 def test_the_data_of_a_node_is_not_covered_by_a_disk(disk: Path, tmp_path: Path) -> None:
     (tmp_path / "disk1").mkdir()
     (tmp_path / "disk1" / "sheepfs.json").write_text("{}")
-    with pytest.raises(UsageError, match="joined without --disk"):
+    with pytest.raises(UsageError, match="joined without --drive"):
         host_plan.use_disk(disk)
     assert label(disk) == ""
 
@@ -164,7 +164,7 @@ def test_another_disk_than_the_one_in_use_is_not_taken_for_it(
     monkeypatch.setattr(Path, "is_block_device", lambda _: True)
     step, _ = host_plan._storage(disk)
     assert not step.is_done()
-    with pytest.raises(UsageError, match="another disk is mounted at /proc"):
+    with pytest.raises(UsageError, match="another drive is mounted at /proc"):
         host_plan.use_disk(disk)
     assert label(disk) == ""
 
@@ -198,7 +198,7 @@ def test_a_second_host_of_the_same_name_is_told_so(
 
 def test_a_disk_does_not_take_the_place_of_one_that_is_away(disk: Path, tmp_path: Path) -> None:
     (tmp_path / "fstab").write_text(f"UUID=other {tmp_path / 'disk1'} ext4 nofail 0 2\n")
-    with pytest.raises(UsageError, match="has another disk at"):
+    with pytest.raises(UsageError, match="has another drive at"):
         host_plan.use_disk(disk)
     assert label(disk) == ""
 
@@ -209,7 +209,7 @@ def test_a_disk_does_not_take_the_place_of_one_that_is_away(disk: Path, tmp_path
         (Role.MOUNT, "10.0.0.3", False, None, "--witness"),
         (Role.MOUNT, None, True, None, "sheepctl cluster token"),
         (Role.NODE, None, True, None, "--replaces"),
-        (Role.NODE, "10.0.0.3", True, Path("/dev/sdb"), "leave --disk out"),
+        (Role.NODE, "10.0.0.3", True, Path("/dev/sdb"), "leave --drive out"),
     ],
 )
 def test_a_witness_that_would_get_no_etcd_is_refused(

@@ -162,10 +162,10 @@ def test_a_host_with_another_address_drops_its_data_only_once_the_others_agree(
 
 def test_an_heir_sends_away_only_who_is_dead(etcd: Etcdctl, tmp_path: Path) -> None:
     heir = HostEtcd("10.0.0.4", tmp_path)
-    heir._remove(["10.0.0.2", "10.0.0.3"], {"10.0.0.4", "10.0.0.1"})
+    heir.remove_dead(["10.0.0.2", "10.0.0.3"], {"10.0.0.4", "10.0.0.1"})
     assert list(etcd.members) == [1, 2, 3]
     etcd.dead = ("10.0.0.1",)
-    heir._remove(["10.0.0.2", "10.0.0.3"], {"10.0.0.4", "10.0.0.1"})
+    heir.remove_dead(["10.0.0.2", "10.0.0.3"], {"10.0.0.4", "10.0.0.1"})
     assert list(etcd.members) == [2, 3]
 
 
@@ -213,7 +213,8 @@ def test_data_goes_first_and_the_certificate_last(sheepctl: Bench, done: list[st
     assert done == []
     out = sheepctl.good("leave").out
     assert done == ALL
-    assert "rm -r /var/lib/sheepfs/disk1/*" in out
+    assert "still in /var/lib/sheepfs/disk1" in out
+    assert "sheepctl host reset" in out
 
 
 def test_programs_get_json(sheepctl: Bench, done: list[str]) -> None:

@@ -85,7 +85,7 @@ def test_a_node_that_is_out_because_its_disk_hangs_says_so() -> None:
         cluster(ACTIVE, ACTIVE, NodeState.DOWN, sync=(1, 2)),
         {1: answer(disk_hangs_s=0.0), 2: answer(), 3: answer(disk_hangs_s=31.0)},
     )
-    assert "node 3 at 10.0.0.3:7000 is down: its disk hangs, for 31 s now" in health.reasons
+    assert "node 3 at 10.0.0.3:7000 is down: its drive hangs, for 31 s now" in health.reasons
 
 
 def test_a_conversion_is_a_reason_only_while_it_does_not_get_on() -> None:
@@ -97,7 +97,7 @@ def test_a_conversion_is_a_reason_only_while_it_does_not_get_on() -> None:
 def test_a_disk_that_fails_to_read_again_and_again_is_to_be_replaced() -> None:
     answers = {1: answer(unreadable_blocks=1), 2: answer(unreadable_blocks=16), 3: answer()}
     (reason,) = assess(cluster(*THREE), answers).reasons
-    assert reason.startswith("the disk of node 2 could not read blocks 16 times")
+    assert reason.startswith("the drive of node 2 could not read blocks 16 times")
 
 
 def test_a_node_that_is_down_and_hangs_is_told_from_one_that_has_ended() -> None:
@@ -165,7 +165,7 @@ def test_a_full_node_is_named_and_what_can_still_be_written() -> None:
     assert health.pools[0].writable == 0
     assert assess(cluster(*four), {**statuses, 2: answer(free=10)}).pools[0].writable == 10
     # All groups are on all nodes already.
-    assert "add disks" in assess(cluster(*THREE), statuses).reasons[0]
+    assert "add drives" in assess(cluster(*THREE), statuses).reasons[0]
 
 
 def test_what_was_corrupt_and_is_repaired_is_no_reason() -> None:

@@ -35,13 +35,15 @@ def objections(
             " another one join first (sheepctl cluster token)"
         ]
     return [
-        *(_about_data(leaving, cluster_map, statuses) if leaving.nodes else ()),
+        *(data_objections(leaving.nodes, cluster_map, statuses) if leaving.nodes else ()),
         *(_about_metadata(leaving, hosts, cluster_map, members) if leaving.keeps_metadata else ()),
     ]
 
 
-def _about_data(leaving: Host, cluster_map: ClusterMap, statuses: Answers) -> Iterator[str]:
-    nodes = leaving.nodes
+def data_objections(
+    nodes: Sequence[int], cluster_map: ClusterMap, statuses: Answers
+) -> Iterator[str]:
+    """Yield the reasons why other nodes cannot take the data of these."""
     if sum(holding(cluster_map, node).total for node in nodes) == 0:
         return
     if problem := nowhere_to_go(cluster_map, nodes):
@@ -58,8 +60,8 @@ def _about_room(nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]]) ->
     left = together(portions({n: s for n, s in known.items() if n not in nodes}).values())
     if data and left._replace(free=left.free - data).used > NEARLY_FULL:
         yield (
-            f"its {format_size(data)} of data would fill the others' disks to more than"
-            f" {NEARLY_FULL:.0%}: {format_size(left.free)} are free there. Add disks, or delete"
+            f"its {format_size(data)} of data would fill the others' drives to more than"
+            f" {NEARLY_FULL:.0%}: {format_size(left.free)} are free there. Add drives, or delete"
             " what is not needed"
         )
 

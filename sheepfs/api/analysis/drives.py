@@ -54,12 +54,17 @@ class Drive:
         """How to replace the drive; empty unless it has failed or is failing."""
         if self.state not in (FAILED, FAILING):
             return ""
-        drain = " --drain" if self.state == FAILING else ""
-        disable = f" and `systemctl disable {self.unit}`" if self.unit else ""
         return (
-            f"replace {self.label}: run `sheepctl host add-disk DEVICE` there for the new drive,"
-            f" then `sheepctl node remove {self.node}{drain}`{disable}"
+            f"replace {self.label}: put in a new drive, and run"
+            f" `sheepctl drive replace {self.node} DEVICE` on {self.host}"
         )
+
+
+def removal_command(node: int, drive: Drive | None) -> str:
+    """Say how to remove a node. `node remove` alone would leave its unit and its mount behind."""
+    if drive and drive.unit:
+        return f"`sheepctl drive remove {node}` on {drive.host}"
+    return f"sheepctl node remove {node}"
 
 
 def drives_of(

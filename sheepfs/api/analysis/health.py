@@ -11,7 +11,15 @@ from typing import Any
 from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.clocks import clock_advice, clock_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
-from sheepfs.api.analysis.drives import FAILED, HANGING, MAINTENANCE, MANY_UNREADABLE, SICK, Drive
+from sheepfs.api.analysis.drives import (
+    FAILED,
+    HANGING,
+    MAINTENANCE,
+    MANY_UNREADABLE,
+    SICK,
+    Drive,
+    removal_command,
+)
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.loss_assessment import waiting_groups
@@ -233,11 +241,11 @@ def _all_advice(
             lines.append(drive.remedy)
         elif sickness(cluster_map, node, status):
             lines.append(
-                f"check the disk and the network of node {node.id}; it returns by itself once"
+                f"check the drive and the network of node {node.id}; it returns by itself once"
                 f" probes find it well. To replace it: sheepctl node drain {node.id}"
             )
         else:
-            lines.append(_advice(node, status))
+            lines.append(_advice(node, status, drive))
         if drive and drive.state in (HANGING, SICK):
             lines.append(f"node {node.id} uses {drive.label}")
     if any(room.total and room.used > NEARLY_FULL for room in map(room_of, answers)):
@@ -396,7 +404,7 @@ def _node_reasons(
     if node.state is NodeState.DOWN:
         down = f"node {node.id} at {node.address} is down"
         if not isinstance(status, str) and status.get("disk_hangs_s"):
-            down += f": its disk hangs, for {status['disk_hangs_s']:.0f} s now"
+            down += f": its drive hangs, for {status['disk_hangs_s']:.0f} s now"
         elif isinstance(status, str) and NO_ANSWER in status:
             # A reachable host without a daemon refuses the connection at once.
             down += ", and silent: it hangs, or it cannot be reached"
@@ -420,7 +428,7 @@ def _node_reasons(
         )
     if (count := int(status.get("unreadable_blocks") or 0)) >= MANY_UNREADABLE:
         reasons.append(
-            f"the disk of node {node.id} could not read blocks {count} times since its daemon"
+            f"the drive of node {node.id} could not read blocks {count} times since its daemon"
             " started: replace it"
         )
     if problem := (status.get("conversion") or {}).get("problem"):
@@ -428,20 +436,27 @@ def _node_reasons(
     return reasons
 
 
-def _advice(node: Node, status: Mapping[str, Any] | str) -> str:
+def _advice(node: Node, status: Mapping[str, Any] | str, drive: Drive | None) -> str:
     """Return advice for an absent node; empty if it is up or will return by itself."""
     if held_until(node) or not (node.state is NodeState.DOWN or isinstance(status, str)):
         return ""
+    remove = removal_command(node.id, drive)
     if not isinstance(status, str):
         if int(status.get("node", node.id)) > node.id:
-            return f"a new node has the address of node {node.id}: sheepctl node remove {node.id}"
+            return f"a new node has the address of node {node.id}: {remove}"
         hangs = status.get("disk_hangs_s")
-        return f"look at the disk of node {node.id}: it does not answer" if hangs else ""
+        return f"look at the drive of node {node.id}: it does not answer" if hangs else ""
+    # A host that is off gives no answer, or on the same subnet the same error as an ended daemon.
+    dead = (
+        f". If {drive.host} is dead for good: sheepctl host remove {drive.host}"
+        if drive and drive.unit
+        else ""
+    )
     if NO_ANSWER in status:
-        return f"see whether the host of node {node.id} runs, and can be reached"
+        return f"see whether the host of node {node.id} runs, and can be reached{dead}"
     return (
         f"start node {node.id} again; its log tells why it ended. If it will never come back:"
-        f" sheepctl node remove {node.id}"
+        f" {remove}{dead}"
     )
 
 
@@ -455,7 +470,7 @@ def _room_reasons(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> list[st
         then = (
             "groups move to nodes that have room"
             if can_relieve(cluster_map, n, rooms)
-            else "no other node has room for what is on it: add disks, or delete something"
+            else "no other node has room for what is on it: add drives, or delete something"
         )
         reasons.append(f"node {n} is {what} ({room.free * 100 // room.total} % free); {then}")
     return reasons

@@ -205,5 +205,6 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
         return leaving_problem(cluster_map, leaving)
     return (
         f"{' and '.join(stuck)} copies have nowhere to go: without it there are {places} nodes that"
-        " take data. Add nodes; or stop the daemon and remove the node, if fewer copies will do"
+        " take data. Add a drive or a host first. If fewer copies will do, stop the daemon, and"
+        " then run `sheepctl drive remove`"
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.host_settings import preallocation_bytes
 
 PREALLOCATE = "SHEEPFS_PREALLOCATE_MIB"
 
@@ -43,8 +43,6 @@ class Sizes(NamedTuple):
         blocks, most = total_bytes // BLOCK_SIZE, cls()
         log = max(4096, min(blocks // 100, most.log))
         if limit := os.environ.get(PREALLOCATE):
-            if not limit.isdecimal() or int(limit) < 64:
-                raise UsageError(f"{PREALLOCATE} must be a number, at least 64, not {limit!r}")
             # A quarter each: the log, the pool of blocks, and both copies of the pool of pages.
-            log = min(log, (int(limit) << 20) // BLOCK_SIZE // 4)
+            log = min(log, preallocation_bytes(limit) // BLOCK_SIZE // 4)
         return cls(log=log, pool=log, reserve=min(blocks // 20, most.reserve))

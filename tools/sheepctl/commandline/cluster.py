@@ -13,7 +13,7 @@ AREA = Area(
         """
         Create a cluster, with this host as the first one.
 
-          sheepctl cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --disk /dev/sdb
+          sheepctl cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --drive /dev/sdb
 
         Name the hosts that will run etcd for the cluster's metadata: three, so that
         one may fail, or just this one. All other hosts join later, with the command

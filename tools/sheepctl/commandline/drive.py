@@ -2,7 +2,27 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import Area, Command
+from pathlib import Path
+
+from sheepctl.commandline.command import NODES, Area, Argument, Command, files
+from sheepctl.commandline.join import DRY_RUN, YES
+
+OLD = Argument(
+    "drive",
+    metavar="DRIVE",
+    completer=NODES,
+    help="its node's number in `sheepctl drive list`, or its serial number, device or directory",
+)
+NEW = (
+    Argument("disk", metavar="DEVICE|DIR", type=Path, completer=files, help="the drive to add"),
+    Argument(
+        "--class",
+        dest="device_class",
+        choices=("ssd", "hdd"),
+        generation=1,
+        help="its class (default: hdd if the kernel says that it rotates, else ssd)",
+    ),
+)
 
 AREA = Area(
     "drive",
@@ -14,9 +34,68 @@ AREA = Area(
 
           sheepctl drive list
 
-        Shows each drive's state, device, model and serial number, also if its node
-        is down, and says how to replace a drive that has failed. A device's name
+        Shows each drive's state, class, device, model and serial number, also if its
+        node is down, and says how to replace a drive that has failed. A device's name
         may change at a boot, so go by the serial number before you pull a drive.
         """,
+    ),
+    Command(
+        "add",
+        """
+        Add a drive of this host to the cluster.
+
+          sheepctl drive add /dev/sdc
+
+        An empty drive is formatted, entered in /etc/fstab and mounted below
+        /var/lib/sheepfs. It gets a storage daemon on the next free port, and then
+        its share of the data. An empty directory works too.
+
+        A drive of this cluster comes back with its data, as after a reinstall of
+        the host. If its node was removed, the command asks before it erases the old
+        data. Any other content is refused. After a failure, run it again to resume.
+        """,
+        *NEW,
+        DRY_RUN,
+        YES,
+        module="drive_changes",
+        has_json=False,
+    ),
+    Command(
+        "replace",
+        """
+        Replace a drive of this host with a new one.
+
+          sheepctl drive replace 4 /dev/sdd
+
+        Adds the new drive like `drive add`, then takes the old one out like `drive
+        remove`. The old drive may still work, have failed, or be pulled already.
+        The command asks first. After a failure, run it again to resume.
+        """,
+        OLD,
+        *NEW,
+        DRY_RUN,
+        YES,
+        module="drive_changes",
+        has_json=False,
+    ),
+    Command(
+        "remove",
+        """
+        Take a drive of this host out of the cluster for good.
+
+          sheepctl drive remove 4
+
+        If the drive still works, its data moves to other drives first, which can
+        take hours. Then its node is removed, its daemon is disabled, and the drive
+        is unmounted and removed from /etc/fstab.
+
+        The command refuses if the cluster cannot do without the drive, and asks
+        otherwise. After a failure, run it again to resume.
+        """,
+        OLD,
+        DRY_RUN,
+        YES,
+        module="drive_changes",
+        has_json=False,
     ),
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag
+from sheepctl.commandline.join import DRY_RUN, YES
 
 HOST = Argument(
     "host",
@@ -64,19 +65,55 @@ AREA = Area(
         flag("--end", "end the maintenance: the host stays on, or will not return"),
     ),
     Command(
+        "remove",
+        """
+        Remove a dead host from the cluster for good.
+
+          sheepctl host remove host1
+
+        Run this on a host that survives. It unlocks the dead host's disks, revokes
+        its certificate, and removes its nodes and its member of etcd. Then it prints
+        the line with which a new host takes its place.
+
+        It refuses if the host still runs (see `sheepctl leave`), or has data that no
+        other host has, and asks otherwise. After a failure, run it again to resume.
+        """,
+        HOST,
+        DRY_RUN,
+        YES,
+        module="host_remove",
+        has_json=False,
+    ),
+    Command(
+        "reset",
+        """
+        Erase all of sheepfs's data and keys on this host.
+
+          sheepctl host reset
+
+        Stops the services, erases and unmounts the drives, and deletes etcd's data
+        and the host's certificate. Afterwards you can start over, or uninstall.
+
+        No data is moved. If the cluster is to go on, run `sheepctl leave` first. To
+        end a cluster, stop its VMs and reset each host. The command asks first, and
+        works without a cluster. After a failure, run it again to resume.
+        """,
+        DRY_RUN,
+        YES,
+        module="host_reset",
+        asks_cluster=False,
+        has_json=False,
+    ),
+    Command(
         "add-disk",
         """
-        Add a disk of this host to the cluster.
+        Add a drive of this host, like `sheepctl drive add`.
 
           sheepctl host add-disk /dev/sdc
-
-        The disk is formatted and mounted at /var/lib/sheepfs/disk2 (disk3, and so
-        on). It gets a storage daemon of its own, on the next free port from 7001,
-        and then its share of the data. After a failure, run the command again to
-        resume.
         """,
-        Argument("disk", metavar="DEVICE|DIR", type=Path, completer=files, help="it must be empty"),
-        flag("--dry-run", "show the steps, and change nothing"),
+        Argument("disk", metavar="DEVICE|DIR", type=Path, completer=files, help="the drive to add"),
+        DRY_RUN,
+        YES,
         has_json=False,
     ),
     Command(
@@ -101,7 +138,8 @@ AREA = Area(
           sheepctl host await-locks /mnt/vdis
 
         The mount's service runs this at boot, before guests start: their disks
-        would be busy for some seconds. Exits with 1 after a minute.
+        would be busy for some seconds. It also ends the alarm about the former
+        mount. Exits with 1 after a minute.
         """,
         Argument("mount", metavar="MOUNTPOINT", type=Path, completer=files),
         module="host_locks",

@@ -15,14 +15,27 @@ def _rack(text: str) -> str:
     return check_rack(text)
 
 
+@argument_type
+def _network(text: str) -> str:
+    from sheepfs.storage_network import check_network
+
+    return check_network(text)
+
+
+DRY_RUN = flag("--dry-run", "show the steps, and change nothing")
+YES = flag("--yes", "do not ask before anything is erased or removed", generation=2)
 HOST = (
     Argument(
-        "--disk",
+        "--drive",
+        dest="disk",
         metavar="DEVICE|DIR",
         type=Path,
         completer=files,
-        help="an empty disk, which is formatted, or a directory (default: on the root disk)",
+        generation=2,
+        help="where this host stores data: a drive, which is formatted if it is empty, or a"
+        " directory (default: /var/lib/sheepfs/disk1, usually on the root file system)",
     ),
+    Argument("--disk", metavar="DEVICE|DIR", type=Path, completer=files, help="same as --drive"),
     Argument(
         "--mount",
         metavar="DIR",
@@ -37,7 +50,15 @@ HOST = (
         generation=1,
         help="this host's rack: copies spread over racks, then hosts (default: none)",
     ),
-    flag("--dry-run", "show the steps, and change nothing"),
+    Argument(
+        "--network",
+        metavar="CIDR",
+        type=_network,
+        generation=2,
+        help="a separate network for the disks' data, such as 10.1.0.0/24; tokens pass it on"
+        " (default: the network over which this host reaches etcd)",
+    ),
+    DRY_RUN,
 )
 
 AREA = Command(
@@ -45,17 +66,19 @@ AREA = Command(
     """
     Make this host a member of a cluster.
 
-      sheepctl join TOKEN --disk /dev/sdb
+      sheepctl join TOKEN --drive /dev/sdb
 
     `sheepctl cluster token`, on any host of the cluster, prints the whole
     command. This host gets a certificate, an etcd member if `cluster init` named
-    it, a storage daemon and the mount. Each step is shown. After a failure, run
-    the command again to resume.
+    it, a storage daemon and the mount. It also runs alerts and the scheduler if
+    another host does. Each step is shown. After a failure, run the command again
+    to resume.
 
-    A reinstalled host joins like a new one. If a host that kept metadata has a
-    new address, or is replaced by this one, give its old address:
+    A reinstalled host names its old drive, and keeps the data on it. If a host
+    that kept metadata has a new address, or is replaced by this one, give its
+    old address:
 
-      sheepctl join TOKEN --disk /dev/sdb --replaces 10.0.0.1
+      sheepctl join TOKEN --drive /dev/sdb --replaces 10.0.0.1
 
     Do the same to replace a healthy host, before `sheepctl leave` there.
 
@@ -78,6 +101,7 @@ AREA = Command(
     ),
     flag("--witness", "keep metadata alone: no storage daemon, no mount"),
     *HOST,
+    YES,
     asks_cluster=False,
     has_json=False,
 )

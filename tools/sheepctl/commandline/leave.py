@@ -20,8 +20,8 @@ AREA = Command(
     hosts or too little space would be left for the copies, or if another host
     must take over the metadata first.
 
-    The host's disk is not erased. Once you empty it, `sheepctl join` adds the
-    host again, as a new one. For a dead host, see `sheepctl node remove`.
+    The host's drives are not erased: `sheepctl host reset` does that afterwards.
+    For a dead host, see `sheepctl host remove`.
     """,
     flag("--dry-run", "show the steps, and change nothing"),
 )

@@ -2,36 +2,51 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
 
-from sheepctl.output import answer
-from sheepctl.setup.enrollment import keep_authority, make_authority, refuse_second_cluster
+from sheepctl.output import answer, say
+from sheepctl.setup.drive_content import node_on
+from sheepctl.setup.enrollment import (
+    is_init_begun,
+    keep_authority,
+    make_authority,
+    refuse_second_cluster,
+)
 from sheepctl.setup.host_disks import FIRST_PORT
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
+    DISK,
     IDENTITY,
     HostPlan,
     check_address,
     check_host,
+    check_storage,
     has_identity,
     own_address,
     steps,
+    where_data_goes,
 )
+from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import Address, open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
+from sheepfs.host_settings import read_file
 from sheepfs.identity.authority import new_id
 from sheepfs.identity.credentials import TOKEN
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import Identities
 from sheepfs.net.transport import TCP
+from sheepfs.service import SETTINGS_FILE
+
+_ADD_A_DRIVE = "add --drive DEVICE, or the new host will store its data on its root file system"
 
 
 async def cluster_init(arguments: Namespace) -> int:
@@ -46,21 +61,27 @@ async def cluster_init(arguments: Namespace) -> int:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
     ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
     plan = HostPlan(
-        arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack
-    )
+        arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
+        network=arguments.network or "",
+    )  # fmt: skip
+    check_storage(plan.disk, plan.network)
+    if not is_init_begun():
+        node_on(plan.disk or DISK, cluster="")  # This refuses the data of any earlier cluster.
     get_identity = None if has_identity() else partial(make_authority, arguments.name, address)
     carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)
+    print(where_data_goes(plan.disk))
     if not arguments.dry_run:
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
             await keep_authority(store, plan.cluster)
         TCP.use_identity(IDENTITY)
         async with open_session(plan) as session:
             await expect_exports(session)
-        token = await _make_token(plan.etcd, plan.cluster, Role.NODE)
+        token = await make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(
-            "Within a day, other hosts join with this line; `sheepctl cluster token` prints more:"
+            "Other hosts join with the line below for a day; `sheepctl cluster token` prints more."
         )
+        print(f"To that line, {_ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
 
@@ -83,15 +104,18 @@ def _ports(clients: int, peers: int | None) -> Ports:
 
 async def cluster_token(arguments: Namespace) -> int:
     role = Role.MOUNT if arguments.no_storage else Role.NODE
-    token = await _make_token(arguments.etcd, arguments.cluster, role)
+    token = await make_token(*await with_current_members(arguments), role)
+    if role is Role.NODE and sys.stdout.isatty():
+        say(_ADD_A_DRIVE)
     return answer(arguments, {"token": token}, f"sheepctl join {token}")
 
 
-async def _make_token(etcd: str, cluster: str, role: Role) -> str:
+async def make_token(etcd: str, cluster: str, role: Role) -> str:
     """Return an encoded join token."""
     with tempfile.TemporaryDirectory() as directory:
         async with open_session(Address(etcd, cluster)) as session:
             identities = Identities(session.store, session.keys)
             await identities.forget_ended()
             await identities.issue(Path(directory), new_id(role), TOKEN, days=1)
-        return Token.pack(cluster, etcd, Path(directory)).encode()
+        network = read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")
+        return Token.pack(cluster, etcd, Path(directory))._replace(network=network).encode()

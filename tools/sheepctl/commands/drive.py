@@ -10,7 +10,7 @@ from sheepfs.api.drives import Drive, list_drives
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
 
-_COLUMNS = ("HOST", "NODE", "STATE", "DEVICE", "MODEL", "SERIAL", ">SIZE", "DIRECTORY")
+_COLUMNS = ("HOST", "NODE", "STATE", "CLASS", "DEVICE", "MODEL", "SERIAL", ">SIZE", "DIRECTORY")
 
 
 async def drive_list(arguments: Namespace) -> int:
@@ -28,4 +28,10 @@ async def drive_list(arguments: Namespace) -> int:
 
 def _row(drive: Drive) -> list[object]:
     facts = drive.device, drive.model, drive.serial, size_or_dash(drive.total), drive.directory
-    return [drive.host, drive.node, drive.state, *(fact or "-" for fact in facts)]
+    return [
+        drive.host,
+        drive.node,
+        drive.state,
+        drive.device_class,
+        *(fact or "-" for fact in facts),
+    ]

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from sheepctl.commands.drive_changes import drive_add
 from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import keep_renewed, refuse_expired
-from sheepctl.setup.host_disks import add_disk, refuse_other_cluster
 from sheepctl.setup.host_etcd import endpoints
-from sheepctl.setup.host_plan import change_settings, check_host
+from sheepctl.setup.host_plan import change_settings
+from sheepctl.setup.known_cluster import with_current_members
 from sheepfs.api.analysis.hosts import Host, metadata_hosts
 from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
 from sheepfs.api.nodes import StopCheck
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
 from sheepfs.core.errors import UsageError
-from sheepfs.identity.roles import Role
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
 from sheepfs.units import format_duration, parse_duration
@@ -51,7 +51,7 @@ def _remarks(host: Host) -> str:
 
 
 async def host_ok_to_stop(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
+    async with open_session(await with_current_members(arguments)) as session:
         host = await known_host(session, arguments.host)
         check = await ok_to_stop(session, host, wait=arguments.wait)
     content = {"host": host.name, "ok": check.ok, "problems": check.problems}
@@ -63,7 +63,7 @@ async def host_maintenance(arguments: Namespace) -> int:
     expected_s = 0.0 if arguments.end else parse_duration(arguments.length, "--for")
     if not (arguments.end or 0 < expected_s <= LONGEST_MAINTENANCE_S):
         raise UsageError(f"--for {arguments.length}: use a time of up to 30d")
-    async with open_session(arguments) as session:
+    async with open_session(await with_current_members(arguments)) as session:
         host = await known_host(session, arguments.host)
         await maintain(session, host, expected_s)
         content = {"host": host.name, "maintenance_s": expected_s}
@@ -89,20 +89,7 @@ def _verdict(host: Host, check: StopCheck) -> list[str]:
 
 
 async def host_add_disk(arguments: Namespace) -> int:
-    if TCP.identity is not None and TCP.identity.me.role is not Role.NODE:
-        raise UsageError(
-            "this host joined to keep no data: `sheepctl leave`, then join with the line of"
-            " `sheepctl cluster token` and --disk"
-        )
-    check_host(needs_etcd=False)
-    refuse_other_cluster(arguments.etcd, arguments.cluster)
-    # A daemon that finds no cluster would make one.
-    async with open_session(arguments):
-        pass
-    add_disk(arguments.disk, dry_run=arguments.dry_run)
-    if not arguments.dry_run:
-        print("The disk is in the cluster, and gets its share of the data: sheepctl node list")
-    return 0
+    return await drive_add(Namespace(**{"device_class": None, "yes": False, **vars(arguments)}))
 
 
 async def host_upkeep(arguments: Namespace) -> int:

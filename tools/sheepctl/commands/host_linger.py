@@ -17,6 +17,7 @@ import trio
 from sheepctl.output import answer, say
 from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
+from sheepctl.setup.known_cluster import with_current_members
 from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
 from sheepfs.api.analysis.node_groups import without
 from sheepfs.api.analysis.shard_gaps import ShardGaps
@@ -47,7 +48,7 @@ async def host_linger(arguments: Namespace) -> int:
     with trio.move_on_after(longest_s), wait.patience:
         while True:
             with suppress(*NO_ANSWER, LeaseGoneError):
-                async with open_session(arguments) as session:
+                async with open_session(await with_current_members(arguments)) as session:
                     await wait.until_unneeded(session)
                 return answer(arguments, {"ok": True, "disks": []}, "no disk needs this host")
             await trio.sleep(POLL_S)

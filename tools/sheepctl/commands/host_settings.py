@@ -17,7 +17,8 @@ from sheepfs.core.addresses import etcd_addresses
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.racks import check_rack
-from sheepfs.host_settings import SETTINGS, read_file, split_options
+from sheepfs.host_settings import SETTINGS, preallocation_bytes, read_file, split_options
+from sheepfs.storage_network import check_network
 
 _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi")
 
@@ -80,11 +81,6 @@ def _check_directory(value: str) -> None:
         raise UsageError(f"there is no directory {value}")
 
 
-def _check_preallocation(value: str) -> None:
-    if not value.isdecimal() or int(value) < 64:
-        raise UsageError("use a number, at least 64")
-
-
 def _check_switch(value: str) -> None:
     if value not in ("0", "1"):
         raise UsageError("use 0 or 1")
@@ -95,7 +91,8 @@ _CHECKS: dict[str, Callable[[str], object]] = {
     "SHEEPFS_CLUSTER": check_cluster_name,
     "SHEEPFS_IDENTITY": _check_directory,
     "SHEEPFS_RACK": check_rack,
-    "SHEEPFS_PREALLOCATE_MIB": _check_preallocation,
+    "SHEEPFS_PREALLOCATE_MIB": preallocation_bytes,
+    "SHEEPFS_NETWORK": check_network,
     "SHEEPFS_KERNELS": _check_switch,
     # Not `_check_directory`: looking at a mount that no process serves would hang.
     "EBS_MOUNT": _check_absolute,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import tempfile
 from argparse import Namespace
@@ -10,27 +11,38 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from sheepctl.setup.drive_content import erase, erasure_warning, node_on
 from sheepctl.setup.enrollment import (
     addresses,
     ask_for_certificate,
     host_name,
     read_key,
     refuse_second_cluster,
+    revoke_host,
 )
+from sheepctl.setup.host_disks import all_places, has_drives
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
+    DISK,
     IDENTITY,
     HostPlan,
     address_towards,
     check_host,
+    check_storage,
     has_identity,
+    has_node,
+    is_mounted,
+    is_used,
     own_address,
     share_identity,
     steps,
+    where_data_goes,
 )
-from sheepctl.setup.steps import carry_out
+from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
+from sheepctl.setup.steps import Step, ask_first, perform
 from sheepctl.setup.token import Token
 from sheepfs.api.session import open_session
+from sheepfs.api.text import printable
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.credentials import Peer, describe, is_early
@@ -40,6 +52,8 @@ from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
+
+_EXPIRED = "this token has expired: `sheepctl cluster token` makes another"
 
 
 async def join(arguments: Namespace) -> int:
@@ -53,7 +67,7 @@ async def join(arguments: Namespace) -> int:
         refuse_second_cluster(token.files.get(AUTHORITY, ""))
         if (arguments.disk or arguments.replaces) and not keeps_data:
             raise UsageError(
-                "this token is for a host that keeps no data: leave --disk and --replaces out"
+                "this token is for a host that keeps no data: leave --drive and --replaces out"
             )
         known = parse_endpoints(token.etcd)
         hosts = [endpoint.host.strip("[]") for endpoint in known]
@@ -64,24 +78,99 @@ async def join(arguments: Namespace) -> int:
         _check_move(hosts, address)
         if address is not None:
             check_host(runs_etcd=True)
+        cluster = await _look(token, bearer, Path(directory))
+        plan = HostPlan(
+            token.cluster, hosts, arguments.disk, arguments.mount,
+            keeps_data and not arguments.witness and not _has_its_drives(arguments.disk),
+            arguments.replaces, Ports(known[0].port), arguments.witness, arguments.rack,
+            arguments.network or token.network, _services(cluster, bearer.role, arguments.witness),
+        )  # fmt: skip
+        node = None
+        if plan.keeps_data:
+            node = _check_drive(plan, cluster)
+            ask_first(arguments, erasure_warning(plan.disk or DISK, node, cluster.removed))
+            plan = dataclasses.replace(plan, before_daemon=_for_used_drive(plan, cluster, node))
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
-            TCP.use_identity(Path(directory))
             get_identity = await _certificate(token, bearer, address)
         elif not has_identity():
             get_identity = share_identity
-    plan = HostPlan(
-        token.cluster, hosts, arguments.disk, arguments.mount, keeps_data and not arguments.witness,
-        arguments.replaces, Ports(known[0].port), arguments.witness, arguments.rack,
-    )  # fmt: skip
     others = [host for host in hosts if host != address]
-    carry_out(list(steps(plan, address, get_identity, others)), dry_run=arguments.dry_run)
+    await perform(list(steps(plan, address, get_identity, others)), dry_run=arguments.dry_run)
+    if plan.keeps_data:
+        print(where_data_goes(plan.disk))
     if not arguments.dry_run:
-        part = "It keeps metadata alone" if plan.is_witness else f"Disks are files in {plan.mount}"
-        print(f"This host is in the cluster. {part}")
-        if plan.is_witness:
-            print("If only two hosts store data, run on one of them: sheepctl cluster copies 2")
+        _report(plan, cluster, node)
     return 0
+
+
+def _report(plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:
+    part = "It keeps metadata alone" if plan.is_witness else f"Disks are files in {plan.mount}"
+    print(f"This host is in the cluster. {part}")
+    if plan.is_witness:
+        print("If only two hosts store data, run on one of them: sheepctl cluster copies 2")
+    for drive in cluster.absent:
+        if drive.node == node:
+            print(f"Node {node} is back, with the data on its drive.")
+        else:
+            print(printable(f"Node {drive.node} is still down. Its drive was {drive.label}."))
+            print("  If that drive is intact: sheepctl drive add DEVICE")
+            print(f"  If it is gone: sheepctl drive remove {drive.node}")
+
+
+async def _look(token: Token, bearer: Peer, unpacked: Path) -> KnownCluster:
+    """Ask the cluster with the token, or with this host's certificate if the token has expired."""
+    if bearer.is_over and (not has_identity() or describe(IDENTITY).is_over):
+        raise UsageError(_EXPIRED)
+    TCP.use_identity(IDENTITY if bearer.is_over else unpacked)
+    return await look_at_cluster(token)
+
+
+def _has_its_drives(disk: Path | None) -> bool:
+    """Return whether this host is a member whose first data directory is no longer the one to use.
+
+    After `drive replace`, a second `join` must not start a new node on the root file system.
+    """
+    if not has_drives():
+        return False
+    if disk is None:
+        return DISK not in all_places()
+    return any(is_used(disk, place) for place in all_places() if place != DISK)
+
+
+def _services(cluster: KnownCluster, role: Role, is_witness: bool) -> list[str]:
+    """Return those of the other hosts' services that this host can run too."""
+    # Only a storage host's certificate may read the receivers, and backups would burden a witness.
+    can_run = {ALERTS: role is Role.NODE, SCHEDULER: not is_witness}
+    return [unit for unit in cluster.services if can_run[unit]]
+
+
+def _check_drive(plan: HostPlan, cluster: KnownCluster) -> int | None:
+    """Return the node that is on the drive, if any. Raises SheepError: the drive will not do."""
+    check_storage(plan.disk, plan.network)
+    own_drives = [drive for drive in cluster.absent if drive.mount_point == drive.directory != ""]
+    if own_drives and not (plan.disk or is_mounted(DISK) or has_node(DISK)):
+        raise UsageError(
+            f"this host had a drive in the cluster: {own_drives[0].label}. Name that drive, or a"
+            " new one, with --drive. `lsblk -o NAME,LABEL,SERIAL` shows today's names"
+        )
+    return node_on(plan.disk or DISK, cluster.id)
+
+
+def _for_used_drive(plan: HostPlan, cluster: KnownCluster, node: int | None) -> list[Step]:
+    """Return the extra steps for a drive that has the data of a node."""
+    if node in cluster.removed:
+        return [Step(f"erase the data of node {node}", partial(erase, DISK))]
+    # The drive proves that this is the same host, and not another one with the same name.
+    if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
+        return [Step("revoke this host's former certificate", partial(_revoke_former, plan))]
+    return []
+
+
+async def _revoke_former(plan: HostPlan) -> None:
+    TCP.use_identity(IDENTITY)
+    async with open_session(plan) as session:
+        await revoke_host(session, host_name())
 
 
 def _check_part(arguments: Namespace, hosts: list[str], address: str | None, role: Role) -> None:
@@ -92,7 +181,7 @@ def _check_part(arguments: Namespace, hosts: list[str], address: str | None, rol
             " Take the line of `sheepctl cluster token`; with --witness the host gets etcd alone"
         )
     if arguments.witness and arguments.disk:
-        raise UsageError("a witness keeps no data: leave --disk out")
+        raise UsageError("a witness keeps no data: leave --drive out")
     if arguments.witness and address is None:
         raise UsageError(
             f"a witness keeps metadata, and that is on {', '.join(hosts)}: say with --replaces"
@@ -133,7 +222,7 @@ async def _certificate(
         mine = describe(IDENTITY) if has_identity() and not is_early(IDENTITY) else None
     if bearer.is_over:
         if mine is None or mine.is_over:
-            raise UsageError("this token has expired: `sheepctl cluster token` makes another")
+            raise UsageError(_EXPIRED)
         return None
     key = make_key()
     async with open_session(token) as session:

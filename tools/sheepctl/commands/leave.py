@@ -28,6 +28,7 @@ from sheepctl.setup.departure import (
 from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_plan import IDENTITY, own_address
+from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.steps import Step, carry_out
 from sheepfs.api.analysis.decommission import objections
 from sheepfs.api.analysis.hosts import Host, is_at
@@ -47,8 +48,8 @@ async def leave(arguments: Namespace) -> int:
         raise UsageError("this changes the host: run it as root")
     if not (is_init_begun() or (IDENTITY / KEY).exists()):
         raise UsageError(
-            "`sheepctl join` did not bring this host into a cluster, or it has left. What was set"
-            ' up by hand: see "Remove a node" in docs/operation/nodes.md'
+            "`sheepctl join` did not bring this host into a cluster, or it has left. For daemons"
+            " that you set up by hand, see `sheepctl node remove --help`"
         )
     if programs := programs_with_disks():
         raise TerminalError(
@@ -62,7 +63,7 @@ async def leave(arguments: Namespace) -> int:
     if await _is_revoked(arguments):
         say("this host's certificate is revoked: what is left to do is on this host alone")
         return await _carry_out(arguments, _local_steps())
-    async with open_session(arguments) as session:
+    async with open_session(await with_current_members(arguments)) as session:
         return await _carry_out(arguments, list(await _steps(session)))
 
 
@@ -92,7 +93,8 @@ async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
         arguments,
         content,
         "This host is in no cluster now. It can join again, or another one.",
-        *(f"To use its disk again: rm -r {quoted(directory)}/*" for directory in left_data()),
+        *(f"Its old data is still in {quoted(directory)}." for directory in left_data()),
+        "To erase what is left and unmount its drives: sheepctl host reset",
     )
 
 
@@ -107,7 +109,10 @@ async def _steps(session: Session) -> Iterable[Step]:
         return _local_steps()
     reasons = objections(me, hosts, found, await session.statuses(found), members)
     if reasons:
-        raise TerminalError(f"this host cannot leave yet: {'; '.join(reasons)}")
+        raise TerminalError(
+            f"this host cannot leave yet: {'; '.join(reasons)}. To end the whole cluster instead,"
+            " and erase its disks, run `sheepctl host reset` on each host"
+        )
     others = [member.hosts[0] for member in members if member.answers and not is_at(member, me)]
     return _in_order(session, me, found, others)
 

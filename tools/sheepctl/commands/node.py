@@ -9,6 +9,7 @@ from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
 from sheepctl.watch import watch
+from sheepfs.api.analysis.drives import removal_command
 from sheepfs.api.classes import AUTO, set_node_class
 from sheepfs.api.client import open_client
 from sheepfs.api.nodes import (
@@ -64,7 +65,7 @@ def _remark(row: dict[str, Any]) -> str:
     if row["sick"]:
         return f"sick: {row['sick']}"
     if row["disk_hangs_s"]:
-        return f"its disk hangs, for {row['disk_hangs_s']:.0f} s now"
+        return f"its drive hangs, for {row['disk_hangs_s']:.0f} s now"
     if conversion := row.get("conversion"):
         waits = f"; waits: {conversion['problem']}" if conversion["problem"] else ""
         role = "leader, " if row["leader"] else ""
@@ -124,7 +125,7 @@ async def node_info(arguments: Namespace) -> int:
         ("space", f"{size_or_dash(known.get('free'))} free of {size_or_dash(known.get('total'))}"),
     ]
     if node.share < 1:
-        facts.append(("share", f"{node.share:.0%} of its weight counts: its disk was nearly full"))
+        facts.append(("share", f"{node.share:.0%} of its weight counts: its drive was nearly full"))
     if node.is_full:
         facts.append(("full", "writes go on without it until it has room"))
     if sick:
@@ -139,7 +140,7 @@ async def node_info(arguments: Namespace) -> int:
         facts.append(("wanted", "removed" if wanted.removed else "drained"))
     if isinstance(status, str):
         facts.append(("problem", why_silent(status, found.drive)))
-    facts.append(("to remove", problem or f"sheepctl node remove {node_id}"))
+    facts.append(("to remove", problem or removal_command(node_id, found.drive)))
     print_facts(facts)
     return 0
 

@@ -13,6 +13,7 @@ from sheepctl.setup.enrollment import NEW
 from sheepctl.setup.host_plan import DISK, EXPORT, IDENTITY
 from sheepctl.setup.steps import Step, run, sync, without_settings, write
 from sheepfs.core.errors import TerminalError
+from sheepfs.host_settings import CLUSTER_SETTINGS
 from sheepfs.mount import openers
 from sheepfs.mount.mountpoint import connections
 from sheepfs.service import SETTINGS_FILE
@@ -88,7 +89,7 @@ def _end_mounts() -> None:
 def _forget() -> None:
     path = Path(SETTINGS_FILE)
     if path.exists():
-        ours = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY", "SHEEPFS_RACK")
+        ours = (*CLUSTER_SETTINGS, "SHEEPFS_RACK", "SHEEPFS_NETWORK")
         write(path, without_settings(path.read_text(), ours))
     # Last, because these directories show that `sheepctl leave` still has work to do.
     for directory in filter(Path.exists, (NEW, IDENTITY)):

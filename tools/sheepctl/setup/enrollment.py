@@ -22,7 +22,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
-from sheepfs.identity.credentials import Identity, Peer, describe, is_early, read_certificate
+from sheepfs.identity.credentials import TOKEN, Identity, Peer, describe, is_early, read_certificate
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, read_pem, replace
 from sheepfs.identity.private_key import PrivateKey, load_private, load_public, public_pem
 from sheepfs.identity.roles import REVOKED, Role
@@ -80,8 +80,9 @@ def refuse_second_cluster(authorities: str = "") -> None:
     if authorities and trusted_in(mine.read_text()) & trusted_in(authorities):
         return
     raise UsageError(
-        "this host is in a cluster already: `sheepctl cluster status` shows it, and"
-        " `sheepctl leave` ends that"
+        "this host is in a cluster already, or still has the certificate of one. If that cluster"
+        " runs, `sheepctl leave` takes the host out. If it is gone, `sheepctl host reset` erases"
+        " what is left of it here"
     )
 
 
@@ -188,6 +189,21 @@ async def give_up_certificate(session: Session) -> None:
             return
         reason = f"node {node.id}: {answer}"
     raise TerminalError(f"this host's certificate is not revoked: {reason}")
+
+
+async def certificates_of(session: Session, host: str) -> list[IdentityRecord]:
+    """Return the identities of hosts with this name, except the one that this program uses."""
+    own = TCP.identity.me.id if TCP.identity else ""
+    roles = (Role.NODE.value, Role.MOUNT.value)
+    known = await Identities(session.store, session.keys).all()
+    hosts = (who for who in known if who.role in roles and who.name != TOKEN and who.id != own)
+    return [who for who in hosts if who.name == host[:64]]
+
+
+async def revoke_host(session: Session, host: str) -> None:
+    """Revoke the certificates that `certificates_of` finds."""
+    for who in await certificates_of(session, host):
+        await Identities(session.store, session.keys).revoke(who)
 
 
 def refuse_expired(directory: Path) -> None:

@@ -1,17 +1,20 @@
-"""The steps that give a host of a cluster one more disk, with a storage daemon of its own."""
+"""The steps that give a host a drive with a storage daemon of its own, or take one away."""
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 
-from sheepctl.setup import host_plan
-from sheepctl.setup.steps import Step, carry_out, exclusively, with_settings, write
+from sheepctl.setup import departure, host_plan
+from sheepctl.setup.steps import Step, carry_out, exclusively, run, sync, with_settings, write
 from sheepfs.core.errors import UsageError
+from sheepfs.core.records import NodeRecord
 from sheepfs.host_settings import read_file
 from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD
 
@@ -41,25 +44,95 @@ def refuse_other_cluster(etcd: str, cluster: str) -> None:
         )
 
 
-def disk_steps(disk: Path) -> Iterator[Step]:
+def disk_steps(disk: Path, device_class: str = "") -> Iterator[Step]:
     """Yield the steps that add a block device or an empty directory. Raises UsageError."""
-    place = _place_for(disk)
+    place = place_for(disk)
     settings = SETTINGS / f"{_PREFIX}{place.name}"
     *use, start = host_plan.storage_steps(disk, place)
     if not all(step.is_done() for step in use):
         host_plan.check_disk(disk, place)
     yield from use
     # The first disk's daemon has the default port, unless one with another name came before it.
-    if place != host_plan.DISK or (_enabled() and place.name not in _enabled()):
+    has_others = _enabled() or set(settings_files()) - {settings}
+    if place != host_plan.DISK or (has_others and place.name not in _enabled()):
         yield Step(
             f"its port in {settings}",
             lambda: _give_port(settings),
             lambda: "--listen" in _options(settings),
         )
+    if device_class:
+        yield Step(
+            f"its class {device_class} in {settings}",
+            lambda: _give_class(settings, device_class),
+            lambda: _setting(settings, _OPTIONS).endswith(f"--class {device_class}"),
+        )
     yield start
 
 
-def _place_for(disk: Path) -> Path:
+def stop_daemon(place: Path) -> Step:
+    """Return the step that ends the daemon of a data directory for good."""
+    unit = f"{host_plan.unit_of(place)}.service"
+    return Step(
+        f"stop and disable {unit}",
+        lambda: run("systemctl", "disable", "--now", unit),
+        lambda: not departure.services(unit),
+    )
+
+
+def release_place(place: Path) -> Step:
+    """Return the step that frees the data directory of a stopped daemon. It erases nothing."""
+    return Step(f"remove {place}, with its mount and its settings", lambda: _release(place))
+
+
+def _release(place: Path) -> None:
+    # A pattern, because the unit may not be loaded.
+    run("systemctl", "reset-failed", f"{host_plan.unit_of(place)}.service*")
+    _drop_settings(SETTINGS / f"{_PREFIX}{place.name}")
+    host_plan.unmount(place)
+    host_plan.unlist(place)
+    if place.is_symlink():
+        place.unlink()
+    with suppress(OSError):  # It is gone, or has files that are not a node's.
+        place.rmdir()
+    sync(place.parent, SETTINGS)
+
+
+def _drop_settings(settings: Path) -> None:
+    """Delete a daemon's settings. The last daemon leaves its zone and address for the next one."""
+    placing = " ".join(f"{name} {shlex.quote(value)}" for name, value in _options(settings).items())
+    if placing and not _enabled():
+        write(settings, f"{_OPTIONS}={placing}\n")
+    else:
+        settings.unlink(missing_ok=True)
+
+
+def settings_files() -> list[Path]:
+    """Return the settings files of this host's storage daemons."""
+    return sorted(SETTINGS.glob(f"{_PREFIX}*"))
+
+
+def all_places() -> list[Path]:
+    """Return this host's data directories, including those whose drives are missing."""
+    parent = host_plan.DISK.parent
+    named = {parent / name for name in _enabled()}
+    seen = {*parent.glob("*"), *(p for p in host_plan.listed_places(parent) if p.parent == parent)}
+    ours = {p for p in seen if re.fullmatch(r"disk\d+", p.name) or host_plan.has_node(p)}
+    return sorted(named | ours)
+
+
+def place_of(node: NodeRecord) -> Path | None:
+    """Return the data directory of a node of this host; None if it ran outside of our units."""
+    if instance := re.fullmatch(r"sheepfs-storaged@(\w[\w.-]*)\.service", node.unit):
+        return host_plan.DISK.parent / instance[1]
+    return next((p for p in all_places() if os.path.realpath(p) == node.directory), None)
+
+
+def has_drives() -> bool:
+    """Return whether any storage daemon starts when this host boots."""
+    return bool(_enabled())
+
+
+def place_for(disk: Path) -> Path:
     """Return the data directory for a disk: where it is already, or else the first free one."""
     parent = host_plan.DISK.parent
     listed = host_plan.listed_places(disk)
@@ -72,9 +145,9 @@ def _place_for(disk: Path) -> Path:
 
 def _is_free(place: Path) -> bool:
     """Return False also for the empty mount point of a disk that is away."""
-    if place.is_symlink() or place.is_mount() or any(place.glob("*")):
+    if place.name in _enabled() or host_plan.is_mounted(place):
         return False
-    return place.name not in _enabled()
+    return not (place.is_symlink() or any(place.glob("*")))
 
 
 def _enabled() -> set[str]:
@@ -85,7 +158,7 @@ def _enabled() -> set[str]:
 
 def _give_port(settings: Path) -> None:
     """Give a new daemon a port of its own, and otherwise put it where the others are."""
-    files = (SETTINGS / "sheepfs", *sorted(SETTINGS.glob(f"{_PREFIX}*")))
+    files = (SETTINGS / "sheepfs", *settings_files())
     # A daemon's own file overrides the host's.
     others = {name: value for file in files for name, value in _options(file).items()}
     used = " ".join(_setting(file, _OPTIONS) for file in files)
@@ -105,6 +178,13 @@ def _give_port(settings: Path) -> None:
     write(settings, with_settings(_read(settings), {_OPTIONS: line}))
 
 
+def _give_class(settings: Path, device_class: str) -> None:
+    options = _setting(settings, _OPTIONS) or _setting(SETTINGS / "sheepfs", _OPTIONS)
+    others = re.sub(r"\s*--class[= ]\s*\S+", "", options)
+    line = f"{others} --class {device_class}".strip()
+    write(settings, with_settings(_read(settings), {_OPTIONS: line}))
+
+
 def _options(file: Path) -> dict[str, str]:
     """Return the options in a settings file that say where a daemon is. Raises UsageError."""
     try:
@@ -116,8 +196,8 @@ def _options(file: Path) -> dict[str, str]:
 
 
 def _setting(file: Path, name: str) -> str:
-    """Return a value as the services get it; empty if it is not set."""
-    return read_file(file).values.get(name, "")
+    """Return a value as the services get it; empty if it is not set. Raises UsageError."""
+    return read_file(file).checked().get(name, "")
 
 
 def _read(file: Path) -> str:

@@ -122,7 +122,7 @@ class HostEtcd:
         for member in self.list(others)[:1]:
             self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
         if not self.is_ours():
-            self._remove(others, {self.address, replaced})
+            self.remove_dead(others, {self.address, replaced})
         for member in self.list(others):
             if member.get("name") == _name() and self._peer not in member["peerURLs"]:
                 raise UsageError(
@@ -192,8 +192,8 @@ class HostEtcd:
         run("systemctl", "enable", "etcd")
         run("systemctl", "start", "etcd")
 
-    def _remove(self, others: Sequence[str], addresses: Collection[str]) -> None:
-        """Remove the members that were at these addresses.
+    def remove_dead(self, others: Sequence[str], addresses: Collection[str]) -> None:
+        """Remove the members at these addresses, unless they answer.
 
         Raises TerminalError: one of them is still running on this host.
         """

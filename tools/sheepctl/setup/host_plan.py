@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from sheepctl.setup.host_etcd import (
@@ -25,11 +26,14 @@ from sheepctl.setup.host_etcd import (
     has_drop_in,
 )
 from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync, with_settings, write
+from sheepfs import mountinfo
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.quoting import excerpt, quoted
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.mount.mountpoint import resolve
 from sheepfs.service import SETTINGS_FILE
+from sheepfs.storage_network import address_in
+from storaged.store import superblock
 
 USER = "sheepfs"
 IDENTITY = Path("/etc/sheepfs/identity")
@@ -44,7 +48,7 @@ LABEL = "sheepfs"
 """Marks a file system created here, so that a retry after a failure never reformats it."""
 HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """By ProtectHome and PrivateTmp of sheepfs-storaged@.service."""
-_ADD = "To add another: sheepctl host add-disk"
+_ADD = "To add another: sheepctl drive add"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +63,9 @@ class HostPlan:
         replaced: address of a host that is gone for good; this one keeps metadata in its place.
         is_witness: it keeps metadata alone, without a storage daemon or a mount.
         rack: of all its storage daemons; None leaves the setting as it is.
+        network: the storage network, in CIDR notation; empty leaves the setting as it is.
+        services: the units of optional services to start.
+        before_daemon: more steps, for when the drive is mounted but its daemon does not run yet.
     """
 
     cluster: str
@@ -70,6 +77,9 @@ class HostPlan:
     ports: Ports = DEFAULT_PORTS
     is_witness: bool = False
     rack: str | None = None
+    network: str = ""
+    services: Sequence[str] = ()
+    before_daemon: Sequence[Step] = ()
 
     @property
     def etcd(self) -> str:
@@ -97,6 +107,31 @@ def check_host(
         )
     if runs_etcd:
         check_unit()
+
+
+def check_storage(disk: Path | None, network: str) -> None:
+    """Raise SheepError if this host's first storage daemon could not use a drive or a network."""
+    if network:
+        address_in(network)
+    if disk is not None and disk.absolute() != DISK and not is_used(disk, DISK):
+        check_disk(disk, DISK)
+
+
+def where_data_goes(disk: Path | None) -> str:
+    """Say where this host's first storage daemon keeps its data."""
+    if disk is not None and _is_device(disk):
+        return f"This host stores its share of the data on {disk}, mounted at {DISK}."
+    directory = (disk or DISK).resolve()
+    top = next(
+        path for path in (directory, *directory.parents) if is_mounted(path) or not path.name
+    )
+    said = f"This host stores its share of the data in {directory}"
+    if top.name:
+        return f"{said}, on the file system at {top}."
+    return (
+        f"{said}, on the ROOT file system, which it may fill.\nTo move the data to a drive of its"
+        f" own later: sheepctl drive replace {DISK} DEVICE"
+    )
 
 
 def own_address(hosts: Sequence[str]) -> str | None:
@@ -162,9 +197,16 @@ def steps(
     if plan.is_witness:
         # On other hosts, the storage daemons start it.
         yield Step("its wait at shutdown", lambda: _enable(LINGER), lambda: _is_active(LINGER))
-        return
+    else:
+        yield from _storage_and_mount(plan)
+    for unit in plan.services:
+        yield Step(f"{unit}, as on other hosts", partial(_enable, unit), partial(_is_active, unit))
+
+
+def _storage_and_mount(plan: HostPlan) -> Iterator[Step]:
     if plan.keeps_data:
-        yield from _storage(plan.disk)
+        *prepare, start = _storage(plan.disk)
+        yield from (*prepare, *plan.before_daemon, start)
     # systemd takes a relative path for one below /, and the unit compares it with the real one.
     mount = resolve(str(plan.mount))
     unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount).strip()
@@ -181,8 +223,13 @@ def storage_steps(disk: Path | None, place: Path) -> Iterator[Step]:
         yield Step(
             f"{disk} at {place}", lambda: use_disk(disk, place), lambda: is_used(disk, place)
         )
-    unit = f"sheepfs-storaged@{place.name}"
+    unit = unit_of(place)
     yield Step("the storage daemon", lambda: _start_daemon(place, unit), lambda: _is_active(unit))
+
+
+def unit_of(place: Path) -> str:
+    """Return the unit of a data directory's daemon, without `.service`."""
+    return f"sheepfs-storaged@{place.name}"
 
 
 def share_identity() -> None:
@@ -229,6 +276,7 @@ def _settings(plan: HostPlan) -> dict[str, str]:
         "SHEEPFS_CLUSTER": plan.cluster,
         "SHEEPFS_IDENTITY": str(IDENTITY),
         **({"SHEEPFS_RACK": plan.rack} if plan.rack else {}),
+        **({"SHEEPFS_NETWORK": plan.network} if plan.network else {}),
     }
 
 
@@ -252,15 +300,50 @@ def change_settings(settings: Mapping[str, str]) -> None:
 def is_used(disk: Path, place: Path) -> bool:
     """Return whether a disk or directory is the one at a data directory."""
     if disk.is_block_device():
-        return place.is_mount() and place.stat().st_dev == disk.stat().st_rdev
-    return place.is_symlink() and place.resolve() == disk.resolve()
+        return os.path.ismount(place) and place.stat().st_dev == disk.stat().st_rdev
+    return os.path.islink(place) and os.path.realpath(place) == os.path.realpath(disk)
+
+
+def has_node(directory: Path) -> bool:
+    """Return whether a storage daemon has made a directory its own."""
+    return os.path.exists(directory / superblock.NAME)
+
+
+def is_formatted(disk: Path) -> bool:
+    """Return whether a path is a block device that sheepctl has formatted."""
+    return _is_device(disk) and _is_ours(_signatures(disk))
+
+
+def is_mounted(place: Path) -> bool:
+    """Return whether a path is a mount point, without touching a drive that may have failed."""
+    return place.parent.resolve() / place.name in mountinfo.by_path()
+
+
+def unmount(place: Path) -> None:
+    """Unmount whatever is mounted at a path. Raises TerminalError."""
+    if is_mounted(place):
+        # Lazily, because this host's mount may still have files open for its local reads.
+        run("umount", "--lazy", "--no-canonicalize", place.parent.resolve() / place.name)
+
+
+def unlist(place: Path) -> None:
+    """Remove the lines of a mount point from fstab. Raises TerminalError."""
+    lines = FSTAB.read_text().splitlines(keepends=True) if FSTAB.exists() else []
+    kept = [
+        line
+        for line in lines
+        if line.lstrip().startswith("#") or list(map(Path, line.split()[1:2])) != [place]
+    ]
+    if kept != lines:
+        write(FSTAB, "".join(kept), stat.S_IMODE(FSTAB.stat().st_mode))
+    run("systemctl", "daemon-reload")
 
 
 def listed_places(disk: Path) -> dict[Path, bool]:
     """Return the mount points in fstab, and for each whether it is this disk's."""
     table = FSTAB.read_text() if FSTAB.exists() else ""
     lines = [words for line in table.splitlines() if len(words := line.split()) > 1]
-    uuid = _uuid(disk) if _is_device(disk) and _is_ours(_signatures(disk)) else ""
+    uuid = _uuid(disk) if is_formatted(disk) else ""
     return {Path(at): bool(uuid) and uuid in what for what, at, *_ in lines if what[0] != "#"}
 
 
@@ -273,13 +356,13 @@ def check_disk(disk: Path, place: Path) -> None:
         return
     if place.is_mount():
         raise UsageError(
-            f"another disk is mounted at {place}: to use {disk}, umount {quoted(place)} and remove"
+            f"another drive is mounted at {place}: to use {disk}, umount {quoted(place)} and remove"
             f" its line from {FSTAB}. {_ADD} {quoted(disk)}"
         )
     if place.exists() and any(place.iterdir()):
         raise UsageError(
-            f"{place} has data: this host joined without --disk, and has its place in the cluster."
-            f" {_ADD} {quoted(disk)}"
+            f"{place} has data: this host joined without --drive. To move that data:"
+            f" sheepctl drive replace {quoted(place)} {quoted(disk)}"
         )
     signatures = _signatures(disk)
     if signatures and not _is_ours(signatures):
@@ -289,7 +372,7 @@ def check_disk(disk: Path, place: Path) -> None:
         )
     listed = listed_places(disk)
     if not listed.get(place, True):
-        raise UsageError(f"{FSTAB} has another disk at {place}: mount that, or remove its line")
+        raise UsageError(f"{FSTAB} has another drive at {place}: mount that, or remove its line")
     if elsewhere := [at for at, is_its in listed.items() if is_its and at != place]:
         raise UsageError(
             f"{FSTAB} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
@@ -297,8 +380,9 @@ def check_disk(disk: Path, place: Path) -> None:
 
 
 def _check_directory(disk: Path, place: Path) -> None:
-    if not disk.is_dir() or {file.name for file in disk.iterdir()} - {"lost+found"}:
-        raise UsageError(f"{disk} is neither an empty directory nor a disk")
+    is_empty = disk.is_dir() and {file.name for file in disk.iterdir()} <= {"lost+found"}
+    if not (is_empty or has_node(disk)):
+        raise UsageError(f"{disk} is neither an empty directory nor a drive")
     if hidden := [top for top in HIDDEN if disk.resolve().is_relative_to(top)]:
         raise UsageError(
             f"systemd hides {hidden[0]} from storage daemons: take a directory elsewhere, such as"
@@ -306,7 +390,7 @@ def _check_directory(disk: Path, place: Path) -> None:
         )
     if place.exists() or place.is_symlink():
         raise UsageError(
-            f"{place} is there already: this host has a disk in the cluster. {_ADD} {quoted(disk)}"
+            f"{place} is there already: this host has a drive there. {_ADD} {quoted(disk)}"
         )
 
 
@@ -358,6 +442,9 @@ def _uuid(disk: Path) -> str:
 def _start_daemon(place: Path, unit: str) -> None:
     place.mkdir(parents=True, exist_ok=True)
     shutil.chown(place, USER, USER)
+    if has_node(place):
+        # After a reinstall of the host, the user may have another number.
+        run("chown", "--recursive", f"{USER}:{USER}", place.resolve())
     # Without its link or mount point, the daemon would come back as a new, empty node.
     sync(place, place.parent, place.parent.parent)
     _enable(unit)

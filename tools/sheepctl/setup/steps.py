@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import fcntl
+import inspect
 import os
 import shutil
 import subprocess
+from argparse import Namespace
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import trio
+
+from sheepctl.output import confirm
 from sheepfs import durable
+from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError
 from sheepfs.host_settings import BYTE_ORDER_MARK
 
@@ -37,12 +43,38 @@ class Step(NamedTuple):
 
 def carry_out(steps: Sequence[Step], *, dry_run: bool) -> None:
     """Run the pending steps in order. Raises SheepError: a step failed; a retry resumes there."""
+    for do in _pending(steps, dry_run):
+        do()
+
+
+async def perform(steps: Sequence[Step], *, dry_run: bool) -> None:
+    """Like `carry_out`, where some steps are async because they ask the cluster."""
+    for do in _pending(steps, dry_run):
+        if inspect.isawaitable(result := do()):
+            await result
+        await trio.lowlevel.checkpoint()  # Ctrl-C takes effect here.
+
+
+def ask_first(arguments: Namespace, *warnings: str) -> None:
+    """Say what a command destroys, if anything, and ask unless it has --yes or --dry-run.
+
+    Raises SheepError: the answer was no, or there is no terminal to ask at.
+    """
+    if not (text := "\n".join(filter(None, warnings))):
+        return
+    print("\n".join(map(printable, text.splitlines())), flush=True)
+    if not (arguments.yes or arguments.dry_run):
+        confirm("This cannot be undone.", "nothing was changed")
+
+
+def _pending(steps: Sequence[Step], dry_run: bool) -> Iterator[Callable[[], object]]:
+    """Announce each step, and yield those that are to be done now."""
     for number, (what, do, is_done) in enumerate(steps, 1):
         done = is_done()
         state = "is done" if done else "to do" if dry_run else "..."
         print(f"[{number}/{len(steps)}] {what}: {state}", flush=True)
         if not done and not dry_run:
-            do()
+            yield do
 
 
 @contextmanager

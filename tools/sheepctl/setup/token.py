@@ -13,6 +13,7 @@ from typing import NamedTuple, TextIO
 
 from sheepfs.core.errors import MALFORMED, UsageError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.storage_network import check_network
 
 _START = "sheepfs-"
 _ZLIB_START = "e[NJ]"
@@ -28,11 +29,13 @@ class Token(NamedTuple):
         cluster: its name in etcd.
         etcd: as SHEEPFS_ETCD.
         files: name -> content, for a short-lived identity.
+        network: the storage network of the host that made the token, if it has one.
     """
 
     cluster: str
     etcd: str
     files: Mapping[str, str]
+    network: str = ""
 
     @classmethod
     def pack(cls, cluster: str, etcd: str, directory: Path) -> Token:
@@ -62,6 +65,8 @@ class Token(NamedTuple):
             if not stream.eof:
                 raise ValueError("the checksum is missing")
             token = cls(str(content["cluster"]), str(content["etcd"]), dict(content["files"]))
+            if network := content.get("network"):
+                token = token._replace(network=check_network(str(network)))
         except (*MALFORMED, zlib.error) as error:
             raise UsageError(
                 "this is not a token, or a part is missing: copy all of what"

@@ -1,0 +1,172 @@
+"""`sheepctl host remove`: the cluster gives up a host that is dead.
+
+Always holds:
+- Nothing is changed if any part of the host still answers, or if it has data that others lack.
+- The host's member of etcd goes last. Until then the cluster knows the host's address, so the
+  command can resume, and print the line for the host's successor.
+"""
+
+from __future__ import annotations
+
+import socket
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from sheepctl.commands.cluster_setup import make_token
+from sheepctl.output import say
+from sheepctl.setup.enrollment import certificates_of, revoke_host
+from sheepctl.setup.host_etcd import HostEtcd, Ports
+from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.steps import Step, ask_first, missing_programs, perform
+from sheepfs.api.analysis.hosts import Host, is_at
+from sheepfs.api.analysis.node_groups import removal_problem
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.hosts import all_hosts
+from sheepfs.api.nodes import NodeNotFoundError, remove
+from sheepfs.api.session import Address, Session
+from sheepfs.api.text import printable
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import HeldElsewhereError, TerminalError, UsageError, VdiNotFoundError
+from sheepfs.core.quoting import excerpt
+from sheepfs.identity.roles import Role
+from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.store import parse_endpoints
+from sheepfs.net.transport import TCP
+
+
+class Remains(NamedTuple):
+    """What a cluster still has of a host.
+
+    Attributes:
+        disks: id -> name, of the disks that the host held last.
+        member: the host's member of etcd.
+        survivors: the addresses of the members that answer.
+    """
+
+    host: Host
+    disks: Mapping[int, str]
+    has_certificate: bool
+    member: EtcdMember | None
+    survivors: Sequence[str]
+
+
+async def host_remove(arguments: Namespace) -> int:
+    if TCP.identity is not None and TCP.identity.me.role not in (Role.NODE, Role.ADMIN):
+        raise UsageError("this host's certificate does not allow that: use a host that stores data")
+    where = await with_current_members(arguments)
+    async with open_client(where) as client:
+        remains = await _find(client.session, arguments.host)
+        await _check(client.session, remains)
+        steps = list(_steps(client, where, remains))
+        ask_first(arguments, *_warnings(remains))
+        await perform(steps, dry_run=arguments.dry_run)
+        can_invite = TCP.identity and await client.session.store.get(client.session.keys.authority)
+    if arguments.dry_run:
+        return 0
+    host, member = remains.host, remains.member
+    print(printable(f"{host.name} is removed. Its VMs can start on other hosts."))
+    if can_invite and (host.nodes or member):
+        replaces = f" --replaces {member.hosts[0]}" if member and member.hosts else ""
+        token = await make_token(where.etcd, where.cluster, Role.NODE)
+        print("To replace it, run this line on the new host, with --drive DEVICE (or --witness):")
+        print(f"\nsheepctl join {token}{replaces}")
+    return 0
+
+
+async def _find(session: Session, name: str) -> Remains:
+    """Find a host by its name or address. Raises UsageError: the cluster has nothing of it."""
+    hosts, members = await all_hosts(session), await session.store.members()
+    listed = next((host for host in hosts if name and name in (host.name, host.address)), None)
+    # A host that only ran VMs may be in no list, and still have disks or a certificate.
+    host = listed or Host(name, "")
+    # Disks and certificates are known by the host's name alone, so its addresses count as one host.
+    namesakes = [each for each in hosts if each.name == host.name]
+    host = host._replace(nodes=tuple(node for each in namesakes for node in each.nodes))
+    disks = await _held_disks(session, host.name)
+    has_certificate = bool(await certificates_of(session, host.name))
+    if not (listed or disks or has_certificate):
+        raise NodeNotFoundError(
+            f"there is no host {excerpt(name)}, or it is removed already: see `sheepctl host list`"
+        )
+    member = next((each for each in members if each.name and is_at(each, host)), None)
+    survivors = [each.hosts[0] for each in members if each.answers and each.hosts]
+    return Remains(host, disks, has_certificate, member, survivors)
+
+
+async def _held_disks(session: Session, host: str) -> dict[int, str]:
+    disks = {}
+    for vdi, holder in (await session.catalog.holders.all()).records.items():
+        if holder.client and holder.owner.partition(":")[0] == host:
+            with suppress(VdiNotFoundError):
+                name, record, _ = await session.catalog.vdis.find(vdi)
+                if await session.catalog.claims.holder(record) == holder.owner:
+                    disks[vdi] = name
+    return disks
+
+
+async def _check(session: Session, remains: Remains) -> None:
+    """Raise SheepError unless the host is dead, and the cluster can do without it."""
+    host, found = remains.host, await session.cluster_map()
+    if host.name == socket.gethostname():
+        raise UsageError(f"{host.name} is this host: `sheepctl leave` takes it out of the cluster")
+    signs = [f"node {n} is up" for n in host.nodes if found.nodes[n].state is not NodeState.DOWN]
+    if remains.member and remains.member.answers:
+        signs.append("its etcd answers")
+    locks, claims = await session.catalog.vdis.locks(), session.catalog.claims
+    for vdi, name in remains.disks.items():
+        if vdi in locks or await claims.is_written_without_lock(vdi):
+            signs.append(f"it holds {name}")
+            break
+    if signs:
+        raise TerminalError(
+            f"{host.name} is not dead: {', '.join(signs)}. To take out a host that runs, use"
+            " `sheepctl leave` there. If it has only just died, try again in half a minute"
+        )
+    for node in host.nodes:
+        if problem := removal_problem(found, node):
+            raise TerminalError(problem)
+
+
+def _warnings(remains: Remains) -> Iterator[str]:
+    host = remains.host
+    yield f"{host.name} will be removed from the cluster for good."
+    if host.state == "maintenance":
+        yield "It is in maintenance, so somebody expects it back."
+    if host.nodes:
+        yield (
+            "The cluster will never use the data on its drives again. If the drives are intact,"
+            " you can instead reinstall the host, and join with them."
+        )
+    if remains.disks:
+        yield f"It loses its hold on {', '.join(sorted(remains.disks.values()))}."
+
+
+def _steps(client: Client, where: Address, remains: Remains) -> Iterator[Step]:
+    session, host, member = client.session, remains.host, remains.member
+    if remains.disks:
+        yield Step("unlock its disks", partial(_unlock, client, host.name))
+    if remains.has_certificate:
+        yield Step("revoke its certificate", partial(revoke_host, session, host.name))
+    for node in host.nodes:
+        yield Step(f"remove node {node}", partial(remove, session, node))
+    if member is None:
+        return
+    (first, *_) = parse_endpoints(where.etcd)
+    if TCP.identity is None or not where.etcd.startswith("https:") or missing_programs("etcdctl"):
+        say(f"remove {member.name} from etcd yourself, with `etcdctl member remove`")
+        return
+    etcd = HostEtcd("", TCP.identity.directory, Ports(first.port))
+    forget = partial(etcd.remove_dead, remains.survivors, member.hosts)
+    yield Step("remove its member of etcd", forget)
+
+
+async def _unlock(client: Client, host: str) -> None:
+    async with client.connect() as cluster:
+        # Read again: other hosts may have started these VMs while the question was open.
+        for vdi in await _held_disks(client.session, host):
+            with suppress(HeldElsewhereError, VdiNotFoundError):
+                # `seen=0` spares a mount that has locked the disk since.
+                await cluster.attachments.take_from_holder(vdi, seen=0)
