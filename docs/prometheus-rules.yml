@@ -15,7 +15,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The I/O of a VDI does not move"
+          summary: "The I/O of a disk does not move"
           description: "`sheepctl cluster status` says of which one, and why."
       - alert: SheepfsNoLeader
         expr: sum(sheepfs_node_leader) != 1
@@ -35,14 +35,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} packs of cold data have too few shards to be read"
-          description: "`sheepctl vdi check --deep VDI` tells whether a VDI is affected."
+          description: "`sheepctl vdi check --deep VDI` tells whether a disk is affected."
       - alert: SheepfsFull
         expr: sheepfs_node_full > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: "Delete VDIs, run fstrim in the guests, or add nodes."
+          description: "Delete disks, run fstrim in the guests, or add nodes."
       - alert: SheepfsOneCopyLeft
         expr: max(sheepfs_cluster_groups{copies!="1",good="1"}) > 0
         for: 1m
@@ -123,7 +123,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The etcd at {{ $labels.instance }} has no leader"
-          description: "VMs go on, but no VDI is opened and no node is voted out. More than half of the members must run."
+          description: "VMs go on, but no disk is opened and no node is voted out. More than half of the members must run."
       - alert: EtcdMemberGone
         expr: up{job="etcd"} == 0
         for: 2m

@@ -55,7 +55,7 @@ EXIT_DISK_FAILED = 3
 """systemd does not restart on this: a failed sync must not succeed on a retry (I5)."""
 
 _EPILOG = """\
-Start one daemon for each disk, with an empty directory and etcd's address: it joins the cluster by
+Start one daemon for each drive, with an empty directory and etcd's address: it joins the cluster by
 itself and gets its share of the data. The first daemon makes the cluster. To leave for a while,
 stop it with SIGTERM; what it missed is copied when it is back.
 
@@ -95,7 +95,7 @@ def build_parser() -> argparse.ArgumentParser:
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="directory on one disk")
+    parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="directory on one drive")
     add_cluster_options(parser)
     parser.add_argument(
         "--listen",
@@ -145,7 +145,7 @@ def _add_placement_options(parser: argparse.ArgumentParser) -> None:
         "--weight",
         metavar="GIB",
         type=argument_type(_weight),
-        help="share of data relative to other nodes (default: the disk's size in GiB)",
+        help="share of data relative to other nodes (default: the drive's size in GiB)",
     )
     device_class = parser.add_argument(
         "--class",

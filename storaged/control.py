@@ -115,7 +115,7 @@ class Control:
             try:
                 answer = self._client(json_object(payload))
             except MALFORMED as error:
-                raise UsageError(f"a status is asked of a client, or a VDI: {error}") from error
+                raise UsageError(f"a status is asked of a client, or a disk: {error}") from error
             client.reply_json(header, answer)
             return
         status = self._status()

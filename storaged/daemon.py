@@ -261,7 +261,7 @@ class Daemon:
                     # etcd may be stopping too. The leader's last poll has to do then.
                     with trio.move_on_after(RECORD_S), suppress(SheepError):
                         await positions.record_own(node, objects.log_position)
-                log.info("stopped: all that this node acknowledged is on its disk")
+                log.info("stopped: all that this node acknowledged is on its drive")
         finally:
             with trio.CancelScope(shield=True):
                 await store.aclose()
@@ -377,7 +377,7 @@ class Daemon:
         log.info("stopping: leaving the cluster", extra=fields(event="stopping"))
         if parts.disk_watch.hangs_s:
             log.warning(
-                "the disk hangs: this daemon exits once the disk responds, or when it is killed;"
+                "the drive hangs: this daemon exits once the drive responds, or when it is killed;"
                 " nobody waits for it"
             )
         await announcer.withdraw()
@@ -395,7 +395,7 @@ class Daemon:
             )  # fmt: skip
         else:
             log.critical(
-                "the disk failed, leaving the cluster for good: %s", error,
+                "the drive failed, leaving the cluster for good: %s", error,
                 extra=fields(event="disk-failed", directory=self._options.data_dir),
             )  # fmt: skip
         self._disk_error = error
@@ -457,7 +457,7 @@ async def _watch_room(objects: Store) -> None:
             level = max((limit for limit in (NEARLY_FULL, FULL) if room.used > limit), default=0.0)
             if level > told:
                 log.warning(
-                    "the disk is %s: %d of %d MiB are free above the reserve",
+                    "the drive is %s: %d of %d MiB are free above the reserve",
                     "full, writes that need room fail" if level == FULL else "nearly full",
                     room.free >> 20, room.total >> 20,
                     extra=fields(event="disk-full", used=round(room.used, 3)),
@@ -465,7 +465,7 @@ async def _watch_room(objects: Store) -> None:
                 told = level
             elif told and room.used < told - SAME_ROOM:
                 log.info(
-                    "the disk has room again: %d MiB are free", room.free >> 20,
+                    "the drive has room again: %d MiB are free", room.free >> 20,
                     extra=fields(event="disk-has-room", used=round(room.used, 3)),
                 )  # fmt: skip
                 told = level

@@ -63,8 +63,8 @@ class DiskWatch:
         if count and count >= 2 * self._unreadable_told:
             self._unreadable_told = count
             log.error(
-                "the disk could not read blocks %d times since the start: they count as damaged,"
-                " and are rewritten if another node has them. If this goes on, replace the disk",
+                "the drive could not read blocks %d times since the start: they count as damaged,"
+                " and are rewritten if another node has them. If this goes on, replace the drive",
                 count, extra=fields(event="disk-read-errors", count=count),
             )  # fmt: skip
 
@@ -80,9 +80,9 @@ class DiskWatch:
             if still_s < self._limit_s() * (UNSEEN if activity is None else 1):
                 return
             log.critical(
-                "the disk hangs: pending I/O has made no progress for %.0f s. The cluster"
-                " goes on without this node, which comes back when the disk responds. The kernel's"
-                " log may say why; a broken disk must be replaced", still_s,
+                "the drive hangs: pending I/O has made no progress for %.0f s. The cluster goes on"
+                " without this node, which comes back when the drive responds. The kernel's log"
+                " may say why; a broken drive must be replaced", still_s,
                 extra=fields(event="disk-hangs", directory=self._directory.path),
             )  # fmt: skip
         self.hangs_s = still_s
@@ -91,7 +91,7 @@ class DiskWatch:
 
     def _come_back(self) -> None:
         log.warning(
-            "the disk responds again after %.0f s: rejoining", self.hangs_s,
+            "the drive responds again after %.0f s: rejoining", self.hangs_s,
             extra=fields(event="disk-gets-on", directory=self._directory.path),
         )  # fmt: skip
         self.hangs_s = 0.0

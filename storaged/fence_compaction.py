@@ -54,7 +54,7 @@ class FenceCompaction:
                 try:
                     await self._compact()
                 except SheepError as error:
-                    log.info("the fencing tokens of deleted VDIs stay for now: %s", error)
+                    log.info("the fencing tokens of deleted disks stay for now: %s", error)
 
     def _is_allowed(self) -> bool:
         cluster_map = self._gate.map

@@ -11,8 +11,8 @@ from sheepfs.core.traffic import Traffic
 from sheepfs.monitoring.exposition import family, labels, traffic_metrics
 
 _COUNTERS = {
-    "corrupt_blocks": "Blocks of this disk whose checksum did not match.",
-    "unreadable_blocks": "Blocks that this disk could not read, counted each time.",
+    "corrupt_blocks": "Blocks of this drive whose checksum did not match.",
+    "unreadable_blocks": "Blocks that this drive could not read, counted each time.",
     "repaired_blocks": "Blocks repaired from a peer.",
     "restored_objects": "Objects that were missing here and came back from a peer.",
     "unverified_objects": "Objects accepted after an unclean stop that no peer could verify.",
@@ -22,16 +22,16 @@ _COUNTERS = {
 _GAUGES = {
     "leader": ("leader", "1 on the daemon that leads the cluster."),
     "epoch": ("epoch", "Epoch of the newest cluster map that this daemon has."),
-    "objects": ("objects", "Objects on this disk."),
+    "objects": ("objects", "Objects on this drive."),
     "used": ("used_bytes", "Bytes that objects take."),
-    "free": ("free_bytes", "Bytes free on the disk."),
-    "full": ("full", "1 when the disk has no room for writes, or is about to."),
-    "total": ("size_bytes", "Bytes of the disk's file system."),
-    "disk_hangs_s": ("disk_hangs_seconds", "For how long the disk has hung; 0 while it does not."),
+    "free": ("free_bytes", "Bytes free on the drive."),
+    "full": ("full", "1 when the drive has no room for writes, or is about to."),
+    "total": ("size_bytes", "Bytes of the drive's file system."),
+    "disk_hangs_s": ("disk_hangs_seconds", "For how long the drive has hung; 0 while it does not."),
     "quarantined": ("quarantined_objects", "Objects in quarantine."),
     "diverged": ("diverged_objects", "Copies that an earlier release has kept as diverged."),
-    "suspects": ("suspect_objects", "All objects of this disk while it is behind; else 0."),
-    "behind": ("behind", "1 while this disk has less than it acknowledged, and is no source."),
+    "suspects": ("suspect_objects", "All objects of this drive while it is behind; else 0."),
+    "behind": ("behind", "1 while this drive has less than it acknowledged, and is no source."),
     "joining": ("joining_groups", "Placement groups that this node is resyncing."),
     "export_age_s": ("export_age_seconds", "Age of the newest metadata export; 0: none is due."),
     "export_overdue": ("export_overdue", "1 while the regular metadata export is overdue."),
@@ -47,13 +47,13 @@ _PACKING = {
     "unpacked": ("packs_unpacked_total", "Packs whose blocks were replicated again."),
     "dropped": ("packs_dropped_total", "Unused packs that were removed."),
     "degraded_reads": ("degraded_reads_total", "Reads of packs that had to be decoded."),
-    "damaged_shards": ("damaged_shards_total", "Shards of this disk that were found damaged."),
+    "damaged_shards": ("damaged_shards_total", "Shards of this drive that were found damaged."),
     "repaired_shards": ("repaired_shards_total", "Damaged shards that were rebuilt."),
     "unrepaired_shards": ("unrepaired_shards", "Damaged shards that are not rebuilt yet."),
-    "missing_shards": ("missing_shards", "Shards that this disk should have, and has to rebuild."),
+    "missing_shards": ("missing_shards", "Shards that this drive should have, and has to rebuild."),
     "lost_packs": ("lost_packs", "Packs in use that have too few shards to be read."),
     "groups_due": ("packing_due_groups", "Placement groups that await a packing pass."),
-    "shard_bytes": ("shard_bytes", "Bytes that shards take on this disk."),
+    "shard_bytes": ("shard_bytes", "Bytes that shards take on this drive."),
 }
 """The same for the fields of `packing`. Counters are those that end in `_total`."""
 
@@ -82,7 +82,7 @@ def node_metrics(
         [(labels(what=what), count) for what, count in status["refused"].items()],
     )  # fmt: skip
     yield from family(
-        "sheepfs_node_stalled_vdis", "gauge", "VDIs that connected mounts report as stalled.",
+        "sheepfs_node_stalled_vdis", "gauge", "Disks that connected mounts report as stalled.",
         [("", stalled)],
     )  # fmt: skip
     yield from family(

@@ -95,6 +95,6 @@ def _check_row(row: object) -> tuple[int, bytes, Work]:
     assert isinstance(row, Mapping)
     vdi, name = row.get("id"), row.get("name")
     if type(vdi) is not int or not 0 <= vdi < 1 << 32 or not isinstance(name, str):
-        raise ProtocolError("a VDI's traffic has an id and a name")
+        raise ProtocolError("a disk's traffic has an id and a name")
     content = {"id": vdi, "name": name[:MAX_TEXT], **traffic.encode()}
     return vdi, json.dumps(content, separators=(",", ":")).encode(), Work.of(traffic)

@@ -74,9 +74,9 @@ class Standstill:
     def _complain(self) -> None:
         frame = sys._current_frames()[self._thread]
         log.critical(
-            "this daemon is blocked: a call has not returned for %.0f s. The disk may be "
-            "hanging; the kernel's log may say why. The cluster goes on without this"
-            " node, which comes back when the call returns; a broken disk must be replaced",
+            "this daemon is blocked: a call has not returned for %.0f s. The drive may be hanging;"
+            " the kernel's log may say why. The cluster goes on without this node, which comes"
+            " back when the call returns; a broken drive must be replaced",
             LIMIT_LOOKS * LOOK_EVERY_S,
             extra=fields(
                 event="stands-still",

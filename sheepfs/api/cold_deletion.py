@@ -139,7 +139,7 @@ async def _policies(session: Session, pool: int) -> str:
         return ""
     vdis = {item.id: f"{item.name} (in the trash)" for item, _ in await catalog.trash.all()}
     for name, record, _ in await catalog.vdis.all():
-        vdis[record.id] = "a deleted VDI that is still open" if name.startswith(DELETED) else name
+        vdis[record.id] = "a deleted disk that is still open" if name.startswith(DELETED) else name
     if not (names := sorted(name for vdi, name in vdis.items() if keys.cold_policy(vdi) in naming)):
         return ""
     more = f" and {len(names) - NAMED_VDIS} more" if names[NAMED_VDIS:] else ""
@@ -169,9 +169,9 @@ async def _remains(session: Session, pool: ColdPoolRecord) -> tuple[int, int]:
 async def _contents(session: Session, named: int, shards: int) -> str:
     if named:
         return (
-            "it holds data. sheepctl vdi cold VDI none unpacks that of a VDI and its snapshots."
-            " What a deleted VDI wrote goes with the trash, its snapshots and its clones."
-            " Objects in quarantine count too (sheepctl node quarantine)"
+            "it holds data. sheepctl vdi cold VDI none unpacks that of a disk and its snapshots."
+            " What a deleted disk wrote goes with the trash, its snapshots and its clones. Objects"
+            " in quarantine count too (sheepctl node quarantine)"
         )
     reasons = (await get_status(session, with_sizes=False)).removal_waits
     why = "; ".join(reasons) or "objects in quarantine may need them (sheepctl node quarantine)"

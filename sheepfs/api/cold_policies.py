@@ -52,7 +52,7 @@ def _too_few(pool: ColdPoolRecord, copies: int) -> str:
     if copies > parity:
         return ""
     return (
-        f"the cold pool {pool.name} ({pool.code}) takes only VDIs with at least {parity + 1}"
+        f"the cold pool {pool.name} ({pool.code}) takes only disks with at least {parity + 1}"
         " copies, since the checksums of packed data stay replicated"
     )
 
@@ -197,8 +197,8 @@ async def _note_exceptions(
         # Flattening moves no data while the origin has it: the copies share its blocks and packs.
         how = command("sheepctl vdi cold", origin) if origin else "sheepctl vdi flatten"
         note(
-            f"what {vdi.name} has inherited from {origin or 'a deleted VDI'} follows the policy of"
-            f" that one: see {how}"
+            f"what {vdi.name} has inherited from {origin or 'a deleted disk'} follows the policy"
+            f" of that one: see {how}"
         )
     if pool and own and (why := _too_few(pool, min(map(copies_of, own)))):
         note(f"older snapshots of {vdi.name} stay replicated: {why}")

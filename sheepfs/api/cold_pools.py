@@ -218,7 +218,7 @@ async def create_pool(
     """
     check_after(after_s)
     if after_s is not None and not default:
-        raise UsageError("an age goes with the default pool only; sheepctl vdi cold sets a VDI's")
+        raise UsageError("an age goes with the default pool only; sheepctl vdi cold sets a disk's")
 
     async def decide(draft: Draft) -> ColdPoolRecord:
         while True:
@@ -252,7 +252,7 @@ async def create_pool(
 
 async def _note_copies(session: Session, pool: ColdPoolRecord) -> None:
     if (parity := Code.parse(pool.code).parity) >= await session.catalog.vdis.default_copies():
-        note(f"{pool.name} packs only VDIs with more than {parity} copies")
+        note(f"{pool.name} packs only disks with more than {parity} copies")
 
 
 async def _draft_default(session: Session, draft: Draft, pool: int, after_s: float | None) -> None:

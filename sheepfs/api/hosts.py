@@ -51,7 +51,7 @@ async def hosts_with(
         names = {record.id: name for name, record, _ in await session.catalog.vdis.all()}
     used: dict[str, list[str]] = defaultdict(list)
     for vdi, lock in (await session.catalog.vdis.locks()).items():
-        used[lock.owner.partition(":")[0]].append(names.get(vdi, f"VDI {vdi}"))
+        used[lock.owner.partition(":")[0]].append(names.get(vdi, f"disk {vdi}"))
     lost = await find_lost_mounts(session, cluster_map, statuses)
     for mount in lost:
         used[mount.host] += mount.disks

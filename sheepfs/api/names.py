@@ -32,7 +32,7 @@ def candidates(name: str) -> list[str]:
 def vdi_only(text: str) -> str:
     """Refuse a snapshot's name where a VDI's is wanted (UsageError)."""
     if "@" in text:
-        raise UsageError(f"{printable(text)} is a snapshot: give the name of a VDI")
+        raise UsageError(f"{printable(text)} is a snapshot: give the name of a disk")
     return text
 
 
@@ -78,7 +78,7 @@ async def find_vdi(catalog: Catalog, text: str) -> tuple[str, VdiRecord]:
             if not name.startswith(DELETED):
                 return name, record
     raise VdiNotFoundError(
-        f"there is no VDI {printable(full_name(text))!r}: sheepctl vdi list shows all"
+        f"there is no disk {printable(full_name(text))!r}: sheepctl vdi list shows all"
     )
 
 
@@ -119,8 +119,8 @@ async def find_id(catalog: Catalog, text: str) -> int:
         if (vdi := await catalog.names.id_of(candidate)) is not None:
             return vdi
     raise VdiNotFoundError(
-        f"there is no VDI {printable(full_name(text))!r}, and no snapshot of one:"
-        " sheepctl snapshot list shows all"
+        f"there is no disk {printable(full_name(text))!r}, and no snapshot of one: sheepctl"
+        " snapshot list shows all"
     )
 
 

@@ -75,7 +75,7 @@ async def open_vdi(client: Client, item: Ref, *, writable: bool = False) -> Asyn
 async def _held(cluster: Cluster, volume: Volume) -> AsyncIterator[OpenVdi]:
     vdi, owner = volume.record.id, cluster.catalog.claims.owner
     if volume in _writers:
-        raise HeldElsewhereError(f"VDI {volume.name!r} is open for writing here", owner)
+        raise HeldElsewhereError(f"disk {volume.name!r} is open for writing here", owner)
     _writers.add(volume)
     opened = None
     try:

@@ -174,7 +174,7 @@ async def _id_of(client: Client, vdi: Ref) -> int:
     vdis.check_ref(vdi)
     number = vdi if isinstance(vdi, int) else await client.catalog.names.id_of(vdi)
     if number is None:
-        raise VdiNotFoundError(f"there is no VDI {vdi!r}, and no snapshot of one")
+        raise VdiNotFoundError(f"there is no disk {vdi!r}, and no snapshot of one")
     return number
 
 
@@ -248,7 +248,7 @@ async def take(
 ) -> list[SnapshotInfo]:
     """Do `create_group` with a tag, an id and unchecked attributes for each disk."""
     if not group:
-        raise UsageError("give at least one VDI")
+        raise UsageError("give at least one disk")
     for one in group.values():
         vdis.check_text(tag=one.tag)
         check_tag(one.tag)
@@ -268,7 +268,7 @@ async def take(
     async def find() -> list[SnapshotInfo]:
         found = await existing()
         if len(found) < len(wanted):
-            raise ConflictError(f"{found[0].name!r} exists, but not all of these VDIs have one")
+            raise ConflictError(f"{found[0].name!r} exists, but not all of these disks have one")
         for each in found:
             check_same(each, wanted[each.vdi_id].birth.attributes, origin=None)
         return found

@@ -58,7 +58,7 @@ async def get(client: Client, vdi: Ref) -> VdiInfo:
         check_vdi_name(vdi_only(vdi))
     name, record, _ = await client.catalog.vdis.find(vdi)
     if name.startswith(DELETED):
-        raise VdiNotFoundError(f"VDI {record.id} is deleted, and in the trash")
+        raise VdiNotFoundError(f"disk {record.id} is deleted, and in the trash")
     return await _with_holder(client, name, record)
 
 
@@ -444,8 +444,8 @@ async def unlock(
         return Unlocked(found.name, None, owner)
     if holder is None and not force:
         raise StillHeldError(
-            f"{found.name} is in use by {owner}, whose writes would fail: add --force if it is dead"
-            " or should lose the VDI",
+            f"{found.name} is in use by {owner}, whose writes would fail: add --force if it is"
+            " dead or should lose the disk",
             owner,
         )
     seen = None if holder is None else lock.create_revision if lock else 0

@@ -44,10 +44,10 @@ async def resync_abandoned(cluster: Cluster) -> None:
         except VdiNotFoundError:
             pass
         except HeldElsewhereError as error:
-            log.debug("VDI %d is not resynced: %s", vdi, error)
+            log.debug("disk %d is not resynced: %s", vdi, error)
             not_before[vdi] = trio.current_time() + POLL_S / 2
         except SheepError as error:
-            log.warning("VDI %d is not resynced yet: %s", vdi, error)
+            log.warning("disk %d is not resynced yet: %s", vdi, error)
             if isinstance(error, CorruptError):
                 not_before[vdi] = trio.current_time() + POLL_S / 2
         finally:
@@ -62,7 +62,7 @@ async def resync_abandoned(cluster: Cluster) -> None:
             try:
                 found, scanned = await _scan(cluster)
             except SheepError as error:
-                log.debug("VDIs cannot be listed: %s", error)
+                log.debug("disks cannot be listed: %s", error)
                 continue
             now = trio.current_time()
             not_before = {vdi: when for vdi, when in not_before.items() if when > now}

@@ -123,7 +123,7 @@ class Attachments:
         """
         await self.tell(vdi)
         if self.resumes(vdi) and purpose is not Purpose.USE:
-            raise HeldElsewhereError(f"VDI {vdi} is in use here", self._owner)
+            raise HeldElsewhereError(f"disk {vdi} is in use here", self._owner)
         # An empty entry means that the previous process did not finish its attach.
         goes_on = self.resumes(vdi) or bool(self._journaled().get(str(vdi)))
         self._journal.change({HELD: {str(vdi): {}}})
@@ -285,7 +285,7 @@ class Attachments:
             try:
                 await attachment.detach(last, clean, dropped, keep, offer)
             except FencedError as error:
-                log.warning("VDI %d: %s", vdi, error)
+                log.warning("disk %d: %s", vdi, error)
                 self.on_lost(vdi)
             self._on_change()
             if not keep:
@@ -300,7 +300,7 @@ class Attachments:
             await let_go()
         except NO_ANSWER as error:
             # The lock is on the mount's shared lease, so it would never expire.
-            log.warning("VDI %d will be detached once etcd answers: %s", attachment.vdi, error)
+            log.warning("disk %d will be detached once etcd answers: %s", attachment.vdi, error)
             self._defer_detach(attachment.vdi, let_go)
 
     def _defer_detach(self, vdi: int, let_go: Callable[[], Awaitable[None]]) -> None:
@@ -314,7 +314,7 @@ class Attachments:
                     except NO_ANSWER:
                         raise
                     except SheepError as error:
-                        log.error("cannot release the lock of VDI %d: %s", vdi, error)
+                        log.error("cannot release the lock of disk %d: %s", vdi, error)
                     del self._pending_detaches[vdi]
 
         self._pending_detaches[vdi] = once
@@ -353,7 +353,7 @@ class Attachments:
         for lock in (await self._catalog.store.list(locks))[0]:
             vdi = lock.key.removeprefix(locks)
             if lock.lease == lease and vdi not in self._journaled():
-                log.info("VDI %s was detached by a process that has since died", vdi)
+                log.info("disk %s was detached by a process that has since died", vdi)
                 await self._free(int(vdi))
 
     async def bury(self, vdi: int) -> None:
@@ -361,7 +361,7 @@ class Attachments:
         try:
             await self._catalog.vdis.bury(vdi)
         except SheepError as error:
-            log.info("VDI %d is not in the trash yet: %s", vdi, error)
+            log.info("disk %d is not in the trash yet: %s", vdi, error)
 
     async def freeze_former(self, attachment: Attachment) -> None:
         """Let a held VDI have one open layer again (see `Attacher`)."""
@@ -410,7 +410,7 @@ class Attachments:
         held = [volume for volume in self._volumes() if volume.attachment is not None]
         if not held:
             return
-        log.warning("the lease in etcd has expired; reattaching %d VDIs", len(held))
+        log.warning("the lease in etcd has expired; reattaching %d disks", len(held))
         new = await self.lease()
         for volume in held:
             if volume.attachment is None:
@@ -418,7 +418,7 @@ class Attachments:
             try:
                 await volume.attachment.restore_lock(new)
             except SheepError as error:
-                log.error("VDI %s: %s", volume.name, error)
+                log.error("disk %s: %s", volume.name, error)
             if volume.attachment is not None and volume.attachment.lost.is_set():
                 volume.fence("another mount took it over")
 

@@ -263,7 +263,7 @@ class Cluster:
         try:
             name, record, _ = await self.catalog.vdis.find(item)
             if name.startswith(DELETED) and not again:
-                raise VdiNotFoundError(f"VDI {item} is deleted")
+                raise VdiNotFoundError(f"disk {item} is deleted")
         except VdiNotFoundError:
             if again and (trashed := await self.catalog.trash.find(item)) is not None:
                 name, tag, kept = trashed

@@ -44,7 +44,7 @@ def decode_group(arguments: Mapping[str, str]) -> dict[int, Wanted]:
     """Read `encode_group`'s result out of a request. Raises KeyError, ValueError."""
     found = json.loads(arguments["group"])
     if not isinstance(found, dict) or not all(isinstance(one, dict) for one in found.values()):
-        raise ValueError("a group needs one snapshot for each VDI")
+        raise ValueError("a group needs one snapshot for each disk")
     return {int(vdi): Wanted(str(one["tag"]), Birth.decode(one)) for vdi, one in found.items()}
 
 

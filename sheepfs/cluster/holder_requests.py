@@ -185,7 +185,7 @@ async def ask_to_release(catalog: Catalog, vdi: int, what: str, timeout_s: float
             await ask(catalog.store, requests, record, lease, ignore_progress, has_no_lock, [lock])
             return True
     except RefusedByHolderError as error:
-        log.info("VDI %d: %s", vdi, error)
+        log.info("disk %d: %s", vdi, error)
     except UnreachableError:
         raise
     except RetryableError:

@@ -134,11 +134,11 @@ class HostSharing(Sharing):
             try:
                 await self._store(vdi, self._wanted.get(vdi))
             except (LeaseGoneError, *NO_ANSWER) as error:
-                log.info("other hosts do not know yet how VDI %d is open here: %s", vdi, error)
+                log.info("other hosts do not know yet how disk %d is open here: %s", vdi, error)
                 update.is_stale = True
                 await trio.sleep(RETRY_S)
             except SheepError as error:
-                log.warning("other hosts are not told how VDI %d is open here: %s", vdi, error)
+                log.warning("other hosts are not told how disk %d is open here: %s", vdi, error)
         self._updates.pop(vdi).done.set()
 
     async def _store(self, vdi: int, opener: OpenerRecord | None) -> None:

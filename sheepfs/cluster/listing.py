@@ -186,7 +186,7 @@ class NameCache:
         """Find a file, folder or link. Raises VdiNotFoundError."""
         found = await self.get(name)
         if found is None:
-            raise VdiNotFoundError(f"there is no VDI {name!r}")
+            raise VdiNotFoundError(f"there is no disk {name!r}")
         return found
 
     async def by_id(self, item: int) -> Item:
@@ -194,5 +194,5 @@ class NameCache:
         await self.names()
         found = self._index.by_id.get(item)
         if found is None:
-            raise VdiNotFoundError(f"there is no VDI with id {item}")
+            raise VdiNotFoundError(f"there is no disk with id {item}")
         return found

@@ -78,7 +78,7 @@ class Lookups(NameCache):
             if not (found and found.record.id == item):
                 name = await self._name_of(item, last)
                 if name is None:
-                    raise VdiNotFoundError(f"there is no VDI with id {item}")
+                    raise VdiNotFoundError(f"there is no disk with id {item}")
                 self._recent.pop(name, None)
                 found = await self._get(name)
             if found and found.record.id == item:

@@ -12,9 +12,9 @@ from sheepfs.monitoring.exposition import family, labels, traffic_metrics
 def vdi_metrics(accounts: Iterable[Account]) -> Iterator[str]:
     """Yield the metrics of a mount's VDIs."""
     rows = [(labels(vdi=a.name, id=a.item), a) for a in accounts]
-    yield from traffic_metrics("sheepfs_vdi", "a VDI", [(label, a.traffic) for label, a in rows])
+    yield from traffic_metrics("sheepfs_vdi", "a disk", [(label, a.traffic) for label, a in rows])
     yield from family(
-        "sheepfs_vdi_stalled", "gauge", "1 while a VDI's I/O does not move.",
+        "sheepfs_vdi_stalled", "gauge", "1 while a disk's I/O does not move.",
         [(label, int(a.stalled)) for label, a in rows],
     )  # fmt: skip
 
@@ -30,7 +30,7 @@ def mount_metrics(
     for name, about, value in (
         ("epoch", "Epoch of the newest cluster map.", epoch),
         ("nodes_linked", "Storage daemons that the mount has a connection to.", nodes_linked),
-        ("vdis_held", "VDIs whose one writer this mount is.", vdis_held),
+        ("vdis_held", "Disks whose one writer this mount is.", vdis_held),
     ):
         yield from family(f"sheepfs_mount_{name}", "gauge", about, [("", value)])
     yield from vdi_metrics(accounts)

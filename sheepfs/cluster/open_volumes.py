@@ -164,4 +164,4 @@ class OpenVolumes:
         try:
             await volume.detach()
         except SheepError as error:
-            log.error("VDI %s: %s", volume.name, error)
+            log.error("disk %s: %s", volume.name, error)

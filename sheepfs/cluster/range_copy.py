@@ -84,7 +84,7 @@ class RangeCopies:
         if target.read_only or not isinstance(target, Volume):
             raise ReadOnlyError("a snapshot cannot be changed")
         if target_offset + length > MAX_VDI_SIZE:
-            raise UsageError(f"a VDI has at most {MAX_VDI_SIZE} bytes")
+            raise UsageError(f"a disk has at most {MAX_VDI_SIZE} bytes")
         if source is target and abs(source_offset - target_offset) < length:
             raise UsageError("the ranges overlap")
         await target.attach()

@@ -120,13 +120,13 @@ def user_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
 def check_vdi_size(size_bytes: int) -> None:
     """Refuse sizes that a VDI cannot have (UsageError)."""
     if not 0 <= size_bytes <= MAX_VDI_SIZE:
-        raise UsageError(f"size of {size_bytes} bytes: a VDI has 0 to {MAX_VDI_SIZE} (1 PiB)")
+        raise UsageError(f"size of {size_bytes} bytes: a disk has 0 to {MAX_VDI_SIZE} (1 PiB)")
 
 
 def check_copies(copies: int) -> None:
     """Refuse numbers of copies that no pool can have (UsageError)."""
     if not 1 <= copies <= MAX_COPIES:
-        raise UsageError(f"{copies} copies: a VDI has 1 to {MAX_COPIES}")
+        raise UsageError(f"{copies} copies: a disk has 1 to {MAX_COPIES}")
 
 
 def full_name(name: str) -> str:

@@ -213,7 +213,7 @@ class Attachment:
 
         async def decide(draft: Draft) -> VdiRecord | None:
             if lease.lost.is_set():
-                raise LeaseGoneError(f"VDI {self.vdi}: the new lease has ended, too")
+                raise LeaseGoneError(f"disk {self.vdi}: the new lease has ended, too")
             ours = await self._read_ours(draft)
             if ours is None:
                 return None
@@ -227,12 +227,12 @@ class Attachment:
                 try:
                     record = await self.catalog.records.commit(decide)
                 except NO_ANSWER as error:
-                    log.info("VDI %d: lock not reacquired yet: %s", self.vdi, error)
+                    log.info("disk %d: lock not reacquired yet: %s", self.vdi, error)
                     await trio.sleep(RETRY_S)
                     continue
                 if record is not None:
                     self.record = record
-                    log.info("VDI %d: lock reacquired after the lease expired", self.vdi)
+                    log.info("disk %d: lock reacquired after the lease expired", self.vdi)
                 return
 
     async def is_locked(self) -> bool:
@@ -261,10 +261,10 @@ class Attachment:
     ) -> VdiRecord:
         ours = await self._read_ours(draft)
         if ours is None:
-            raise FencedError(f"VDI {self.vdi} was taken over by another holder")
+            raise FencedError(f"disk {self.vdi} was taken over by another holder")
         name, record, lock = ours
         if lock is None and not releases:
-            raise LockGoneError(f"the lock on VDI {name!r} ended with its lease")
+            raise LockGoneError(f"the lock on disk {name!r} ended with its lease")
         changed = change(record)
         draft.put(self.catalog.keys.vdi(name), changed)
         if more is not None:
@@ -404,7 +404,7 @@ async def _take(
     if goes_on:
         last = await draft.get(keys.holder(record.id), HolderRecord)
         if last is None or (last.generation, last.owner) != (record.generation, owner):
-            raise FencedError(f"VDI {name!r} was taken over by another holder")
+            raise FencedError(f"disk {name!r} was taken over by another holder")
     lock = await draft.read(keys.lock(record.id))
     if lock is None or not _is_left_over(lock, owner, lease):
         await catalog.claims.check(name, record, lock, purpose)
@@ -464,7 +464,7 @@ async def _give_back(held: Attachment, *, keep: bool) -> bool:
             )
             return True
         except SheepError as error:
-            log.info("VDI %d is not released yet: %s", held.vdi, error)
+            log.info("disk %d is not released yet: %s", held.vdi, error)
     return False
 
 

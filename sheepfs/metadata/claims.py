@@ -93,13 +93,13 @@ class Claims:
         for opener in await self.openers(vdi):
             how = "open for writing" if opener.writable else "locked against writers"
             raise HeldElsewhereError(
-                f"VDI {name!r} is in use: it is {how} on {opener.owner}", opener.owner
+                f"disk {name!r} is in use: it is {how} on {opener.owner}", opener.owner
             )
 
     async def check_writable(self, name: str, vdi: int) -> None:
         """Raise HeldElsewhereError if `locked_against_writers`. Conditions: see `check`."""
         if owner := await self.locked_against_writers(vdi):
-            raise HeldElsewhereError(f"VDI {name!r} is locked against writers on {owner}", owner)
+            raise HeldElsewhereError(f"disk {name!r} is locked against writers on {owner}", owner)
 
     async def locked_against_writers(self, vdi: int) -> str:
         """Return another mount whose reader allows no writer; empty if there is none."""
@@ -125,26 +125,26 @@ class Claims:
             # A mount of an older version held it, and those register only with the storage nodes.
             answers = await self._answers({"holder": record.id})
             if any(answer.get("holder") not in ("", None, self.client) for answer in answers):
-                return HeldElsewhereError(f"VDI {name!r} is in use by a mount without etcd")
+                return HeldElsewhereError(f"disk {name!r} is in use by a mount without etcd")
             return None
         if not last.client:
             return None
         if last.client == self.client or (last.resumes and last.owner == self.owner):
             is_used = self.is_used_here(record.id)
             return (
-                HeldElsewhereError(f"VDI {name!r} is in use here", last.owner) if is_used else None
+                HeldElsewhereError(f"disk {name!r} is in use here", last.owner) if is_used else None
             )
         answers = await self._settled_answers(last.client)
         if any(answer.get("heard") for answer in answers):
             return HeldElsewhereError(
-                f"VDI {name!r} is in use by {last.owner}, which does not reach etcd", last.owner
+                f"disk {name!r} is in use by {last.owner}, which does not reach etcd", last.owner
             )
         may_return = last.resumes and _place(last.owner) != _place(self.owner)
         if _is_given_up(answers) or (_has_exited(answers) and not may_return):
             return None
         return HeldElsewhereError(
-            f"VDI {name!r} may be in use by {last.owner}, which no storage node hears: if that host"
-            f" is dead, say so ({command('sheepctl vdi unlock --force', name)})",
+            f"disk {name!r} may be in use by {last.owner}, which no storage node hears: if that"
+            f" host is dead, say so ({command('sheepctl vdi unlock --force', name)})",
             last.owner,
         )
 
@@ -243,7 +243,7 @@ def held_by(name: str, lock: KeyValue) -> HeldElsewhereError:
     try:
         found = LockRecord.decode(lock.value)
     except ProtocolError:
-        return HeldElsewhereError(f"VDI {name!r} is attached by another version of sheepfs")
+        return HeldElsewhereError(f"disk {name!r} is attached by another version of sheepfs")
     return HeldElsewhereError(
-        f"VDI {name!r} is attached by {found.owner}", found.owner, found.purpose
+        f"disk {name!r} is attached by {found.owner}", found.owner, found.purpose
     )

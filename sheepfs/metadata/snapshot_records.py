@@ -116,7 +116,7 @@ class SnapshotRecords:
         check_tag(tag)
         record = SnapshotRecord.decode(kv.value)
         if str(record.vdi) != owner:
-            raise ProtocolError(f"a snapshot of VDI {record.vdi} is kept as one of {owner}")
+            raise ProtocolError(f"a snapshot of disk {record.vdi} is kept as one of {owner}")
         self.remember(record)
         return Snapshot("", tag, record, kv.mod_revision)
 
@@ -129,7 +129,7 @@ class SnapshotRecords:
             if vdi in names:
                 of.setdefault(vdi, []).append(each._replace(vdi_name=names[vdi]))
             else:
-                error = ProtocolError(f"VDI {vdi} has no name")
+                error = ProtocolError(f"disk {vdi} has no name")
                 self._records.leave_out(self._keys.snapshot(vdi, each.tag), error)
 
         await in_turns(name, found)
@@ -162,7 +162,7 @@ class SnapshotRecords:
         async def decide(draft: Draft) -> SnapshotRecord:
             record = await draft.get(key, SnapshotRecord)
             if record is None:
-                raise SnapshotNotFoundError(f"VDI {vdi} has no snapshot {tag!r}")
+                raise SnapshotNotFoundError(f"disk {vdi} has no snapshot {tag!r}")
             changed = edit(record)
             if changed != record:
                 draft.put(key, changed)
@@ -276,7 +276,7 @@ class SnapshotRecords:
         keys = self._keys
         named = await draft.get(keys.vdi_name(record.vdi), NameRecord)
         if named is None:
-            raise SnapshotNotFoundError("the last snapshot of the VDI was deleted meanwhile")
+            raise SnapshotNotFoundError("the last snapshot of the disk was deleted meanwhile")
         if await draft.read(keys.snapshot(record.vdi, tag)) is not None:
             raise SnapshotExistsError(f"{named.shown} has a snapshot {tag!r} already")
         draft.put(keys.vdi_name(record.vdi), named)

@@ -169,9 +169,9 @@ def _occupied(there: Mapping[str, KeyValue], keys: Keys) -> str:
         return f"{running}: stop all of them, then import, then start them"
     vdis = sum(key.startswith(keys.vdis) for key in there)
     return (
-        f"cluster {name!r} is not empty in this etcd: {len(there)} keys, {vdis} VDIs. Import under"
-        " another name (--cluster NAME); or, if none of it is needed any more, stop its daemons"
-        f" and mounts and remove it: etcdctl del --prefix {keys.root}"
+        f"cluster {name!r} is not empty in this etcd: {len(there)} keys, {vdis} disks. Import"
+        " under another name (--cluster NAME); or, if none of it is needed any more, stop its"
+        f" daemons and mounts and remove it: etcdctl del --prefix {keys.root}"
     )
 
 

@@ -211,7 +211,7 @@ class TrashRecords:
         named = await draft.get(keys.vdi_name(record.vdi), NameRecord)
         if named is not None and named.former:
             raise UsageError(
-                f"the VDI that this is a snapshot of is deleted and still in use: bring it back"
+                "the disk that this is a snapshot of is deleted and still in use: bring it back"
                 f" first (sheepctl trash restore {record.vdi})"
             )
         vdi_name = trashed.name if named is None else named.name
@@ -226,7 +226,7 @@ class TrashRecords:
                 await self._names.take(wanted_name, draft)
             except VdiExistsError as error:
                 raise VdiExistsError(
-                    f"the VDI that this is a snapshot of is deleted, and its name is taken"
+                    "the disk that this is a snapshot of is deleted, and its name is taken"
                     f" ({error}); restore it under a free one: --name NAME@{tag}"
                 ) from error
             draft.put(keys.retired_name(wanted_name), RetiredRecord(record.vdi))

@@ -69,14 +69,14 @@ class VdiNames:
         """
         await self._join(folder_of(name), draft)
         if await draft.read(self._keys.vdi(name)) is not None:
-            raise VdiExistsError(f"a VDI {name!r} exists")
+            raise VdiExistsError(f"a disk {name!r} exists")
         entry = await draft.get(self._keys.entry(name), EntryRecord)
         if entry is not None:
             raise VdiExistsError(f"a {'link' if entry.target else 'folder'} {name!r} exists")
         retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
         if retired is not None and retired.vdi != vdi:
             raise VdiExistsError(
-                f"snapshots of the deleted VDI {name!r} still use its name: delete them"
+                f"snapshots of the deleted disk {name!r} still use its name: delete them"
                 f" ({command('sheepctl snapshot list', name)}), or take another name"
             )
 

@@ -106,7 +106,7 @@ class VdiRecords:
         """
         found = await self._records.store.get(self._keys.vdi(name))
         if found is None:
-            raise VdiNotFoundError(f"there is no VDI {name!r}")
+            raise VdiNotFoundError(f"there is no disk {name!r}")
         return VdiRecord.decode(found.value), found.mod_revision
 
     async def find(self, which: str | int) -> tuple[str, VdiRecord, int]:
@@ -123,7 +123,7 @@ class VdiRecords:
             name = "" if named is None else named.name
             # Missing on the same name twice rules out a concurrent rename.
             if not name or name == missed:
-                raise VdiNotFoundError(f"there is no VDI with id {which}")
+                raise VdiNotFoundError(f"there is no disk with id {which}")
             missed = name
             try:
                 record, revision = await self.get(name)
@@ -271,7 +271,7 @@ class VdiRecords:
         async def decide(draft: Draft) -> None:
             record, revision = await self.get(old)
             if vdi not in (0, record.id):
-                raise VdiNotFoundError(f"{old!r} is another VDI by now")
+                raise VdiNotFoundError(f"{old!r} is another disk by now")
             if old == new:
                 return
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
@@ -279,8 +279,8 @@ class VdiRecords:
                 await self._names.take(new, draft)
             elif await self._remove(new, replaced, keep_s, draft, lives_on=True):
                 raise VdiExistsError(
-                    f"VDI {new!r} has snapshots, which keep its name: delete them or rename"
-                    " it before it is replaced"
+                    f"disk {new!r} has snapshots, which keep its name: delete them or rename it"
+                    " before it is replaced"
                 )
             draft.unchanged(keys.vdi(old), revision)
             draft.delete(keys.vdi(old))
@@ -316,7 +316,7 @@ class VdiRecords:
         async def decide(draft: Draft) -> VdiRecord:
             record, revision = await self.get(name)
             if vdi not in (0, record.id):
-                raise VdiNotFoundError(f"{name!r} is another VDI by now")
+                raise VdiNotFoundError(f"{name!r} is another disk by now")
             draft.unchanged(self._keys.vdi(name), revision)
             draft.delete(self._keys.vdi(name))
             await self._remove(
@@ -364,7 +364,7 @@ class VdiRecords:
             record = await draft.get(keys.deleted(vdi), VdiRecord)
             named = await draft.get(keys.vdi_name(vdi), NameRecord)
             if record is None or named is None:
-                raise VdiNotFoundError(f"VDI {vdi} is not deleted and in use")
+                raise VdiNotFoundError(f"disk {vdi} is not deleted and in use")
             wanted = name or named.shown
             check_vdi_name(wanted)
             await self._names.take(wanted, draft, vdi)

@@ -73,7 +73,7 @@ AGAIN_S = 1.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)
 
 DESCRIPTION = """\
-Mount a sheepfs cluster: every virtual disk image (VDI) in it is a raw file in MOUNTPOINT.
+Mount a sheepfs cluster: every virtual disk in it is a raw file in MOUNTPOINT.
 Works as root, and as an ordinary user through fusermount3 (package fuse3).
 """
 EPILOG = """\
@@ -86,7 +86,7 @@ examples:
   127.0.0.1:2379 /mnt/vdis fuse.sheepfs _netdev 0 0        a line of /etc/fstab
 
 good to know:
-  One host writes to a VDI at a time. The first write, truncate or lock attaches it; if another
+  One host writes to a disk at a time. The first write, truncate or lock attaches it; if another
   host holds it, writing fails at once with EBUSY, and QEMU says: Failed to get "write" lock.
   Reading is always allowed; qemu-img convert needs -U for it.
   A file that is deleted while a program has it open lives until it is closed.

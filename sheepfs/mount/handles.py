@@ -308,7 +308,7 @@ class Handles:
             async with node.gate:
                 await node.volume.close()
         except Exception as error:
-            code_of(error, f"closing VDI {node.id}")
+            code_of(error, f"closing disk {node.id}")
         finally:
             self._closing[node.id] -= 1
             if not self._closing[node.id]:
@@ -369,7 +369,7 @@ class Handles:
         try:
             return await self.namespace.open(vdi, again=True)
         except VdiNotFoundError:
-            log.error("VDI %d, which a program has open, was deleted for good meanwhile", vdi)
+            log.error("disk %d, which a program has open, was deleted for good meanwhile", vdi)
         for event in (Event.RESUME, Event.LOSE, Event.DETACHED):
             if self.holds[vdi].allows(event):
                 self.holds[vdi] = self.holds[vdi].after(event)
@@ -395,7 +395,7 @@ class Handles:
             try:
                 volume = await self._reopen(vdi)
             except SheepError as error:
-                log.warning("VDI %d is waiting to be reattached: %s", vdi, error)
+                log.warning("disk %d is waiting to be reattached: %s", vdi, error)
                 await trio.sleep(RETRY_S)
                 continue
             if volume is not None:
@@ -436,7 +436,7 @@ class Handles:
                 await self.sharing.wait_announced(node.id)  # No writer may get in between.
             await node.holder.release()
         except Exception as error:
-            return code_of(error, f"detaching VDI {node.id}")
+            return code_of(error, f"detaching disk {node.id}")
         await self.sharing.wait_announced(node.id)
         return 0
 
@@ -526,7 +526,7 @@ class Handles:
         try:
             await self.attach(node)
         except Exception as error:
-            code = code_of(error, f"attaching VDI {node.id}")
+            code = code_of(error, f"attaching disk {node.id}")
         waiting, node.waiting, node.asks = node.waiting, [], False
         for then in waiting:
             then(code)

@@ -115,7 +115,7 @@ class Holder:
             self.in_flight -= 1
             self.changes += not is_durable
         if scope.cancelled_caught:
-            raise FencedError(f"VDI {self._vdi} was taken over by another holder")
+            raise FencedError(f"disk {self._vdi} was taken over by another holder")
 
     def flush(self, done: Done) -> None:
         """Flush the volume for a program."""
@@ -145,7 +145,7 @@ class Holder:
                 return
             # Without a file, nobody would release it again.
             if not (self.hold.is_open and self.fire(Event.CLAIM)):
-                raise FencedError(f"VDI {self._vdi} was taken over by another holder")
+                raise FencedError(f"disk {self._vdi} was taken over by another holder")
             try:
                 await self._attach_patiently(asks)
             except BaseException:
@@ -161,7 +161,7 @@ class Holder:
             except (UnreachableError, OutcomeUnknownError) as error:
                 if not (asks() and self.hold.is_open) or trio.current_time() >= give_up:
                     raise
-                log.info("VDI %d is waiting to be attached: %s", self._vdi, error)
+                log.info("disk %d is waiting to be attached: %s", self._vdi, error)
             await trio.sleep(RETRY_S)
 
     async def _attach_or_ask(self, asks: Callable[[], bool]) -> None:
@@ -190,14 +190,14 @@ class Holder:
                 await self._volume.attach()
             except (FencedError, VdiNotFoundError) as error:
                 if self.hold.disk is Disk.OFFERED:
-                    log.info("VDI %d is handed over to another host", self._vdi)
+                    log.info("disk %d is handed over to another host", self._vdi)
                 else:
                     log.error(
-                        "VDI %d is lost to the programs that have it open: %s", self._vdi, error
+                        "disk %d is lost to the programs that have it open: %s", self._vdi, error
                     )
                 self.fire(Event.LOSE)
             except SheepError as error:
-                log.warning("VDI %d is waiting to be reattached: %s", self._vdi, error)
+                log.warning("disk %d is waiting to be reattached: %s", self._vdi, error)
                 await trio.sleep(RETRY_S)
             else:
                 self._grant()
@@ -263,7 +263,7 @@ class Holder:
                 self.fire(Event.OFFER)
                 await self._volume.detach()
             except SheepError as error:
-                log.warning("VDI %d is handed over unclean: %s", self._vdi, error)
+                log.warning("disk %d is handed over unclean: %s", self._vdi, error)
             finally:
                 detached.set()
             await self._sharing.wait_taken(self._vdi)

@@ -207,7 +207,7 @@ async def _serve_until_ended(nursery: trio.Nursery, tap: Tap, keep: Keep, wishes
 
 async def _leave(tap: Tap, namespace: Namespace, journal: Journal) -> None:
     """Leave the mount to the next process."""
-    log.info("flushing open VDIs; the next process takes them over")
+    log.info("flushing open disks; the next process takes them over")
     await tap.finish()
     namespace.leave()
     # A thread works even if a task cannot be cancelled: one hung VDI must not block all others.
@@ -226,7 +226,7 @@ def _end_at_once(journal: Journal) -> None:
 
 async def _end(place: Place, handles: Handles, wishes: Wishes) -> None:
     """Detach everything, and unmount."""
-    log.info("flushing and detaching open VDIs", extra=fields(event="unmounting"))
+    log.info("flushing and detaching open disks", extra=fields(event="unmounting"))
     await handles.shut_down()
     # Else the kernel ended it, and what is at the mount point now may not be ours.
     if wishes.stop.is_set() or mountpoints.is_dead(place.path):

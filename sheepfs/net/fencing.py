@@ -74,10 +74,10 @@ async def fence_everywhere(
                     await router.wait_map()
     silent = ", ".join(str(node) for node, _ in _missing(router, done, used))
     if not silent:
-        raise UnreachableError(f"VDI {vdi} cannot be taken: cannot read the cluster map from etcd")
+        raise UnreachableError(f"disk {vdi} cannot be taken: cannot read the cluster map from etcd")
     raise UnreachableError(
-        f"VDI {vdi} cannot be taken: node {silent} does not answer, and has not been voted out or "
-        "is among the last that hold a group of it: bring it back (sheepctl cluster status)"
+        f"disk {vdi} cannot be taken: node {silent} does not answer, and has not been voted out or"
+        " is among the last that hold a group of it: bring it back (sheepctl cluster status)"
     )
 
 
@@ -106,7 +106,7 @@ async def _read(pools: Pools) -> Collection[int] | None:
     try:
         return await pools()
     except RetryableError as error:
-        log.info("fencing: cannot read which pools the VDI uses: %s", error)
+        log.info("fencing: cannot read which pools the disk uses: %s", error)
         return None
 
 
@@ -147,7 +147,7 @@ async def _fence_one(
     try:
         await link.call(Op.FENCE, vdi=vdi, token=token, timeout_s=CALL_TIMEOUT_S)
     except RetryableError as error:
-        log.info("fencing VDI %d: %s", vdi, error)
+        log.info("fencing disk %d: %s", vdi, error)
     except SheepError as error:
         refused.append(error)
     else:

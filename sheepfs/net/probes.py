@@ -41,7 +41,7 @@ async def probe_entry(address: str, cluster: str, network: Network = TCP) -> Non
         (size, 0, ENTRY_TIMEOUT_S, f"{size >> 10} KiB do not pass; check its link and the MTU")
         for size in ENTRY_BYTES
     ]
-    steps.append((0, FLAG_DISK, ENTRY_DISK_TIMEOUT_S, "its disk does not complete a write"))
+    steps.append((0, FLAG_DISK, ENTRY_DISK_TIMEOUT_S, "its drive does not complete a write"))
     async with connect_node(address, cluster, timeout_s=ENTRY_TIMEOUT_S, network=network) as link:
         for size, flags, timeout_s, problem in steps:
             try:

@@ -183,7 +183,7 @@ class Resyncer:
             damaged: set[int] = set()
             while not await self._resync(state, damaged):
                 if self._is_over:
-                    raise FencedError("this mount does not hold the VDI any more")
+                    raise FencedError("this mount does not hold the disk any more")
                 with trio.move_on_after(RETRY_S):
                     await self._router.wait_map()
         except SheepError as error:

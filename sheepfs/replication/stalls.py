@@ -57,14 +57,14 @@ class StallWatch:
         if oldest is None or now - self._since < STALL_LOG_S:
             if self.reason:
                 log.warning(
-                    "VDI %d goes on", self._vdi, extra=fields(event="goes-on", vdi=self._vdi)
+                    "disk %d goes on", self._vdi, extra=fields(event="goes-on", vdi=self._vdi)
                 )
                 self.reason = ""
             return
         reason = self._waits.why_stalled()
         if reason != self.reason:
             log.warning(
-                "VDI %d is stalled: %s", self._vdi, reason,
+                "disk %d is stalled: %s", self._vdi, reason,
                 extra=fields(event="stalled", vdi=self._vdi),
             )  # fmt: skip
         self.reason = reason

@@ -156,7 +156,7 @@ class Unflushed:
         lost = lost_groups(self.groups | self._flushing, since, new)
         for pool, pg in sorted(lost):
             log.error(
-                "VDI %d: group %d of pool %d lost every member with unflushed writes",
+                "disk %d: group %d of pool %d lost every member with unflushed writes",
                 self._vdi, pg, pool,
                 extra=fields(event="lost-writes", vdi=self._vdi),
             )  # fmt: skip
@@ -300,9 +300,9 @@ class Unflushed:
     def _check_usable(self) -> None:
         vdi = self._vdi
         if self._is_fenced:
-            raise FencedError(f"VDI {vdi} was taken over by another holder")
+            raise FencedError(f"disk {vdi} was taken over by another holder")
         if not self._intact:
-            raise LostWritesError(f"VDI {vdi}: unflushed writes were lost with their nodes")
+            raise LostWritesError(f"disk {vdi}: unflushed writes were lost with their nodes")
 
     def flush_directly(
         self, done: Callable[[bool], None], behind: Collection[ObjectWrite] = ()

@@ -136,7 +136,7 @@ class CopyOnWrite:
                 await self._copy_over(state, copy.base, *copy.change)
         except SheepError as error:
             code = to_errno(error)
-            log.warning("VDI %d: object %d: %s", self._replicator.vdi, copy.index, error)
+            log.warning("disk %d: object %d: %s", self._replicator.vdi, copy.index, error)
         self._end(copy, state, code)
 
     def _end(self, copy: _Copy, state: ObjectState, code: int) -> None:

@@ -131,7 +131,7 @@ async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
                 if number not in vdi_map.pages:
                     await vdi_map.load(base)
             except SheepError as error:
-                log.error("VDI %d: page %d of the map: %s", replicator.vdi, number, error)
+                log.error("disk %d: page %d of the map: %s", replicator.vdi, number, error)
                 good = False
             # There is none if another map has just taken the place of this one.
             page = vdi_map.pages.get(number, array("Q"))
@@ -151,7 +151,7 @@ async def _open(replicator: Replicator, oid: int) -> bool:
     except ObjectNotFoundError:
         return True
     except SheepError as error:
-        log.error("VDI %d: %s", replicator.vdi, error)
+        log.error("disk %d: %s", replicator.vdi, error)
         return False
     if not known and not replicator.in_use(state):
         # Evict it: a large VDI's states would fill memory, and the version can be fetched again.

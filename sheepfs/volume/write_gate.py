@@ -24,7 +24,7 @@ class GateState(Enum):
     OPEN = "changes go on"
     HELD = "somebody works on the whole map"
     LOSING = "writes were lost, and the map does not tell yet what is left (losses.py)"
-    LET_GO = "the VDI is not attached any more"
+    LET_GO = "the disk is not attached any more"
 
 
 OPEN = GateState.OPEN
@@ -100,7 +100,7 @@ class WriteGate:
     def check(self) -> None:
         """Raise LetGoError if the VDI was released."""
         if self._is_over:
-            raise LetGoError("the VDI was detached meanwhile")
+            raise LetGoError("the disk was detached meanwhile")
 
     @property
     def is_busy(self) -> bool:

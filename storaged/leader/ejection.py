@@ -132,7 +132,7 @@ def _slow(
     if lagging and not any(each.is_lagging for each in slow):
         return ""
     probes = min((each.probes for each in slow), key=lambda probes: probes.upper_s)
-    what = "its link" if lagging else "its disk or its link"
+    what = "its link" if lagging else "its drive or its link"
     return (
         f"{what} is slow (probes take {probes.upper_s * 1000:.0f} ms,"
         f" {probes.peers_s * 1000:.0f} ms on other nodes)"

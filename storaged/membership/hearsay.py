@@ -144,7 +144,7 @@ class Hearsay:
         if self._may_be_given(vdi, token):
             return
         if is_certain:
-            reason = f"etcd has not given out token {token} for VDI {vdi}"
+            reason = f"etcd has not given out token {token} for disk {vdi}"
             self._refusals.note(Refused.TOKEN, peer, reason)
             raise UsageError(reason)
         await self._others_fences.ask()

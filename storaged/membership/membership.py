@@ -128,7 +128,7 @@ async def _register_again(store: Store, keys: Keys, record: NodeRecord) -> None:
 
 REMOVED = (
     "was removed from the cluster by an operator, which has all its data on other nodes. It never"
-    " comes back as this node: to use the disk again, start with an empty data directory"
+    " comes back as this node: to use the drive again, start with an empty data directory"
 )
 
 

@@ -35,7 +35,7 @@ async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
             wish = await records.get(keys.wish(node.id), NodeWish)
             if wish is None or not wish.removed:
                 raise TerminalError(
-                    f"{data_dir} is empty, and the disk of node {node.id} is not mounted at"
+                    f"{data_dir} is empty, and the drive of node {node.id} is not mounted at"
                     f" {node.mount_point}: mount it, or its replacement. To keep data on the file"
                     f" system of {mount_point} instead, first `sheepctl node remove {node.id}`"
                 )

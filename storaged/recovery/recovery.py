@@ -62,7 +62,7 @@ LONGEST_REST_S = 300.0
 the map changes: a disk may stay full for long, and listing millions of objects is expensive.
 Fetching a patch that then finds no room counts as comparison time."""
 PAUSED = "paused"
-NO_ROOM = "the disk is full up to the reserve"
+NO_ROOM = "the drive is full up to the reserve"
 
 
 class Recovery:
@@ -502,7 +502,7 @@ class Recovery:
     def _note_room(self, room: bool) -> bool:
         if room and self.progress.waits == NO_ROOM:
             self.progress.waits = ""
-            log.warning("recovery goes on: there is room on the disk")
+            log.warning("recovery goes on: there is room on the drive")
         elif not room and self.progress.waits != NO_ROOM:
             self.progress.waits = NO_ROOM
             log.error("recovery waits: %s", NO_ROOM)

@@ -62,7 +62,7 @@ class Fences:
         self.holders[key] = client.name
         await self._local.disk.write(self._local.directory.set_token, key, header.token)
         log.info(
-            "VDI %d has a new holder: older ones are refused", header.vdi,
+            "disk %d has a new holder: older ones are refused", header.vdi,
             extra=fields(event="fence", vdi=header.vdi, token=header.token),
         )  # fmt: skip
         client.reply(header)

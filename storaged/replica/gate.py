@@ -37,8 +37,8 @@ def check_token(header: Header, tokens: Mapping[int, int]) -> None:
     if header.token and header.token < tokens.get(header.vdi, 0):
         raise Refusal(
             Status.FENCED,
-            f"VDI {header.vdi} was taken over: token {header.token} is older than "
-            f"{tokens[header.vdi]}",
+            f"disk {header.vdi} was taken over: token {header.token} is older than"
+            f" {tokens[header.vdi]}",
         )
 
 

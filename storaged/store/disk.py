@@ -372,7 +372,7 @@ def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> None:
     while done < len(data):
         step = disk.pwrite(fd, memoryview(data)[done : done + WRITE_SIZE], offset + done)
         if step <= 0:
-            raise OSError(errno.EIO, "the disk takes no more bytes")
+            raise OSError(errno.EIO, "the drive takes no more bytes")
         done += step
 
 
@@ -504,7 +504,7 @@ def fits(call: Callable[[*_Arguments], object], *arguments: *_Arguments) -> bool
 def disk_error(error: OSError, what: str) -> SheepError:
     """Translate an OSError into NoSpaceError, NoDescriptorsError or DiskError: disjoint classes."""
     if error.errno in _NO_SPACE:
-        return NoSpaceError(f"{what}: the disk is full")
+        return NoSpaceError(f"{what}: the drive is full")
     if error.errno in _NO_DESCRIPTORS:
         # Nothing is wrong with the disk, and nothing was written.
         return NoDescriptorsError(
@@ -588,7 +588,7 @@ class DiskHealth:
             self.cause = type(error)
             error = error if isinstance(error, OSError) else OSError(str(error))
             self.was_short = isinstance(disk_error(error, what), ShortageError)
-            outcome = "unflushed data may be lost" if self.was_short else "the disk is out of use"
+            outcome = "unflushed data may be lost" if self.was_short else "the drive is out of use"
             self.failed = DiskError(f"{what}: {error.strerror or error}; {outcome}")
         return DiskError(str(self.failed))
 

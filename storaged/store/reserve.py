@@ -115,10 +115,10 @@ class SpaceGuard:
                     break
                 available = self._disk.space().free - self._reserve - need_bytes
         except OSError as error:
-            raise NoSpaceError(f"cannot read the disk's free space: {error}") from error
+            raise NoSpaceError(f"cannot read the drive's free space: {error}") from error
         self.has_room = self._allows_early_writes(available)
         if available < floor:
-            raise NoSpaceError("only the reserve is left on the disk")
+            raise NoSpaceError("only the reserve is left on the drive")
         return available
 
     def _allows_early_writes(self, available: int) -> bool:
@@ -139,9 +139,9 @@ class SpaceGuard:
         try:
             inodes = self.inodes()
         except OSError as error:
-            raise NoSpaceError(f"cannot read the disk's free inodes: {error}") from error
+            raise NoSpaceError(f"cannot read the drive's free inodes: {error}") from error
         if inodes.total and not inodes.free:
-            raise NoSpaceError("only the reserve of inodes is left on the disk")
+            raise NoSpaceError("only the reserve of inodes is left on the drive")
 
     def inodes(self) -> Inodes:
         """Return the disk's inodes, and how many are free above the reserve (OSError)."""

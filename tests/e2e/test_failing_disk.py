@@ -70,7 +70,7 @@ class Site:
         wait_for(lambda: daemon.exit_code is not None, DEADLINE_S, "the daemon to end")
         assert daemon.exit_code == EXIT_DISK_FAILED, daemon.last_words()
         said = daemon.last_words(200)
-        assert "the disk failed, leaving the cluster for good" in said
+        assert "the drive failed, leaving the cluster for good" in said
         assert "its drive has failed: /dev/loop" in " ".join(self.mounted.status()["reasons"])
         return said
 
@@ -266,7 +266,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
         site.disk.forget()
         found, stall_s = read_all(path)
         wait_for(
-            lambda: "the disk could not read blocks" in daemon.log.read_text(),
+            lambda: "the drive could not read blocks" in daemon.log.read_text(),
             DEADLINE_S,
             "the daemon to say so",
         )

@@ -115,7 +115,7 @@ def test_full_disks_stop_writers_only_and_recovery_stops_short_of_the_reserve(
         wait_for(lambda: takes(ballast, size * 55 // 100 * MIB), DEADLINE_S, "the old disk's room")
         cluster.start_node(3)
         wait_for(
-            lambda: "the disk is full" in " ".join(mounted.status()["reasons"]), 30, "a full disk"
+            lambda: "the drive is full" in " ".join(mounted.status()["reasons"]), 30, "a full disk"
         )
         # Clients go on meanwhile: recovery leaves some room for them on the node.
         os.pwrite(fd, block(7777)[:SMALL], 20 * MIB)

@@ -199,7 +199,7 @@ def who_runs_is_ended_and_the_operator_accepts(mounted: Mounted, operator: Opera
     data = ["--data", *(str(cluster.node_directory(number)) for number in cluster.nodes)]
     code, told = operator.sheepctl("metadata", "accept", *data)
     assert (code, "add --yes" in told) == (2, True), told
-    assert "VDIs or snapshots were made later" in told
+    assert "disks or snapshots were made later" in told
     code, told = operator.sheepctl("metadata", "accept", "--yes", "--json", *data)
     assert code == 0, told
     mounted.start()

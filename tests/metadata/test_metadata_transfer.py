@@ -231,7 +231,7 @@ async def test_a_cluster_that_is_there_is_left_alone(autojump_clock: MockClock) 
     await ensure_config(other, KEYS)
     await Catalog(other, KEYS).vdis.create("vm.raw", 1 << 20)
     before = dict(other.server.keys)
-    with pytest.raises(UsageError, match=r"1 VDIs.*--cluster"):
+    with pytest.raises(UsageError, match=r"1 disks.*--cluster"):
         await into(other, export)
     assert other.server.keys == before
     # Not under another name either: both would use the same data directories.

@@ -101,7 +101,7 @@ async def test_restored_vdi_does_not_take_a_name_that_other_snapshots_keep(
     await catalog.vdis.create("vm1.raw", 0)
     await take_snapshot(catalog, fake_etcd, "vm1.raw", "a")
     await catalog.vdis.delete("vm1.raw")
-    with pytest.raises(VdiExistsError, match=r"snapshots of the deleted VDI .*--name"):
+    with pytest.raises(VdiExistsError, match=r"snapshots of the deleted disk .*--name"):
         await catalog.trash.restore(first.id)
 
 

@@ -159,7 +159,7 @@ async def test_forms_that_no_page_sends_do_no_harm(console: MemoryConsole) -> No
         ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "write a whole number"),
         ("/disks", {**token, "name": "../a", "size": "1G", "copies": "3"}, "../a"),
         ("/disks", token, "give the disk a name".capitalize()),
-        ("/disks/77", {**token, "what": "delete"}, "no VDI with id 77"),
+        ("/disks/77", {**token, "what": "delete"}, "no disk with id 77"),
         ("/trash", {**token, "item": "5"}, "no '5' in the trash"),
     ):
         page = await alice.post(url, form)

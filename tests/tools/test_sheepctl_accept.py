@@ -61,8 +61,8 @@ class Terminal:
 def test_without_an_answer_nothing_is_accepted(sheepctl: Bench) -> None:
     done = accept(sheepctl)
     assert done.code == 2
-    assert re.search(r"as of its revision \d+: 0 VDIs, epoch 7", done.out)
-    assert "VDIs and snapshots made later lose their names" in done.out
+    assert re.search(r"as of its revision \d+: 0 disks, epoch 7", done.out)
+    assert "Disks and snapshots made later lose their names" in done.out
     assert "Add --data DIR" in done.out
     assert "add --yes" in done.err
     done = accept(sheepctl, "--json")
@@ -98,8 +98,8 @@ def test_accepted_numbers_go_on_far_beyond(sheepctl: Bench) -> None:
 
 def test_what_directories_know_of_is_told(sheepctl: Bench, disk: Path) -> None:
     done = accept(sheepctl, "--data", disk)
-    assert "VDIs were attached later (id 9)" in done.out
-    assert "VDIs or snapshots were made later" in done.out
+    assert "disks were attached later (id 9)" in done.out
+    assert "disks or snapshots were made later" in done.out
     assert "the cluster map changed later, up to epoch 8" in done.out
     assert "Rescue that first" in done.out
     assert not is_accepted(sheepctl)

@@ -143,7 +143,7 @@ def test_a_file_that_is_written_is_for_its_owner_or_for_whom_the_former_was(
 
 def test_snapshots_of_a_deleted_vdi_stay_and_keep_its_name(sheepctl: Bench, vm1: int) -> None:
     assert "2 snapshots of it stay" in sheepctl.good("vdi delete vm1").out
-    assert "VDI deleted" in sheepctl.good("snapshot list vm1").out
+    assert "disk deleted" in sheepctl.good("snapshot list vm1").out
     assert sheepctl.good("snapshot list --json").json[0]["vdi_deleted"] is True
     assert "sheepctl snapshot list vm1.raw" in sheepctl.bad(1, "vdi create vm1 1G")
     assert "(deleted)" in sheepctl.good("snapshot info vm1@daily").out
@@ -203,7 +203,7 @@ def test_a_snapshot_is_protected_for_a_time(sheepctl: Bench, vm1: int) -> None:
 def test_tree_shows_snapshots_in_order(sheepctl: Bench, vm1: int) -> None:
     sheepctl.good("vdi create alone 1G")
     lines = [line.split("  2")[0] for line in sheepctl.good("snapshot tree").out.splitlines()]
-    assert [line.split("  VDI")[0].rstrip() for line in lines] == [
+    assert [line.split("  disk")[0].rstrip() for line in lines] == [
         "vm1@daily.raw",
         "└─ vm1@weekly.raw",
         "   └─ vm1.raw",
@@ -375,4 +375,4 @@ def test_ids_of_the_ebs_api_are_names_too(sheepctl: Bench, vm1: int) -> None:
     assert "no snapshot" in sheepctl.bad(1, f"snapshot delete snap-0{snapshot}")
     sheepctl.good(f"vdi delete vol-0{volume}")
     for wrong in (volume, "f" * 16):
-        assert "no VDI" in sheepctl.bad(1, f"vdi info vol-0{wrong}")
+        assert "no disk" in sheepctl.bad(1, f"vdi info vol-0{wrong}")

@@ -108,7 +108,7 @@ def test_weight_is_set_and_ends(sheepctl: Bench) -> None:
     sheepctl.good("node drain 2")
     assert wish(sheepctl, 2) == NodeWish(2, draining=True, weight=120.5)
     sheepctl.good("node drain 2 --undo")
-    assert "by the size of its disk" in sheepctl.good("node weight 2 auto").out
+    assert "by the size of its drive" in sheepctl.good("node weight 2 auto").out
     assert wish(sheepctl, 2) is None
     for bad in ("-1", "nan", "inf", "much"):
         assert "weight" in sheepctl.bad(2, "node weight 2", "--", bad)

@@ -243,7 +243,7 @@ class LocalMachines:
                 except MonitorError:
                     raise
                 except SheepError as error:  # The next poll retries.
-                    log.warning("%s has VDI %d without its limits: %s", machine.ident, vdi, error)
+                    log.warning("%s has disk %d without its limits: %s", machine.ident, vdi, error)
 
     async def _limit(self, machine: QemuMachine | Domain, vdi: int) -> None:
         record = (await attached_vdi(self._catalog, vdi)).record

@@ -378,7 +378,7 @@ async def check_new(access: Access, name: str, *, frees_name: bool = False) -> s
     check_vdi_name(name)
     with suppress(VdiNotFoundError):
         found = await access.find(name)
-        raise VdiExistsError(f"there is a VDI {found.name!r} already")
+        raise VdiExistsError(f"there is a disk {found.name!r} already")
     names = access.connection.catalog.names
     if not (frees_name and await names.id_of(name)):
         with suppress(VdiNotFoundError):  # Missing folders are made.

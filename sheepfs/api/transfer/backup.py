@@ -293,7 +293,7 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
             stream = _Verified(source, file, header, totals)
             if header.base_identity:
                 if copies is not None:
-                    raise UsageError("an increment changes a VDI: --copies cannot be chosen")
+                    raise UsageError("an increment changes a disk: --copies cannot be chosen")
                 return await _restore_increment(access, stream, name)
             return await _restore_full(access, stream, name, copies)
 
@@ -426,7 +426,7 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
     header = stream.header
     vdi, tag = split_name(name)
     if tag:
-        raise UsageError(f"{name} is a snapshot: those never change; give the VDI's name")
+        raise UsageError(f"{name} is a snapshot: those never change; give the disk's name")
     found = await access.find(vdi)
     was_interrupted = await settle(access, found)
     snapshots = await access.snapshots(found)

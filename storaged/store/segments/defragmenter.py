@@ -127,7 +127,7 @@ class Defragmenter:
     def _vacate(self, name: int, page: int) -> Task[int]:
         state = self._state
         if copies_on_write(state.files.disk) and not (yield from state.tasks.read(self._has_room)):
-            raise NoSpaceError("the disk is nearly full")
+            raise NoSpaceError("the drive is nearly full")
         window = yield from relocation.survey(state, name, page, vacates=True)
         if window.chosen:
             yield from self._move(name, page, list(window.chosen), True)

@@ -54,7 +54,7 @@ class NoBlocksError(NoSpaceError):
     """The pool has fewer than the `count` blocks that a row needs."""
 
     def __init__(self, count: int) -> None:
-        super().__init__("the disk is full")
+        super().__init__("the drive is full")
         self.count = count
 
 
@@ -203,7 +203,7 @@ class Draft(Effects):
         """Return the slot of a new page, which is that of the slot `old` but for some `slots`."""
         pool = self.state.tables.pool
         if len(self.pages) == len(pool):
-            raise NoSpaceError("the disk is full")
+            raise NoSpaceError("the drive is full")
         self.taken.append(address := pool[-1 - len(self.pages)])
         self.pages[address] = page
         new = SLOT.pack(address, xxh3_64_intdigest(page) or 1, 0)

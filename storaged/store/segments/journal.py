@@ -141,7 +141,7 @@ class Journal:
         pages = state.index.root.pages_for(len(state.index.changes) + len(draft.puts))
         left = len(state.tables.pool) - len(draft.pages) - pages
         if left < sizes.pool // 4 and left < _pages_to_leave(draft, sizes.pool):
-            raise NoSpaceError("the disk is full")
+            raise NoSpaceError("the drive is full")
         return size
 
     def accept(self, draft: Draft) -> None:

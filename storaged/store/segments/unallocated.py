@@ -23,7 +23,7 @@ class UnallocatedError(NoSpaceError):
     """A row would write to `addresses`, which have to be allocated first."""
 
     def __init__(self, addresses: list[int]) -> None:
-        super().__init__("the disk has no room for the blocks of a lost segment")
+        super().__init__("the drive has no room for the blocks of a lost segment")
         self.addresses = addresses
 
 

@@ -47,7 +47,7 @@ AREA = Area(
 
           sheepctl cluster token
 
-        Run it on that host, with --disk for an empty disk. It is valid for a day,
+        Run it on that host, with --disk for an empty drive. It is valid for a day,
         for any number of hosts. Keep it secret: anyone who has it can read and write
         all disks.
         """,
@@ -90,7 +90,7 @@ AREA = Area(
           sheepctl cluster check --repair
 
         Finds objects that a map names but no node has, and objects that no map
-        names. VDIs may be in use meanwhile. Exits with 1 if something is found.
+        names. Disks may be in use meanwhile. Exits with 1 if something is found.
 
         It also lists the newer copies that nodes put in quarantine when they
         returned late from an outage. These probably hold unflushed writes. With
@@ -242,7 +242,7 @@ AREA = Area(
 
         A placement group whose nodes are all down waits for one of them, and so
         does a stripe of a cold pool with too few nodes left. This command shows
-        these nodes, and what each VDI and snapshot would lose without them. It
+        these nodes, and what each disk and snapshot would lose without them. It
         changes nothing, and exits with 1 if a group or a stripe waits.
 
         With --accept-loss the groups continue with the newest data that is left.

@@ -26,7 +26,7 @@ AREA = Area(
         compressed copies), from five hosts 2+2, and from seven 4+2.
 
         It asks first if the choice is weak. A pool cannot be
-        changed. Choose its VDIs with: sheepctl vdi cold
+        changed. Choose its disks with: sheepctl vdi cold
         """,
         Argument("name", metavar="NAME"),
         Argument("--code", metavar="K+M", help="1 to 8 data shards, and 1 to 3 for parity"),
@@ -38,7 +38,7 @@ AREA = Area(
             help="only on ssd or on hdd nodes (default: any)",
         ),
         flag("--no-compress", "do not compress, as for guests that encrypt their disks"),
-        flag("--default", "use it for all VDIs that have no policy of their own"),
+        flag("--default", "use it for all disks that have no policy of their own"),
         AFTER,
         flag("--yes", "do not ask"),
     ),
@@ -50,7 +50,7 @@ AREA = Area(
           sheepctl cold delete archive
 
         It never deletes data: it is refused while the pool holds any, is the
-        default, or is named by a VDI's policy. Empty it first, for each VDI
+        default, or is named by a disk's policy. Empty it first, for each disk
         with: sheepctl vdi cold VDI none
         """,
         Argument("name", metavar="NAME", completer=POOLS),
@@ -72,7 +72,7 @@ AREA = Area(
     Command(
         "default",
         """
-        Set the pool for VDIs that have no policy of their own.
+        Set the pool for disks that have no policy of their own.
 
           sheepctl cold default                    show it
           sheepctl cold default archive --after 7d

@@ -14,7 +14,7 @@ AREA = Command(
       sheepctl events --follow         and what happens from now on
 
     Nodes and mounts report events: they start and stop, a node is voted out, a
-    disk fails, hangs or fills up, recovery begins and ends, a VDI stalls. The
+    drive fails, hangs or fills up, recovery begins and ends, a disk stalls. The
     cluster keeps the last 1,000, and apart from them the last 1,000 changes:
     who deleted, resized or rolled back what. The programs' logs have more.
     """,

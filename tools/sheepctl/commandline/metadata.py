@@ -73,7 +73,7 @@ AREA = Area(
           sheepctl metadata accept --yes --json
 
         Storage daemons refuse an etcd older than what they have seen. Use
-        this command if you cannot bring back the newer etcd data. VDIs and
+        this command if you cannot bring back the newer etcd data. Disks and
         snapshots made since then lose their names. See what they are with
         --data, and rescue them before `sheepctl metadata release`.
 

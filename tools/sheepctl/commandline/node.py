@@ -94,9 +94,9 @@ AREA = Area(
         Set the share of data that a node gets.
 
           sheepctl node weight 4 2000
-          sheepctl node weight 4 auto       by the size of its disk again
+          sheepctl node weight 4 auto       by the size of its drive again
 
-        The default is the size of its disk in GiB, or what its daemon was
+        The default is the size of its drive in GiB, or what its daemon was
         started with. With 0 the node gets no data, and its data moves away.
         """,
         NODE,
@@ -120,13 +120,13 @@ AREA = Area(
     Command(
         "class",
         """
-        Set whether a node counts as an SSD or a hard disk.
+        Set whether a node counts as an SSD or a hard drive.
 
           sheepctl node class 7 hdd
           sheepctl node class 7 auto        as its daemon says again
 
         The default is what the kernel says of its drive, or what its daemon was
-        started with. Virtual drives often claim to be hard disks. The class matters
+        started with. Virtual drives often claim to be HDDs. The class matters
         only to pools that ask for one: see sheepctl cluster hot-class. Refused if
         such a pool would be left with too few nodes.
         """,
@@ -141,14 +141,14 @@ AREA = Area(
           sheepctl node flapping                 show the limits
           sheepctl node flapping --returns 5 --longest 60
           sheepctl node flapping --longest 0     let every node back at once
-          sheepctl node flapping --disk 30       for slow network disks
+          sheepctl node flapping --disk 30       for slow network drives
           sheepctl node flapping --slow 500      for drives of unequal speed
 
         A node flaps if it keeps rejoining and never stays for 5 minutes. After a few
-        returns it must wait: 5 s, then 10 s, and so on. A node whose disk hangs is
-        out until the disk works again. So is a sick one: a mount cannot reach it, or
-        its disk or link takes --slow more than five times as long as its peers'.
-        Once a pool has a device class, disks are compared only within a class.
+        returns it must wait: 5 s, then 10 s, and so on. A node whose drive hangs is
+        out until the drive works again. So is a sick one: a mount cannot reach it, or
+        its drive or link takes --slow more than five times as long as its peers'.
+        Once a pool has a device class, drives are compared only within a class.
         """,
         Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
         Argument(
@@ -161,7 +161,7 @@ AREA = Area(
             "--disk",
             metavar="SECONDS",
             type=duration_in("s"),
-            help="a disk counts as hung after this long without progress (default 5)",
+            help="a drive counts as hung after this long without progress (default 5)",
         ),
         Argument(
             "--slow",

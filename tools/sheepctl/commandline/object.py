@@ -6,17 +6,17 @@ from sheepctl.commandline.command import Area, Argument, Command, vdi_or_snapsho
 
 AREA = Area(
     "object",
-    "pieces of 4 MiB that VDIs are made of",
+    "pieces of 4 MiB that disks are made of",
     Command(
         "locate",
         """
-        Show where a byte of a VDI or snapshot is stored.
+        Show where a byte of a disk or snapshot is stored.
 
           sheepctl object locate vm1 0
           sheepctl object locate vm1@daily 1.5G
 
         Shows the object that holds the byte, its placement group, its nodes,
-        and which version each node has. A hole has no object. If the VDI is in
+        and which version each node has. A hole has no object. If the disk is in
         use, you see its state at the last flush.
         """,
         vdi_or_snapshot(),

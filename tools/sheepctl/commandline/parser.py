@@ -58,7 +58,7 @@ examples:
   sheepctl metadata export /backup/etcd    in case etcd is lost
 
 names:
-  vm1 means the VDI vm1.raw.
+  vm1 means the disk vm1.raw.
   vm1@daily means its snapshot daily. In the mount that is vm1@daily.raw.
   vol-0… and snap-0…, the ids of the Amazon EBS API, work as names, too.
 

@@ -7,7 +7,7 @@ from sheepctl.commandline.command import Argument, Command, data_directories, fi
 AREA = Command(
     "rescue",
     """
-    Rebuild a VDI from data directories alone.
+    Rebuild a disk from data directories alone.
 
       sheepctl rescue --list --data /mnt/disk1 /mnt/disk2
       sheepctl rescue 0x413 --out vm1.img --data /mnt/disk1 /mnt/disk2
@@ -26,7 +26,7 @@ AREA = Command(
     export: see sheepctl metadata export
     """,
     Argument(
-        "what", metavar="NAME|MAP", nargs="?", help="a VDI, a snapshot, or the number of a map"
+        "what", metavar="NAME|MAP", nargs="?", help="a disk, a snapshot, or the number of a map"
     ),
     data_directories("all available data directories"),
     flag("--list", "show what can be rescued"),

@@ -43,7 +43,7 @@ AREA = Area(
         The service sheepfs-scheduler runs the schedules.
         """,
         Argument("name", metavar="NAME"),
-        Argument("patterns", metavar="PATTERN", nargs="+", help="names of VDIs", completer=VDIS),
+        Argument("patterns", metavar="PATTERN", nargs="+", help="names of disks", completer=VDIS),
         Argument("--at", metavar="HH:MM[,…]", action="append", help="times of day"),
         Argument("--on", metavar="DAYS", action="append", help="with --at: sun, mon,thu, mon-fri"),
         Argument("--every", metavar="TIME", help="an interval, like 15m or 6h"),
@@ -121,19 +121,19 @@ AREA = Area(
     Command(
         "release",
         """
-        Expect no more backups of VDIs that have left their schedules.
+        Expect no more backups of disks that have left their schedules.
 
           sheepctl schedule release old-vm 'archive/*'
 
-        Until then they are reported as a problem. On a standby, use it for VDIs that
+        Until then they are reported as a problem. On a standby, use it for disks that
         the other site has deleted. Snapshots and backups stay.
         """,
-        Argument("patterns", metavar="PATTERN", nargs="+", help="names of VDIs", completer=VDIS),
+        Argument("patterns", metavar="PATTERN", nargs="+", help="names of disks", completer=VDIS),
     ),
     Command(
         "promote",
         """
-        Stop a standby, and make its VDIs ready for use.
+        Stop a standby, and make its disks ready for use.
 
           sheepctl schedule promote dr
 

@@ -16,7 +16,7 @@ AREA = Area(
 
         A deep pass reads every byte of a node's replicas. A light pass compares
         replicas with each other. A bad replica is repaired from a good one. If
-        that was impossible, it is listed with the VDIs that use it, and the
+        that was impossible, it is listed with the disks that use it, and the
         exit code is 1.
         """,
     ),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from sheepctl.commandline.command import VDIS, Area, Argument, Command, flag, snapshot
 from sheepctl.commandline.vdi import HAVING, MISSING_OK, NAMING, ROLLING_BACK, TAKING
 
-ONE_VDI = Argument("vdi", metavar="VDI", nargs="?", help="only of this VDI", completer=VDIS)
+ONE_VDI = Argument("vdi", metavar="VDI", nargs="?", help="only of this disk", completer=VDIS)
 
 AREA = Area(
     "snapshot",
-    "snapshots of VDIs",
+    "snapshots of disks",
     Command(
         "create",
         """
@@ -23,7 +23,7 @@ AREA = Area(
     Command(
         "rollback",
         """
-        Roll a VDI back, like sheepctl vdi rollback.
+        Roll a disk back, like sheepctl vdi rollback.
 
           sheepctl snapshot rollback vm1@daily
         """,
@@ -38,7 +38,7 @@ AREA = Area(
           sheepctl snapshot list vm1      also if vm1 is deleted
           sheepctl snapshot list vm1 --space
 
-        EXCLUSIVE is the data that no other snapshot, VDI or item in the trash
+        EXCLUSIVE is the data that no other snapshot, disk or item in the trash
         reads, in each copy. Deleting several can free more than their sum.
         """,
         ONE_VDI,
@@ -50,13 +50,13 @@ AREA = Area(
     Command(
         "tree",
         """
-        Show which snapshot, VDI or clone was made from which.
+        Show which snapshot, disk or clone was made from which.
 
           sheepctl snapshot tree
           sheepctl snapshot tree vm1
 
-        A VDI appears below its newest snapshot, or below the one that it was
-        rolled back to or cloned from. VDIs without snapshots are left out.
+        A disk appears below its newest snapshot, or below the one that it was
+        rolled back to or cloned from. Disks without snapshots are left out.
         """,
         ONE_VDI,
         *NAMING,
@@ -80,7 +80,7 @@ AREA = Area(
           sheepctl snapshot delete vm1@daily --now
 
         They stay in the trash for an hour: sheepctl trash restore brings them
-        back. VDIs, clones and other snapshots lose nothing. Protected snapshots
+        back. Disks, clones and other snapshots lose nothing. Protected snapshots
         are refused.
         """,
         snapshot(nargs="+"),

@@ -7,14 +7,14 @@ from sheepctl.commandline.command import Argument, Command, flag, seconds
 AREA = Command(
     "top",
     """
-    Show requests, MB/s and latency of each node and VDI.
+    Show requests, MB/s and latency of each node and disk.
 
       sheepctl top
       sheepctl top --interval 10
       sheepctl top --once --json
 
     A node's figures are what its daemon did. A write to three copies counts on
-    three nodes. A VDI's figures are what programs did through all mounts, with
+    three nodes. A disk's figures are what programs did through all mounts, with
     the latency that the mounts saw. Export and backup by sheepctl show only in
     the nodes' figures.
     """,

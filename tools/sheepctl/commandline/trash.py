@@ -8,7 +8,7 @@ IDS = existing("trash list --ids")
 
 AREA = Area(
     "trash",
-    "deleted VDIs and snapshots that can be restored",
+    "deleted disks and snapshots that can be restored",
     Command(
         "list",
         """
@@ -24,19 +24,19 @@ AREA = Area(
     Command(
         "restore",
         """
-        Restore a VDI or a snapshot, or undo a rollback.
+        Restore a disk or a snapshot, or undo a rollback.
 
           sheepctl trash restore vm1
           sheepctl trash restore 17 --name vm1-old
           sheepctl trash restore 18 --name vm1@older     a snapshot
 
         Choose another name if the old one is taken. A snapshot comes back even
-        if its VDI is gone. You can read, clone and delete it.
+        if its disk is gone. You can read, clone and delete it.
 
-        VDI@before-rollback-ID goes back into its VDI, whose contents go into the
+        VDI@before-rollback-ID goes back into its disk, whose contents go into the
         trash in turn. With --name VDI@TAG it becomes a snapshot instead.
-        before-rollback-ID, of a crashed VDI, is resynced first; with --name it
-        becomes a VDI.
+        before-rollback-ID, of a crashed disk, is resynced first; with --name it
+        becomes a disk.
         """,
         Argument("id", metavar="ID", help="id or name in `sheepctl trash list`", completer=IDS),
         Argument("--name", metavar="NAME", help="the new name"),

@@ -49,24 +49,24 @@ TAKING = (
         help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
         completer=files,
     ),
-    _attribute("a user attribute, instead of those of the VDI"),
+    _attribute("a user attribute, instead of those of the disk"),
     EXIST_OK,
     *NAMING,
 )
 ROLLING_BACK = (
     vdi_or_snapshot(),
-    Argument("tag", metavar="TAG", nargs="?", help="the snapshot, after a VDI"),
+    Argument("tag", metavar="TAG", nargs="?", help="the snapshot, after a disk"),
     flag("--now", "drop what it held for good, not into the trash", generation=2),
     *NAMING,
 )
 
 AREA = Area(
     "vdi",
-    "virtual disk images",
+    "virtual disks",
     Command(
         "create",
         """
-        Create an empty VDI.
+        Create an empty disk.
 
           sheepctl vdi create vm1 20G             the mount shows vm1.raw
           sheepctl vdi create scratch 1.5TiB --copies 1
@@ -88,7 +88,7 @@ AREA = Area(
     Command(
         "list",
         """
-        List all VDIs, or those in a folder and below it.
+        List all disks, or those in a folder and below it.
 
           sheepctl vdi list
           sheepctl vdi list images/100/
@@ -101,7 +101,7 @@ AREA = Area(
     Command(
         "info",
         """
-        Show details of one VDI or snapshot.
+        Show details of one disk or snapshot.
 
           sheepctl vdi info vm1
           sheepctl vdi info vm1@daily
@@ -112,13 +112,13 @@ AREA = Area(
     Command(
         "resize",
         """
-        Grow a VDI, or shrink it.
+        Grow a disk, or shrink it.
 
           sheepctl vdi resize vm1 40G
           sheepctl vdi resize vm1 +10G
           sheepctl vdi resize vm1 10G --shrink
 
-        The VDI may be in use, on any host. Tell QEMU with its block_resize.
+        The disk may be in use, on any host. Tell QEMU with its block_resize.
         """,
         vdi(),
         Argument("size", metavar="SIZE", help="the new size, like 40G, or a change, like +10G"),
@@ -128,13 +128,13 @@ AREA = Area(
     Command(
         "rename",
         """
-        Rename a VDI or a folder.
+        Rename a disk or a folder.
 
           sheepctl vdi rename vm1 web
           sheepctl vdi rename vm1 images/100/     into a folder
           sheepctl vdi rename images/ old/images  a folder, with its contents
 
-        VDIs may be in use. Their snapshots are renamed too, and missing folders are
+        Disks may be in use. Their snapshots are renamed too, and missing folders are
         created.
         """,
         vdi(),
@@ -144,15 +144,15 @@ AREA = Area(
     Command(
         "delete",
         """
-        Delete VDIs.
+        Delete disks.
 
           sheepctl vdi delete vm1 vm2
           sheepctl vdi delete vm1 --now
           sheepctl vdi delete vm1 --with-snapshots
 
         They stay in the trash for an hour: sheepctl trash restore brings them
-        back. A VDI in use is refused. Without --with-snapshots, snapshots stay and
-        keep the VDI's name reserved until the last of them is deleted.
+        back. A disk in use is refused. Without --with-snapshots, snapshots stay and
+        keep the disk's name reserved until the last of them is deleted.
         """,
         vdi(nargs="+"),
         flag("--now", "delete for good, not into the trash"),
@@ -163,12 +163,12 @@ AREA = Area(
     Command(
         "unlock",
         """
-        Take a VDI from a mount that is dead.
+        Take a disk from a mount that is dead.
 
           sheepctl vdi unlock vm1 --force
           sheepctl vdi unlock vm1 --holder host2   only if host2 holds it
 
-        Any mount can open the VDI then. Storage daemons refuse the old one.
+        Any mount can open the disk then. Storage daemons refuse the old one.
         """,
         vdi(),
         flag("--force", "do it even if the mount may be alive"),
@@ -184,7 +184,7 @@ AREA = Area(
     Command(
         "check",
         """
-        Compare all replicas of a VDI.
+        Compare all replicas of a disk.
 
           sheepctl vdi check vm1
           sheepctl vdi check vm1 --deep
@@ -198,7 +198,7 @@ AREA = Area(
     Command(
         "snapshot",
         """
-        Take a snapshot of a VDI, or of several as of the same moment.
+        Take a snapshot of a disk, or of several as of the same moment.
 
           sheepctl vdi snapshot vm1@daily          the mount shows vm1@daily.raw
           sheepctl vdi snapshot vm1                the tag is the time
@@ -220,7 +220,7 @@ AREA = Area(
     Command(
         "clone",
         """
-        Clone a VDI or a snapshot.
+        Clone a disk or a snapshot.
 
           sheepctl vdi clone golden vm2
           sheepctl vdi clone vm1@daily rescue
@@ -240,13 +240,13 @@ AREA = Area(
     Command(
         "rollback",
         """
-        Roll a VDI back to one of its snapshots.
+        Roll a disk back to one of its snapshots.
 
           sheepctl vdi rollback vm1@daily
           sheepctl vdi rollback vm1 daily
 
-        What the VDI held stays in the trash for an hour: sheepctl trash restore
-        undoes the rollback. All snapshots stay. A VDI in use is refused.
+        What the disk held stays in the trash for an hour: sheepctl trash restore
+        undoes the rollback. All snapshots stay. A disk in use is refused.
         """,
         *ROLLING_BACK,
     ),
@@ -265,13 +265,13 @@ AREA = Area(
     Command(
         "limit",
         """
-        Throttle a VDI, so that others get their share.
+        Throttle a disk, so that others get their share.
 
           sheepctl vdi limit vm1                       show its limits
           sheepctl vdi limit vm1 --iops 500 --bandwidth 50M
           sheepctl vdi limit vm1 --iops unlimited
 
-        Reads and writes count together. Limits apply immediately, even while the VDI
+        Reads and writes count together. Limits apply immediately, even while the disk
         is in use. Requests over the limit are delayed.
         """,
         vdi(),
@@ -282,7 +282,7 @@ AREA = Area(
     Command(
         "copies",
         """
-        Change the number of replicas of a VDI.
+        Change the number of replicas of a disk.
 
           sheepctl vdi copies vm1 3
 
@@ -295,7 +295,7 @@ AREA = Area(
     Command(
         "cold",
         """
-        Have a VDI's unchanged data packed into a cold pool, or unpack it.
+        Have a disk's unchanged data packed into a cold pool, or unpack it.
 
           sheepctl vdi cold vm1                    show its policy
           sheepctl vdi cold vm1 archive --after 7d
@@ -303,7 +303,7 @@ AREA = Area(
           sheepctl vdi cold vm1 none               replicate all of it again
           sheepctl vdi cold vm1 default            as sheepctl cold default says
 
-        The VDI may be in use. The policy covers all that it has written, its
+        The disk may be in use. The policy covers all that it has written, its
         snapshots included. What a clone inherits follows its origin's policy.
 
         --now and none wait until it is done. After Ctrl-C, the storage daemons
@@ -321,7 +321,7 @@ AREA = Area(
     Command(
         "set",
         """
-        Set user attributes (KEY=VALUE) of a VDI or a snapshot.
+        Set user attributes (KEY=VALUE) of a disk or a snapshot.
 
           sheepctl vdi set vm1 owner=anna ticket=4711
           sheepctl vdi set vm1@daily note='before the upgrade'
@@ -338,7 +338,7 @@ AREA = Area(
     Command(
         "get",
         """
-        Show user attributes of a VDI or a snapshot.
+        Show user attributes of a disk or a snapshot.
 
           sheepctl vdi get vm1
           sheepctl vdi get vm1 owner

@@ -40,7 +40,7 @@ COMMANDS = (
     Command(
         "import",
         """
-        Make a VDI from a disk image.
+        Make a disk from an image file.
 
           sheepctl vdi import debian-12.qcow2 vm1
           sheepctl vdi import appliance.ova vm2 --member disk2.vmdk
@@ -62,13 +62,13 @@ COMMANDS = (
     Command(
         "export",
         """
-        Write a VDI or a snapshot to a disk image.
+        Write a disk or a snapshot to an image file.
 
           sheepctl vdi export vm1@daily vm1.qcow2
           sheepctl vdi export vm1@daily vm1.raw.zst
 
         The name decides the format and the compressor (.gz, .xz, .bz2, .zst,
-        .lz4); standard output gets raw. Holes stay holes. A VDI in use is
+        .lz4); standard output gets raw. Holes stay holes. A disk in use is
         refused: export a snapshot of it.
         """,
         vdi_or_snapshot(),
@@ -102,19 +102,19 @@ COMMANDS = (
     Command(
         "restore",
         """
-        Make a VDI from a backup, or apply an incremental backup to it.
+        Make a disk from a backup, or apply an incremental backup to it.
 
           sheepctl vdi restore /backup/vm1-full vm1
           sheepctl vdi restore /backup/vm1-tue vm1
 
-        A full backup makes a new VDI. An incremental one needs a VDI that did
+        A full backup makes a new disk. An incremental one needs a disk that did
         not change since the backup before. The result has a snapshot with the
         backup's tag, for the next incremental backup. A damaged backup is
         refused, and changes nothing.
         """,
         Argument("file", metavar="FILE", help="a backup, or - (stdin)", completer=files),
         vdi(),
-        Argument("--copies", metavar="N", type=int, help="of a new VDI (default: as before)"),
+        Argument("--copies", metavar="N", type=int, help="of a new disk (default: as before)"),
         EXACT,
         module="vdi_transfer",
     ),

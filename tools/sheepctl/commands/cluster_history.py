@@ -43,7 +43,7 @@ async def cluster_history(arguments: Namespace) -> int:
             )
     print_table(("", ">MEAN", ">MOST", ">LAST", f"THE LAST {span.name.upper()}"), rows)
     if full:
-        print(f"the disks will be {full}")
+        print(f"the drives will be {full}")
     return 0
 
 

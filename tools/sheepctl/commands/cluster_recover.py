@@ -95,10 +95,10 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
             " is not counted."
         )
     if not losses.damage:
-        print("No VDI and no snapshot has anything there.")
+        print("No disk and no snapshot has anything there.")
         return
     print_table(
-        ("VDI OR SNAPSHOT", ">LOST", ">MAY BE OLD", "ITS MAP"),
+        ("DISK OR SNAPSHOT", ">LOST", ">MAY BE OLD", "ITS MAP"),
         (
             (
                 f"snapshot {losses.names[what]}" if what in losses.names else what,

@@ -25,7 +25,7 @@ def cold_create(arguments: Namespace) -> int:
     """Not async: Ctrl-C must end the question, and no connection idles while it is asked."""
     name, after_s = arguments.name, _after_s(arguments)
     if after_s is not None and not arguments.default:
-        raise UsageError("--after goes with --default; sheepctl vdi cold sets the age for one VDI")
+        raise UsageError("--after goes with --default; sheepctl vdi cold sets the age for one disk")
     how = {"device_class": arguments.device_class, "compress": not arguments.no_compress}
 
     async def plan() -> Plan:
@@ -66,9 +66,9 @@ async def cold_delete(arguments: Namespace) -> int:
 
 def _say_default(packing: Packing) -> str:
     if packing.default_pool is None:
-        return "There is no default pool: data of VDIs without a policy stays as it is"
+        return "There is no default pool: data of disks without a policy stays as it is"
     age = format_duration(packing.default_after_s or 0)
-    return f"VDIs without a policy are packed into {packing.default_pool} after {age}"
+    return f"Disks without a policy are packed into {packing.default_pool} after {age}"
 
 
 async def cold_list(arguments: Namespace) -> int:

@@ -40,8 +40,8 @@ from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 
 _MEANING = """\
-The cluster will go on with that. VDIs and snapshots made later lose their names; their data
-stays until sheepctl metadata release. Older VDIs keep their data, but have the size they had.
+The cluster will go on with that. Disks and snapshots made later lose their names; their data
+stays until sheepctl metadata release. Older disks keep their data, but have the size they had.
 If a part of 2 TiB was first written to later, it reads as zeros. Ids, tokens and epochs continue
 beyond all that may have been used."""
 _HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
@@ -75,7 +75,7 @@ async def metadata_export(arguments: Namespace) -> int:
     data = export.encode()
     await write_file(path, data)
     vdis = _vdis(export)
-    text = f"Exported cluster {export.name} to {path}: {len(export.keys)} keys, {vdis} VDIs"
+    text = f"Exported cluster {export.name} to {path}: {len(export.keys)} keys, {vdis} disks"
     if path == STREAM:
         print(printable(text), file=sys.stderr)
         return 0
@@ -255,7 +255,7 @@ def _reasons(export: Export, paths: Sequence[str]) -> list[str]:
 def _print(export: Export, reasons: list[str], looked: bool) -> None:
     print(
         f"etcd holds cluster {printable(export.name)} as of its revision {export.revision}:"
-        f" {_vdis(export)} VDIs, epoch {export.epoch()} of the cluster map.\n{_MEANING}\n"
+        f" {_vdis(export)} disks, epoch {export.epoch()} of the cluster map.\n{_MEANING}\n"
     )
     if reasons:
         print("The data directories know of more:")

@@ -204,7 +204,7 @@ async def node_weight(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         await set_weight(client, node, weight)
     if weight is None:
-        text = f"node {node} gets data by the size of its disk, or as its daemon says"
+        text = f"node {node} gets data by the size of its drive, or as its daemon says"
     else:
         text = f"node {node} has weight {weight:g}; data moves soon"
     return answer(arguments, {"node": node, "weight": weight}, text)
@@ -240,8 +240,8 @@ async def node_flapping(arguments: Namespace) -> int:
         {**nodes.content(), "disk_limit_s": disks.limit_s},
         f"a node that comes back more than {nodes.returns} times within a short time is held"
         f" out for longer each time, up to {nodes.longest_s:g} s",
-        f"a node whose disk does nothing for {disks.limit_s:g} s, though work waits for it, is"
-        " out until the disk works again",
+        f"a node whose drive does nothing for {disks.limit_s:g} s, though work waits for it, is"
+        " out until the drive works again",
         f"a node that takes {nodes.slow_s * 1000:g} ms more than {SLOW_FACTOR:g} times its peers'"
         " time, or that a mount cannot reach, is out until probes find it well"
         if nodes.slow_s

@@ -57,7 +57,7 @@ def _what_and_where(arguments: Namespace) -> tuple[str, list[str]]:
     if arguments.list and what is not None:
         raise UsageError("--list takes no name")
     if not arguments.list and what is None:
-        raise UsageError("which VDI or map? --list shows what there is")
+        raise UsageError("which disk or map? --list shows what there is")
     return what or "", data
 
 
@@ -96,7 +96,7 @@ def _choose(
     except ValueError:
         hint = "" if named else ": names are only known with --metadata FILE"
         raise VdiNotFoundError(
-            f"there is no VDI {excerpt(file, 200)}{hint}; --list shows what there is"
+            f"there is no disk {excerpt(file, 200)}{hint}; --list shows what there is"
         ) from None
     by_number = [one for one in named if one.map == layer]
     if by_number:
@@ -175,7 +175,7 @@ def _list(
     if as_json:
         print_json(rows)
     elif not rows:
-        print("There are no maps: no VDI was ever flushed to these directories.")
+        print("There are no maps: no disk was ever flushed to these directories.")
     else:
         print_table(
             ("MAP", "NAME", ">TAG", ">OBJECTS", ">SIZE", ">ATTACH", "CHANGED", "NOTE"),

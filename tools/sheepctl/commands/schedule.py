@@ -116,7 +116,7 @@ async def schedule_run(arguments: Namespace) -> int:
     for what, why in run.errors.items():
         complain(f"{what}: {why}")
     facts = status.Status(arguments.name, schedule, run).content(time.time())
-    disks = f"{run.disks} VDI{'' if run.disks == 1 else 's'}"
+    disks = f"{run.disks} disk{'' if run.disks == 1 else 's'}"
     done = f"{disks} up to date" if schedule.standby else f"snapshot {run.tag} of {disks}"
     if schedule.backup and not run.errors:
         done += f", backed up to {schedule.backup}"
@@ -171,7 +171,7 @@ async def schedule_promote(arguments: Namespace) -> int:
     lines = [f"{disk}: {tag or 'no backup was applied'}" for disk, tag in done.disks.items()]
     if done.errors:
         lines.append(
-            f"{name} is promoted, but only the VDIs above are ready: repeat for the others"
+            f"{name} is promoted, but only the disks above are ready: repeat for the others"
         )
     else:
         lines.append(f"{name} is promoted: start the guests")

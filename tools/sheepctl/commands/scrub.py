@@ -134,4 +134,4 @@ def _print_damaged(item: DamagedObject) -> None:
         at = f" at offset {where}{more}, {BLOCK_SIZE} bytes each" if where else ""
         print(f"  used by {printable(user.name)}{at}")
     if not item.used_by:
-        print("  no VDI or snapshot was found that uses it")
+        print("  no disk or snapshot was found that uses it")

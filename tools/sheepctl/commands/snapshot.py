@@ -62,7 +62,7 @@ async def snapshot_list(arguments: Namespace) -> int:
             *([size_or_dash(one["exclusive"])] if space else []),
             *(one["copies"], moment(one["created"])),
             protection(one["protected"], one["locked_until"]),
-            "VDI deleted" if one["vdi_deleted"] else "",
+            "disk deleted" if one["vdi_deleted"] else "",
         ),
     )
 
@@ -76,7 +76,7 @@ async def snapshot_tree(arguments: Namespace) -> int:
     lines = [(indent + printable(branch.name), branch) for indent, branch in draw(trees)]
     width = max((len(line) for line, _ in lines), default=0)
     for line, branch in lines:
-        when = moment(branch.created) if branch.is_snapshot else "VDI"
+        when = moment(branch.created) if branch.is_snapshot else "disk"
         print(f"{line:<{width}}  {when}".rstrip())
     if not lines:
         print(NONE_YET)

@@ -40,7 +40,7 @@ async def show_snapshot(client: Client, snapshot: SnapshotInfo, as_json: bool) -
         (
             ("name", snapshot.name),
             ("id", f"{record.id}, {client.session.ids.snapshot(record.id)}"),
-            ("of VDI", snapshot.vdi_name + (" (deleted)" if snapshot.vdi_deleted else "")),
+            ("of disk", snapshot.vdi_name + (" (deleted)" if snapshot.vdi_deleted else "")),
             ("size", f"{format_size(record.size)} ({record.size} bytes)"),
             ("allocated", f"{format_size(record.allocated)} in each copy, shared parts included"),
             ("copies", record.copies),

@@ -42,7 +42,7 @@ def _print(found: dict[str, Any]) -> None:
     print()
     busy = [row for row in found["vdis"] if any(_is_busy(row[kind]) for kind in KINDS)]
     print_table(
-        ("VDI", *_COLUMNS, "MOUNT"),
+        ("DISK", *_COLUMNS, "MOUNT"),
         ((row["name"], *_cells(row), _hosts(row["mounts"])) for row in busy),
     )
     idle = len(found["vdis"]) - len(busy)

@@ -73,7 +73,7 @@ async def vdi_list(arguments: Namespace) -> int:
         arguments,
         [_facts(vdi) for vdi in found],
         "name" if arguments.names else None,
-        "No VDI has these attributes" if wanted else f"No VDIs yet. Create one: {first}",
+        "No disk has these attributes" if wanted else f"No disks yet. Create one: {first}",
         ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", "MODIFIED", "HELD BY"),
         lambda vdi: (
             *(vdi["name"], format_size(vdi["size"]), format_size(vdi["allocated"])),
@@ -407,7 +407,7 @@ async def vdi_rollback(arguments: Namespace) -> int:
 async def vdi_flatten(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         vdi = await vdis.flatten(client, (await find_vdi(client, arguments, arguments.name)).id)
-    return answer(arguments, {"name": vdi.name}, f"{vdi.name} depends on no other VDI now")
+    return answer(arguments, {"name": vdi.name}, f"{vdi.name} depends on no other disk now")
 
 
 async def vdi_copies(arguments: Namespace) -> int:

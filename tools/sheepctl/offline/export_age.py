@@ -50,10 +50,10 @@ def _newer(export: Export, salvage: Salvage) -> Iterator[str]:
     }
     if attached:
         ids = (str(low) if low == high else f"{low} to {high}" for low, high in sorted(attached))
-        yield f"VDIs were attached later (id {', '.join(ids)})"
+        yield f"disks were attached later (id {', '.join(ids)})"
     last = export.counter("layer")
     if any(serial_of(layer_of(oid)) > last for oid in salvage.oids()):
-        yield "VDIs or snapshots were made later"
+        yield "disks or snapshots were made later"
     pools = {pool_of_pack(name.pack) for one in salvage.directories for name in one.shards.names()}
     if unknown := sorted(pools - export.cold_pools()):
         yield f"cold pools were created later (id {', '.join(map(str, unknown))})"
