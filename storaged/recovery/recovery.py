@@ -60,7 +60,8 @@ REST = 10.0
 LONGEST_REST_S = 300.0
 """A round that copied nothing backs off for `REST` times its comparison time, up to this, or until
 the map changes: a disk may stay full for long, and listing millions of objects is expensive.
-Fetching a patch that then finds no room counts as comparison time."""
+Fetching a patch that finds no room counts as comparison time from its second attempt on. Most
+are not fetched again until they fit, so the first attempt says nothing about the next round."""
 PAUSED = "paused"
 NO_ROOM = "the drive is full up to the reserve"
 
@@ -449,8 +450,9 @@ class Recovery:
         except ObjectNotFoundError:
             log.debug("%s: no longer exists", describe_oid(oid))
         except NoSpaceError:
+            if oid in join.too_large:
+                self._compared_s += trio.current_time() - began
             join.too_large[oid] = size_bytes
-            self._compared_s += trio.current_time() - began
             self._note_room(False)
         except SheepError as error:
             log.debug("%s: cannot be resynced yet: %s", describe_oid(oid), error)
