@@ -41,7 +41,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full"
+          summary: "The drive of {{ $labels.instance }} is full"
           description: "Delete disks, run fstrim in the guests, or add nodes."
       - alert: SheepfsOneCopyLeft
         expr: max(sheepfs_cluster_groups{copies!="1",good="1"}) > 0
@@ -75,19 +75,19 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Less than 10 % of the disk of {{ $labels.instance }} is free"
+          summary: "Less than 10 % of the drive of {{ $labels.instance }} is free"
       - alert: SheepfsCorruption
         expr: increase(sheepfs_node_corrupt_blocks_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has read damaged blocks"
-          description: "They are repaired from other copies. Look at the health of this disk."
+          description: "They are repaired from other copies. Look at the health of this drive."
       - alert: SheepfsDamagedShards
         expr: increase(sheepfs_node_damaged_shards_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has read damaged shards"
-          description: "They are rebuilt from other shards. Look at the health of this disk."
+          description: "They are rebuilt from other shards. Look at the health of this drive."
       - alert: SheepfsMetadataExportOverdue
         expr: min(sheepfs_node_export_overdue) > 0
         for: 10m
@@ -142,5 +142,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of the etcd at {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a sync"
-          description: "It needs a disk that storage daemons do not keep busy."
+          summary: "The drive of the etcd at {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a sync"
+          description: "It needs a drive that storage daemons do not keep busy."

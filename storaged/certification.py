@@ -45,7 +45,7 @@ class Certification:
         if peer.is_token:
             id_, name = new_id(peer.role), str(asked.get("name"))
             if name == TOKEN:
-                raise UsageError(f"nobody can be called {name!r}: that would be a token for a year")
+                raise UsageError(f"the name {name!r} is reserved for join tokens")
         certificate = await self._identities.certify(
             load_public(str(asked.get("key"))),
             id_,

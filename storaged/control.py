@@ -103,7 +103,7 @@ class Control:
             return
         content = json_object(payload)
         if not self._leader.is_leader:
-            raise NotLeaderError("this node does not lead")
+            raise NotLeaderError("this node is not the leader")
         try:
             node, incarnation = int(content["node"]), int(content["incarnation"])
         except MALFORMED as error:

@@ -378,7 +378,7 @@ class Daemon:
         if parts.disk_watch.hangs_s:
             log.warning(
                 "the drive hangs: this daemon exits once the drive responds, or when it is killed;"
-                " nobody waits for it"
+                " the cluster goes on without it"
             )
         await announcer.withdraw()
         with trio.move_on_after(STOP_GRACE_S):

@@ -31,7 +31,10 @@ _GAUGES = {
     "quarantined": ("quarantined_objects", "Objects in quarantine."),
     "diverged": ("diverged_objects", "Copies that an earlier release has kept as diverged."),
     "suspects": ("suspect_objects", "All objects of this drive while it is behind; else 0."),
-    "behind": ("behind", "1 while this drive has less than it acknowledged, and is no source."),
+    "behind": (
+        "behind",
+        "1 while this drive lacks writes that it acknowledged, so its copies are not trusted.",
+    ),
     "joining": ("joining_groups", "Placement groups that this node is resyncing."),
     "export_age_s": ("export_age_seconds", "Age of the newest metadata export; 0: none is due."),
     "export_overdue": ("export_overdue", "1 while the regular metadata export is overdue."),
@@ -66,7 +69,9 @@ def node_metrics(
     `stalled`: how many VDIs connected mounts report as stalled.
     """
     info = labels(node=status["node"], zone=status["zone"], version=status["version"])
-    yield from family("sheepfs_node_info", "gauge", "1; its labels tell who this is.", [(info, 1)])
+    yield from family(
+        "sheepfs_node_info", "gauge", "Always 1; its labels identify the node.", [(info, 1)]
+    )
     yield from traffic_metrics("sheepfs_node", "this node", [("", traffic)])
     for field, about in _COUNTERS.items():
         yield from family(f"sheepfs_node_{field}_total", "counter", about, [("", status[field])])

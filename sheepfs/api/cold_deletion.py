@@ -99,7 +99,8 @@ async def _wait_until_gone(session: Session, pool: int) -> None:
             await trio.sleep(POLL_S)
         return
     raise UnreachableError(
-        "the deletion is recorded, but no leader has acted upon it yet: see sheepctl cluster status"
+        "the deletion is recorded, but no leader has carried it out yet: see sheepctl cluster"
+        " status"
     )
 
 
@@ -153,7 +154,7 @@ async def _remains(session: Session, pool: ColdPoolRecord) -> tuple[int, int]:
     """Add up the `Remains` of all nodes. Raises UnreachableError: that is not known just now."""
     found = await session.cluster_map()
     if pool.id not in found.cold or found.cold[pool.id].closed != pool.closed:
-        raise UnreachableError("no leader acts; see sheepctl cluster status")
+        raise UnreachableError("no leader is carrying out changes; see sheepctl cluster status")
     # Otherwise nodes that are down do not matter: they will take their objects from the others.
     if waiting_groups(found):
         raise UnreachableError("some groups wait for nodes; see sheepctl cluster status")
@@ -169,9 +170,9 @@ async def _remains(session: Session, pool: ColdPoolRecord) -> tuple[int, int]:
 async def _contents(session: Session, named: int, shards: int) -> str:
     if named:
         return (
-            "it holds data. sheepctl vdi cold VDI none unpacks that of a disk and its snapshots."
-            " What a deleted disk wrote goes with the trash, its snapshots and its clones. Objects"
-            " in quarantine count too (sheepctl node quarantine)"
+            "it holds data. sheepctl vdi cold VDI none unpacks the data of a disk and its"
+            " snapshots. A deleted disk's data stays until it has left the trash and its snapshots"
+            " and clones are deleted. Objects in quarantine count too (sheepctl node quarantine)"
         )
     reasons = (await get_status(session, with_sizes=False)).removal_waits
     why = "; ".join(reasons) or "objects in quarantine may need them (sheepctl node quarantine)"

@@ -198,7 +198,7 @@ async def _note_exceptions(
         how = command("sheepctl vdi cold", origin) if origin else "sheepctl vdi flatten"
         note(
             f"what {vdi.name} has inherited from {origin or 'a deleted disk'} follows the policy"
-            f" of that one: see {how}"
+            f" of that source: see {how}"
         )
     if pool and own and (why := _too_few(pool, min(map(copies_of, own)))):
         note(f"older snapshots of {vdi.name} stay replicated: {why}")

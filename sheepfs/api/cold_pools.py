@@ -218,7 +218,10 @@ async def create_pool(
     """
     check_after(after_s)
     if after_s is not None and not default:
-        raise UsageError("an age goes with the default pool only; sheepctl vdi cold sets a disk's")
+        raise UsageError(
+            "an age can be given only for the default pool; sheepctl vdi cold sets the age for one"
+            " disk"
+        )
 
     async def decide(draft: Draft) -> ColdPoolRecord:
         while True:

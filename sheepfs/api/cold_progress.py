@@ -50,7 +50,10 @@ class Progress:
                 survey = await take_survey(self._session, self._vdi.record)
             await self._follow(survey)
         except (KeyboardInterrupt, trio.Cancelled):
-            note("the storage daemons go on with it: sheepctl vdi info shows how far they are")
+            note(
+                "the storage daemons continue in the background: sheepctl vdi info shows their"
+                " progress"
+            )
             raise
 
     async def _follow(self, survey: Survey) -> None:

@@ -81,7 +81,7 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
     """
     session, assessed = client.session, _situation(cluster_map)
     if all(node.state is NodeState.DOWN for node in cluster_map.nodes.values()):
-        raise UnreachableError("no node is up to go on with: start one, or add one")
+        raise UnreachableError("no node is up that could take over: start one, or add one")
     chosen = {
         (s.pool, s.pg): (s.node, cluster_map.nodes[s.node].incarnation) for s in losses.survivors
     }
@@ -95,7 +95,7 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
         now, revision = await session.known_map()
         if _situation(now) != assessed:
             raise TerminalError(
-                "the cluster changed meanwhile, and nothing was given up: look again"
+                "the cluster changed meanwhile, and nothing was given up: run the command again"
             )
         put = Put(session.keys.accepted_loss, AcceptedLoss.of(now.epoch, chosen).encode())
         unchanged = Unchanged(session.keys.map, revision)
@@ -263,4 +263,4 @@ async def _wait(session: Session) -> int:
                 if await session.store.get(session.keys.accepted_loss) is None:
                     after = await session.cluster_map()
                     return len(waiting_groups(after)) + len(waiting_stripes(after))
-    raise UnreachableError("no leader acts upon it yet: see sheepctl cluster status")
+    raise UnreachableError("no leader has carried out the request yet: see sheepctl cluster status")

@@ -285,7 +285,7 @@ def say_without(after: Stopping) -> str:
     cold = sum(n for pool, n in after.stopped.items() if pool in COLD_POOLS)
     parts = [f"{' and '.join(hot)} take no writes"] if hot else []
     parts += [f"{cold} stripes of cold data cannot be read"] if cold else []
-    return f"{', '.join(parts)}, and disks there stand still"
+    return f"{', '.join(parts)}, so disks with data there stall"
 
 
 @with_session
@@ -368,7 +368,9 @@ async def set_weight(session: Session, node: int, weight: float | None) -> None:
         TerminalError: with weight 0, the hot class would be too small.
     """
     if weight is not None and not 0 <= weight < MAX_WEIGHT:
-        raise UsageError(f"weight {weight:g}: give a number from 0 on, below {MAX_WEIGHT:g}")
+        raise UsageError(
+            f"weight {weight:g}: give a number that is at least 0 and below {MAX_WEIGHT:g}"
+        )
     _, found = await known_nodes(session, [node])
     if weight == 0:
         _keep_hot_class(found, [node])
@@ -423,7 +425,8 @@ async def remove(session: Session, node: int, *, accept_loss: bool = False) -> N
                 if node not in (await session.cluster_map()).nodes:
                     return
     raise UnreachableError(
-        f"node {node} is to be removed, but no leader acts upon it: see sheepctl cluster status"
+        f"node {node} is to be removed, but no leader has carried that out yet: see sheepctl"
+        " cluster status"
     )
 
 

@@ -64,4 +64,6 @@ async def release(client: Client, hold: Hold) -> None:
     async with client.connect() as cluster:
         await record_unknown_layers(cluster, unnamed=False)
     if not await restore_hold.release(client.session.store, client.session.keys, hold.reasons):
-        raise TerminalError("the cluster changed meanwhile, and nothing was released: look again")
+        raise TerminalError(
+            "the cluster changed meanwhile, and nothing was released: run the command again"
+        )

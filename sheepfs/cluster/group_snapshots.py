@@ -104,8 +104,9 @@ class GroupSnapshots:
                 await volume.borrow()
             except HeldElsewhereError as error:
                 raise UsageError(
-                    f"{first.name} and {volume.name} are not in use by the same host, so they have"
-                    f" no moment in common: take their snapshots one by one ({error})"
+                    f"{first.name} and {volume.name} are not in use by the same host, so they"
+                    " cannot be captured at the same moment: take their snapshots one by one"
+                    f" ({error})"
                 ) from error
             try:
                 yield volume

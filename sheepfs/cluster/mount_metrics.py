@@ -24,13 +24,13 @@ def mount_metrics(
 ) -> Iterator[str]:
     """Yield all metrics of a mount, in pieces."""
     yield from family(
-        "sheepfs_mount_info", "gauge", "1; its labels tell the version.",
+        "sheepfs_mount_info", "gauge", "Always 1; its labels give the version.",
         [(labels(version=__version__), 1)],
     )  # fmt: skip
     for name, about, value in (
         ("epoch", "Epoch of the newest cluster map.", epoch),
         ("nodes_linked", "Storage daemons that the mount has a connection to.", nodes_linked),
-        ("vdis_held", "Disks whose one writer this mount is.", vdis_held),
+        ("vdis_held", "Disks that this mount holds for writing.", vdis_held),
     ):
         yield from family(f"sheepfs_mount_{name}", "gauge", about, [("", value)])
     yield from vdi_metrics(accounts)

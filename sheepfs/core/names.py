@@ -55,7 +55,9 @@ def check_vdi_name(name: str) -> None:
     if (size := size_of(name)) > MAX_PATH_BYTES:
         raise UsageError(f"name of {size} bytes with its folders: use up to {MAX_PATH_BYTES}")
     if f"{name}/".startswith(DELETED):
-        raise UsageError(f"name {name!r}: {DELETED!r} is for what is deleted and still in use")
+        raise UsageError(
+            f"name {name!r}: {DELETED!r} is reserved for deleted disks that are still in use"
+        )
     for part in name.split("/"):
         if not 1 <= size_of(part) <= MAX_NAME_BYTES:
             raise UsageError(

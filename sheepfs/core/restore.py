@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from sheepfs.core.seen import HighestSeen
 
 RELEASE = "sheepctl metadata release"
-HELD = f"collection is held since the metadata was restored: {RELEASE}"
+HELD = f"unused data is not freed, because the metadata was restored: {RELEASE}"
 
 
 class Restore(NamedTuple):

@@ -11,7 +11,7 @@ from sheepfs.core.wire import Op
 
 REVOKED = "this certificate was revoked"
 """A storage daemon's reply to a peer with a revoked certificate."""
-REPLACED = "this certificate is of an authority that was replaced"
+REPLACED = "this certificate was signed by an authority that was replaced"
 """Likewise."""
 
 

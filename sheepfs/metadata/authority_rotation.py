@@ -33,9 +33,10 @@ from sheepfs.metadata.transactions import Draft, Records
 
 _Decide = Callable[[Draft, SecurityRecord], Awaitable[SecurityRecord]]
 _EVENT_TEXTS = {
-    Rotation.TRUST: "the authority {new} is to take over from {old}: all hosts must trust it",
+    Rotation.TRUST: "the authority {new} will replace {old}: all hosts must trust it",
     Rotation.RENEW: "the authority {new} signs certificates now: all hosts must renew theirs",
-    Rotation.FORGET: "certificates of the authority before {new} are refused: all hosts forget it",
+    Rotation.FORGET: "certificates of the authority before {new} are refused:"
+    " all hosts must stop trusting it",
     "": "the authority {new} has taken over: nobody trusts the one before it",
 }
 """Step -> the event with which it begins."""

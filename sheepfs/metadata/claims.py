@@ -125,7 +125,9 @@ class Claims:
             # A mount of an older version held it, and those register only with the storage nodes.
             answers = await self._answers({"holder": record.id})
             if any(answer.get("holder") not in ("", None, self.client) for answer in answers):
-                return HeldElsewhereError(f"disk {name!r} is in use by a mount without etcd")
+                return HeldElsewhereError(
+                    f"disk {name!r} is in use by a mount that cannot reach etcd"
+                )
             return None
         if not last.client:
             return None
@@ -143,8 +145,9 @@ class Claims:
         if _is_given_up(answers) or (_has_exited(answers) and not may_return):
             return None
         return HeldElsewhereError(
-            f"disk {name!r} may be in use by {last.owner}, which no storage node hears: if that"
-            f" host is dead, say so ({command('sheepctl vdi unlock --force', name)})",
+            f"disk {name!r} may be in use by {last.owner}, which has no contact with any storage"
+            " node. If that host is dead, release the disk"
+            f" ({command('sheepctl vdi unlock --force', name)})",
             last.owner,
         )
 

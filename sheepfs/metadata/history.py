@@ -189,10 +189,9 @@ class RevisionGuard:
 
 def _reason(what: str, finding: str) -> str:
     return (
-        f"{what} {finding}: it was restored from older data, and"
-        " nothing is changed in it any more. Bring the newer data back, or stop all storage"
-        " daemons, accept the older one with: sheepctl metadata accept, and restart daemons "
-        "and mounts"
+        f"{what} {finding}: it was restored from older data, so sheepfs no longer writes to it."
+        " Bring the newer data back, or stop all storage daemons, accept the older metadata with:"
+        " sheepctl metadata accept, and restart daemons and mounts"
     )
 
 

@@ -53,7 +53,9 @@ class Identities:
         key = self._keys.authority
         signs = (await self.security()).signs
         if signs and authority.id != signs:
-            raise TerminalError(f"this is {authority.id}, and certificates are of {signs}")
+            raise TerminalError(
+                f"this is {authority.id}, but the certificates were signed by {signs}"
+            )
         await self._store.commit(Transaction([Unchanged(key, 0)], [Put(key, content)]))
         found = await self._store.get(key)
         if found is None or found.value != content:

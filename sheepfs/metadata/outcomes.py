@@ -171,5 +171,5 @@ class Outcomes:
 
 def _unknown(lost: SheepError) -> OutcomeUnknownError:
     return OutcomeUnknownError(
-        f"{lost}. Nobody can tell whether the change was made: look before you repeat it"
+        f"{lost}. It is unknown whether the change was made: check before you repeat it"
     )

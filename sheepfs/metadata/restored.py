@@ -73,13 +73,17 @@ async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemo
     if not is_there:
         fencing = await Records(store, keys).get(keys.fencing, FencingRecord) or FencingRecord()
         if fencing.base == memory.base:
-            doubt = "" if then or not latest.may_follow(seen) else ", or has compacted the proof"
+            doubt = (
+                ""
+                if then or not latest.may_follow(seen)
+                else ", or has compacted the history that would show it"
+            )
             raise _refusal(who, f"it has lost the write of revision {seen.revision}{doubt}")
 
 
 def _refusal(who: str, finding: str) -> UsageError:
     return UsageError(
-        f"etcd knows less than {who}: {finding}. It was restored from older data, or is another's."
-        " Bring newer data back, or stop all storage daemons, accept what there is with: sheepctl"
-        " metadata accept, and restart daemons and mounts"
+        f"etcd knows less than {who}: {finding}. It was restored from older data, or belongs to"
+        " another cluster. Bring newer data back, or stop all storage daemons, accept the older"
+        " metadata with: sheepctl metadata accept, and restart daemons and mounts"
     )

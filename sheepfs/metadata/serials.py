@@ -52,7 +52,8 @@ class Serials:
         while not await self._is_switched():
             if trio.current_time() > give_up:
                 raise UsageError(
-                    "the layer ids that older versions can read are used up. More need a leader,"
-                    " and all daemons and mounts upgraded: sheepctl cluster status names the others"
+                    "the layer ids that older versions can read are used up. New ids need a"
+                    " running leader, and all daemons and mounts upgraded: sheepctl cluster status"
+                    " names those that are too old"
                 )
             await trio.sleep(SWITCH_POLL_S)

@@ -243,7 +243,7 @@ class SnapshotRecords:
             _, _, record, revision = await self.get(vdi_name, tag)
             if item not in (0, record.id):
                 raise SnapshotNotFoundError(
-                    f"{snapshot_file(vdi_name, tag)!r} is another snapshot by now"
+                    f"{snapshot_file(vdi_name, tag)!r} now names a different snapshot"
                 )
             check_deletable(snapshot_file(vdi_name, tag), record)
             key = keys.snapshot(record.vdi, tag)

@@ -226,8 +226,9 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
     export, there = await _read(store, keys, created)
     if running := _running(there, keys):
         raise UsageError(
-            f"{running}: stop all of them, then accept, then start them. One that was killed, or"
-            " ran when etcd's data were saved, is gone from etcd after a few seconds"
+            f"{running}: stop all of them, then accept, then start them. If none is running, wait"
+            " a few seconds: etcd still lists daemons that were killed, or that ran when its"
+            " backup was made"
         )
     wanted = {keys.root + key: value for key, value in imported(export).items()}
     head = there[keys.map].value if keys.map in there else b""
@@ -253,7 +254,9 @@ async def accept(store: Store, acceptance: Acceptance) -> None:
         UnreachableError: etcd does not answer: it may have happened. Safe to retry.
     """
     if await commit_staged(store, acceptance.staged, acceptance.change) is None:
-        raise SheepError("etcd was changed meanwhile, and nothing was accepted: look again")
+        raise SheepError(
+            "etcd was changed meanwhile, and nothing was accepted: run the command again"
+        )
 
 
 async def refuse_half_done(store: Store, keys: Keys) -> None:

@@ -211,8 +211,8 @@ class TrashRecords:
         named = await draft.get(keys.vdi_name(record.vdi), NameRecord)
         if named is not None and named.former:
             raise UsageError(
-                "the disk that this is a snapshot of is deleted and still in use: bring it back"
-                f" first (sheepctl trash restore {record.vdi})"
+                "this snapshot's disk is deleted and still in use: bring it back first (sheepctl"
+                f" trash restore {record.vdi})"
             )
         vdi_name = trashed.name if named is None else named.name
         wanted_name, tag = (vdi_name, trashed.tag) if wanted is None else split_name(wanted)
@@ -226,8 +226,8 @@ class TrashRecords:
                 await self._names.take(wanted_name, draft)
             except VdiExistsError as error:
                 raise VdiExistsError(
-                    "the disk that this is a snapshot of is deleted, and its name is taken"
-                    f" ({error}); restore it under a free one: --name NAME@{tag}"
+                    f"this snapshot's disk is deleted, and its name is taken ({error}); restore it"
+                    f" under a free one: --name NAME@{tag}"
                 ) from error
             draft.put(keys.retired_name(wanted_name), RetiredRecord(record.vdi))
         elif wanted_name != vdi_name:

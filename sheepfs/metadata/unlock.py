@@ -44,7 +44,7 @@ async def force_unlock(
     if not owner:
         return None
     if seen is not None and lock is not None and lock.create_revision != seen:
-        raise HeldElsewhereError(f"disk {name!r} is held by {owner} since a moment ago", owner)
+        raise HeldElsewhereError(f"disk {name!r} has just been taken by {owner}", owner)
     # Between the holder's token and the next one's, as the commit below uses a revision too.
     attached = max(lock.create_revision if lock else 0, last.mod_revision if last else 0)
     fencing = await catalog.records.get(keys.fencing, FencingRecord) or FencingRecord()
@@ -65,8 +65,8 @@ async def force_unlock(
                 return owner
             holder = await catalog.claims.holder(record)
             raise HeldElsewhereError(
-                f"disk {name!r} is held by {holder} since a moment ago: unlock it again to take it"
-                " from that one",
+                f"disk {name!r} has just been taken by {holder}: unlock it again to take it from"
+                " this new holder",
                 holder,
             )
         _end_generation(draft, keys, name, record, fencing)

@@ -271,7 +271,7 @@ class VdiRecords:
         async def decide(draft: Draft) -> None:
             record, revision = await self.get(old)
             if vdi not in (0, record.id):
-                raise VdiNotFoundError(f"{old!r} is another disk by now")
+                raise VdiNotFoundError(f"{old!r} now names a different disk")
             if old == new:
                 return
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
@@ -316,7 +316,7 @@ class VdiRecords:
         async def decide(draft: Draft) -> VdiRecord:
             record, revision = await self.get(name)
             if vdi not in (0, record.id):
-                raise VdiNotFoundError(f"{name!r} is another disk by now")
+                raise VdiNotFoundError(f"{name!r} now names a different disk")
             draft.unchanged(self._keys.vdi(name), revision)
             draft.delete(self._keys.vdi(name))
             await self._remove(
@@ -364,7 +364,9 @@ class VdiRecords:
             record = await draft.get(keys.deleted(vdi), VdiRecord)
             named = await draft.get(keys.vdi_name(vdi), NameRecord)
             if record is None or named is None:
-                raise VdiNotFoundError(f"disk {vdi} is not deleted and in use")
+                raise VdiNotFoundError(
+                    f"disk {vdi} is not among the deleted disks that are still open"
+                )
             wanted = name or named.shown
             check_vdi_name(wanted)
             await self._names.take(wanted, draft, vdi)

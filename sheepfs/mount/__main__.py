@@ -249,7 +249,7 @@ def parse(arguments: Sequence[str]) -> Settings:
     parser = _parser()
     args = parser.parse_args(arguments)
     if len(args.paths) > 2:
-        parser.error("one mount point, please")
+        parser.error("give exactly one mount point")
     options = _mount_options(parser, args.options)
     # mount(8) gives the first column of fstab, which may be just a word.
     is_address = len(args.paths) == 2 and re.search(r":|^\d+(\.\d+){3}", args.paths[0])
@@ -536,7 +536,7 @@ async def _watch_signals(
                 users = await trio.to_thread.run_sync(describe_users, place.path)
                 log.error(
                     "%s: %s is in use and stays mounted: %s. SIGQUIT unmounts it anyway",
-                    name, place.path, users or "nobody knows by whom",
+                    name, place.path, users or "its users are unknown",
                 )  # fmt: skip
             else:
                 log.info("%s: stopping; a second signal does not wait for flushes", name)

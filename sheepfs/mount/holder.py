@@ -193,7 +193,9 @@ class Holder:
                     log.info("disk %d is handed over to another host", self._vdi)
                 else:
                     log.error(
-                        "disk %d is lost to the programs that have it open: %s", self._vdi, error
+                        "disk %d can no longer be used by the programs that have it open: %s",
+                        self._vdi,
+                        error,
                     )
                 self.fire(Event.LOSE)
             except SheepError as error:
@@ -263,7 +265,12 @@ class Holder:
                 self.fire(Event.OFFER)
                 await self._volume.detach()
             except SheepError as error:
-                log.warning("disk %d is handed over unclean: %s", self._vdi, error)
+                log.warning(
+                    "disk %d is handed over without a clean detach, so its next holder resyncs it:"
+                    " %s",
+                    self._vdi,
+                    error,
+                )
             finally:
                 detached.set()
             await self._sharing.wait_taken(self._vdi)

@@ -125,7 +125,11 @@ class Place:
             keeper.start(number, Kept(device, journal.file))
             return keeper.tell_again(number, self.again)
         except OSError as error:
-            log.error("the mount has no keeper, and would end with this process: %s", error)
+            log.error(
+                "the mount has no keeper process, so it would not survive a crash or restart of"
+                " this process: %s",
+                error,
+            )
             return False
 
     def unmount(self) -> None:

@@ -76,8 +76,8 @@ async def fence_everywhere(
     if not silent:
         raise UnreachableError(f"disk {vdi} cannot be taken: cannot read the cluster map from etcd")
     raise UnreachableError(
-        f"disk {vdi} cannot be taken: node {silent} does not answer, and has not been voted out or"
-        " is among the last that hold a group of it: bring it back (sheepctl cluster status)"
+        f"disk {vdi} cannot be taken: node {silent} does not answer, so it may still accept writes"
+        " from the disk's former holder: bring the node back (sheepctl cluster status)"
     )
 
 

@@ -38,7 +38,12 @@ async def probe_entry(address: str, cluster: str, network: Network = TCP) -> Non
     Raises SheepError: it does not.
     """
     steps = [
-        (size, 0, ENTRY_TIMEOUT_S, f"{size >> 10} KiB do not pass; check its link and the MTU")
+        (
+            size,
+            0,
+            ENTRY_TIMEOUT_S,
+            f"messages of {size >> 10} KiB do not pass; check its link and the MTU",
+        )
         for size in ENTRY_BYTES
     ]
     steps.append((0, FLAG_DISK, ENTRY_DISK_TIMEOUT_S, "its drive does not complete a write"))

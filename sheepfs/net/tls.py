@@ -128,7 +128,7 @@ class TlsTransport:
             if not data or self.raw.write([data]) == len(data):
                 return
         # A greeting is far smaller than the buffer of a socket that is new.
-        raise ConnectionError("the other side does not take the greeting")
+        raise ConnectionError("the other side does not accept the TLS handshake")
 
     async def _wait_record(self) -> None:
         while True:

@@ -241,7 +241,7 @@ def _open_view(layout: int, pid: int, fd: int, name: str) -> tuple[int, memoryvi
     try:
         is_same = os.readlink(f"/proc/self/fd/{own}") == target
         if not is_same or not fcntl.fcntl(own, syscalls.F_GET_SEALS) & syscalls.F_SEAL_SHRINK:
-            raise ValueError("its view is not as it says")
+            raise ValueError("its shared index does not match its description")
         return own, memoryview(mmap.mmap(own, segment_view.SIZE, prot=mmap.PROT_READ)).cast("Q")
     except BaseException:
         os.close(own)

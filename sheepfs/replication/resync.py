@@ -223,7 +223,7 @@ class Resyncer:
             return False
         copies = {node: copy for node, copy in found.items() if copy is not None}
         if not copies:
-            raise ObjectNotFoundError("the map names it, and no replica has it")
+            raise ObjectNotFoundError("it belongs to the disk, but no replica has it")
         if len(set(found.values())) > 1:
             copies = {node: copy for node, copy in copies.items() if node not in damaged}
             if not copies:

@@ -349,5 +349,8 @@ class Sender:
         """Return why the oldest write is stalled; at least one must be in flight."""
         group, cluster_map = next(iter(self.under_way)).state.group, self._router.map
         if group in cluster_map.unwritten and self._route(group):
-            return f"group {group[1]} is still peering, or needs etcd to record its first write"
+            return (
+                f"group {group[1]} is still comparing its copies after an outage, or needs etcd to"
+                " record its first write"
+            )
         return why_silent(self._router, group)

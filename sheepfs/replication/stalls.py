@@ -82,7 +82,10 @@ def why_silent(router: Router, group: Group) -> str:
     if away:
         return f"no connection to node {', '.join(map(str, away))}"
     if not cluster_map.mark(pool, pg).is_final:
-        return f"group {pg} is still peering, or needs etcd to record its first use"
+        return (
+            f"group {pg} is still comparing its copies after an outage, or needs etcd to record"
+            " its first use"
+        )
     why = f"group {pg}: members {', '.join(map(str, found.members))} have not answered"
     up = [n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN]
     # Only the members know whether the request needs a pack.

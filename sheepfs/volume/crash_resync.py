@@ -72,7 +72,12 @@ class CrashResync:
                         if replicator.fenced:
                             return
                         if not told:
-                            log.error("%s cannot grow, its end is not clear yet: %s", name, error)
+                            log.error(
+                                "%s cannot grow until the data that a crashed holder left beyond"
+                                " its end is discarded: %s",
+                                name,
+                                error,
+                            )
                         told = True
                         await self._rest(name, vdi_map)
                 while not await resync_all(vdi_map, replicator):

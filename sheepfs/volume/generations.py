@@ -40,6 +40,11 @@ async def reserve_generations(attachment: Attachment, replicator: Replicator) ->
             COUNTERS["generation"].checked(wanted)
             await attachment.save(partial(replace, reserved_generation=wanted))
         except SheepError as error:
-            log.warning("disk %d has versions for %d more writes: %s", attachment.vdi, left, error)
+            log.warning(
+                "disk %d has version numbers left for only %d more writes: %s",
+                attachment.vdi,
+                left,
+                error,
+            )
             if left < STOP_BELOW:
                 replicator.fence(f"the versions of this attach are used up ({error})")

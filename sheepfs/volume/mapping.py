@@ -198,7 +198,7 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
     await held.make_room(size)
     async with held.whole_map(after=held.crash_resync.end_is_clear):
         if size > held.capacity:
-            raise RetryableError(f"{held.name} was rolled back or cut meanwhile: copy again")
+            raise RetryableError(f"{held.name} was rolled back or truncated meanwhile: copy again")
         for index in entries:
             if vdi_map.get(index) is None:
                 await vdi_map.load(index)

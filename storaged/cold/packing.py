@@ -85,7 +85,7 @@ def _read_back(pack: Pack, payloads: Sequence[bytes], multiply: Multiply) -> Non
     last = {slot: payloads[slot] for slot in range(code.parity, code.shards)}
     for slot, derived in enumerate(derive(code, last, range(code.parity), multiply)):
         if derived != payloads[slot].ljust(len(derived), b"\0"):
-            raise damaged(pack.id, "its parity does not give its data back")
+            raise damaged(pack.id, "its data cannot be decoded from its parity")
     for chunk in range(CHUNKS):
         slot, start, end = pack.locate(chunk)
         unpack(pack, chunk, payloads[slot][start:end])

@@ -135,12 +135,15 @@ class ShardRepair:
         here = Place(name.slot, self._gate.node)
         if decoder:
             data = await trio.to_thread.run_sync(decoder.file, name.slot)
-            why = f"{len(decoder.lacking[name.slot])} of its pages are good in too few shards"
+            why = (
+                f"{len(decoder.lacking[name.slot])} of its pages cannot be rebuilt, because too"
+                " few shards are intact there"
+            )
             before = await self._lacking(name, found.files.get(here, b""))
             is_better = before is None or decoder.lacking[name.slot] < before
         else:
             data = next((d for place, d in found.files.items() if place.slot == name.slot), b"")
-            why, is_better = "no shard describes its pack rightly", here not in found.files
+            why, is_better = "no shard has a valid description of its pack", here not in found.files
         if is_better:
             await self._local.disk.write(
                 partial(self._server.store.put, name, data, is_whole=False)

@@ -33,8 +33,8 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
         if known is not None and known.share != node.share:
             log.warning(
                 "epoch %d: node %d at %s %s", epoch, node.id, node.address,
-                "is nearly full, and gives groups away" if node.share < known.share
-                else "has room again, and is given groups",
+                "is nearly full, so some of its data moves away" if node.share < known.share
+                else "has room again, so data moves back to it",
                 extra=fields(event="share", epoch=epoch, node=node.id, share=round(node.share, 2)),
             )  # fmt: skip
     _log_sickness(before, after)

@@ -118,7 +118,7 @@ def decode_first_sector(oid: int, cluster: int, meta: Buffer) -> tuple[Header, i
         raise _damaged(oid, "the header's checksum does not match")
     _, edition, flags, found, version, lineage, pg, pool, blocks, count, _, owner, check = fields
     if edition != FORMAT or flags:
-        raise _damaged(oid, f"file format {edition}, flags {flags:#x}: not known here")
+        raise _damaged(oid, f"file format {edition}, flags {flags:#x}: not known to this version")
     if found != oid or owner != cluster:
         raise _damaged(oid, "the header is that of another object or cluster")
     return Header(found, version, lineage, pool, pg, blocks, owner), count, check

@@ -116,5 +116,5 @@ def _numbers(disk: Disk, path: str, base: int, width: int, allowed: range) -> li
         if number in allowed and digits == name:
             result.append(number)
         elif not name.endswith(RETIRED):
-            log.warning("%s/%s is not ours and is left alone", path, name)
+            log.warning("%s/%s is not a file of sheepfs, and is left alone", path, name)
     return result

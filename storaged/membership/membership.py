@@ -66,9 +66,9 @@ async def ensure_config(
         await refuse_half_done(store, keys)
         if known:
             raise WrongClusterError(
-                f"this data directory is of cluster {known}, which is not in this etcd. Is this"
-                " the right etcd and cluster name? If etcd's data was lost, bring it back with"
-                " sheepctl metadata import"
+                f"this data directory belongs to cluster {known}, which is not in this etcd. Is"
+                " this the right etcd and cluster name? If etcd's data was lost, bring it back"
+                " with sheepctl metadata import"
             )
         config = ClusterConfig(uuid.uuid4().hex, pg_count, time.time())
         conditions = [Unchanged(keys.config, 0), Unchanged(keys.importing, 0)]
@@ -92,7 +92,7 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
             await _register_again(store, keys, NodeRecord(node, store_uuid, time.time()))
         if NodeRecord.decode(found.value).uuid != store_uuid:
             raise WrongClusterError(
-                f"node {node} is another data directory; this one may be a copy of it"
+                f"node {node} has another data directory; this one may be a copy of it"
             )
         return node
     counter, revision = keys.counter("node"), 0
@@ -127,8 +127,8 @@ async def _register_again(store: Store, keys: Keys, record: NodeRecord) -> None:
 
 
 REMOVED = (
-    "was removed from the cluster by an operator, which has all its data on other nodes. It never"
-    " comes back as this node: to use the drive again, start with an empty data directory"
+    "was removed from the cluster by an operator. It never comes back as this node: to use the"
+    " drive again, start with an empty data directory"
 )
 
 
@@ -326,9 +326,10 @@ def refuse_older_map(found: int, known: int) -> None:
     """
     if found < known:
         raise WentBackError(
-            f"the cluster map in etcd has epoch {found}, this daemon serves by {known}: etcd was"
-            " restored from older data. Bring newer data back, or stop all storage daemons, accept"
-            " what there is with: sheepctl metadata accept, and restart daemons and mounts"
+            f"the cluster map in etcd has epoch {found}, but this daemon already has epoch"
+            f" {known}: etcd was restored from older data. Bring newer data back, or stop all"
+            " storage daemons, accept the older metadata with: sheepctl metadata accept, and"
+            " restart daemons and mounts"
         )
 
 

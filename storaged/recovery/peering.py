@@ -212,7 +212,9 @@ class Peering:
         if not is_same or self._outages.get(outage.group) is not outage:
             raise RecoveringError("the group changed meanwhile")
         if self._directory.is_behind and not outage.is_accepted:
-            raise RecoveringError("this node is behind, so a standby has to take the group over")
+            raise RecoveringError(
+                "this node is behind, so another former member has to take the group over"
+            )
 
     # -- waiting ------------------------------------------------------------------------------
 

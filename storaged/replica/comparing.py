@@ -180,7 +180,9 @@ class Comparing:
         if not self._gate.is_known or header.epoch > self._gate.map.epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._gate.map.epoch}")
         if self._local.directory.is_behind:
-            raise Refusal(Status.BUSY, "this node is behind, and so it is no source")
+            raise Refusal(
+                Status.BUSY, "this node is behind, so its copies cannot be used for a resync"
+            )
         self._requests.answer(client, header, self._hand_over, bytes(payload))
 
     async def _hand_over(self, client: Client, header: Header, hashes: bytes) -> None:

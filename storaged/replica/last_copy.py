@@ -54,9 +54,9 @@ class LastCopy:
         }
         counts = Counter(node for _, nodes in self._waiting.values() for node in nodes)
         return [
-            f"objects ({count}) have blocks at node {self._local.gate.node} that do not match "
-            f"their checksums, and node {node} may have them: start it, or remove it if it never"
-            " comes back"
+            f"objects ({count}) have blocks at node {self._local.gate.node} that do not match"
+            f" their checksums, and node {node} may have good copies: start it, or remove it if it"
+            " never comes back"
             for node, count in sorted(counts.items())
         ]
 
@@ -135,8 +135,8 @@ class LastCopy:
                 self._waiting[oid] = (trio.current_time(), missing)
                 raise RecoveringError(
                     f"{describe_oid(oid)}: blocks do not match their checksums, and node"
-                    f" {', '.join(map(str, missing))} may have them: it is waited for until it is"
-                    " back, given up or removed"
+                    f" {', '.join(map(str, missing))} may have good copies: requests wait until"
+                    " that node is back, given up or removed"
                 )
             with trio.move_on_after(RETRY_DELAY_S):
                 await self._local.map_changed.wait()

@@ -278,5 +278,8 @@ def judge(copies: Copies) -> Resync | Alarm | None:
         return Alarm("the newest copy is damaged, and the others are older")
     if len({known[node].table for node in sources}) > 1:
         nodes = ", ".join(map(str, sources))
-        return Alarm(f"nodes {nodes} have different bytes of one version, all of them good")
+        return Alarm(
+            f"nodes {nodes} have different bytes for the same version, and each copy matches its"
+            " checksums"
+        )
     return Resync(sources[0], tuple(node for node in copies if node not in sources))

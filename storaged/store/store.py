@@ -349,7 +349,9 @@ class Store:
                 self._segments.stop()
                 self._directory.end_run()
         except ShortageError as error:
-            log.warning("%s; all is flushed, but the next start is as after a crash", error)
+            log.warning(
+                "%s; all is flushed, but the next start will recover as after a crash", error
+            )
         finally:
             if self._direct:
                 self._direct.close()

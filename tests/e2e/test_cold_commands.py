@@ -134,7 +134,7 @@ def test_the_wait_says_why_and_ctrl_c_leaves_the_work_running(site):
             assert becomes_readable(waiting.stderr, 60)
             assert b"packing is paused" in waiting.stderr.readline()
             waiting.send_signal(signal.SIGINT)
-            assert b"daemons go on" in waiting.communicate(timeout=30)[1]
+            assert b"daemons continue" in waiting.communicate(timeout=30)[1]
         finally:
             waiting.kill()
     assert waiting.returncode == 130

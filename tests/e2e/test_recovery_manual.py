@@ -96,7 +96,7 @@ def settle_after_restore(site):
     assert "restored-130" in site.ask("cold list --names").stdout
     site.write("vm", {MIB // 2: LATER, 4 * MIB: LATER})
     content = CHANGED[: MIB // 2] + LATER + DATA[3 * MIB // 2 : 4 * MIB] + LATER + DATA[5 * MIB :]
-    assert "is held" in site.ask("cluster check --repair", check=False).stdout
+    assert "is not freed" in site.ask("cluster check --repair", check=False).stdout
     site.stop()
     assert rescued_without_names(site) == set(map(digest, (content, DATA, DATA[::-1])))
     site.start()

@@ -416,7 +416,7 @@ async def test_what_was_found_by_its_id_is_not_another_one_when_it_is_deleted(
     made = await catalog.vdis.create("a", 0)
     await catalog.vdis.rename("a", "b")
     await catalog.vdis.create("a", 0)
-    with pytest.raises(VdiNotFoundError, match="another disk by now"):
+    with pytest.raises(VdiNotFoundError, match="now names a different disk"):
         await catalog.vdis.delete("a", vdi=made.id)
     await catalog.vdis.delete("b", vdi=made.id)
     assert [name for name, _, _ in await catalog.vdis.all()] == ["a"]

@@ -238,7 +238,7 @@ async def test_commit_of_which_nobody_can_tell_says_so(
     lossy: FakeEtcd | LossyEtcd, root: str
 ) -> None:
     lossy.lose_next_reply(for_good=True)
-    with pytest.raises(OutcomeUnknownError, match="look before you repeat it"):
+    with pytest.raises(OutcomeUnknownError, match="check before you repeat it"):
         await lossy.commit(Transaction([], [Put(root + "a", b"")]), patience_s=0.3)
     lossy.heal()
     assert await lossy.get(root + "a") is not None

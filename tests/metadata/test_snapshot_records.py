@@ -380,7 +380,7 @@ async def test_a_snapshot_found_by_its_id_is_not_another_one_when_it_is_deleted(
     made = await take_snapshot(catalog, fake_etcd, "vm1.raw", "a")
     await catalog.snapshots.rename("vm1.raw", "a", "b")
     await take_snapshot(catalog, fake_etcd, "vm1.raw", "a")
-    with pytest.raises(SnapshotNotFoundError, match="another snapshot by now"):
+    with pytest.raises(SnapshotNotFoundError, match="now names a different snapshot"):
         await catalog.snapshots.delete("vm1.raw", "a", item=made.id)
     assert await catalog.snapshots.delete("vm1.raw", "b", item=made.id) == made
 

@@ -101,7 +101,7 @@ def test_inspect_shows_packed_blocks_and_calls_none_damaged(nodes, sheepctl, tmp
         code, told = sheepctl("inspect", node, *form)
         assert (code, words in told, "damaged:" in told.lower()) == (0, True, False), told
     code, told = sheepctl("inspect", node, "--dump", heir, "--out", tmp_path / "dump")
-    assert (code, "does not give: 2 (pack" in told) == (1, True)
+    assert (code, "shards from other nodes: 2 (pack" in told) == (1, True)
 
 
 @pytest.mark.parametrize(("offset", "code_unverified"), [(100, 1), (-1, 0)])

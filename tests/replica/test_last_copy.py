@@ -99,10 +99,10 @@ async def test_who_is_expected_back_is_waited_for(tmp_path: Path) -> None:
         await cluster.nodes[1].start()
         await cluster.nodes[2].start()
         cluster.publish([1], [2], away=[3])
-        with pytest.raises(RecoveringError, match="node 3 may have them"):
+        with pytest.raises(RecoveringError, match="node 3 may have good copies"):
             await repair(cluster, 1)
         (told,) = cluster.nodes[1].replica.resyncer.last_copy.waits()
-        assert "node 3 may have them: start it" in told
+        assert "node 3 may have good copies: start it" in told
         await cluster.nodes[3].start()
         cluster.publish([1], [2, 3])
         await repair(cluster, 1)
@@ -115,7 +115,7 @@ async def test_who_is_given_up_is_not_waited_for(tmp_path: Path) -> None:
         await empty(cluster, 1)
         await cluster.nodes[1].start()
         cluster.publish([1], away=[2])
-        with pytest.raises(RecoveringError, match="node 2 may have them"):
+        with pytest.raises(RecoveringError, match="node 2 may have good copies"):
             await repair(cluster, 1)
         cluster.publish([1])
         await assert_lost(cluster, 1)
@@ -138,7 +138,7 @@ async def test_a_block_that_rots_before_a_crash_stays_bad_until_a_peer_returns(t
             node.stop()
         await cluster.nodes[1].start()
         cluster.publish([1], away=[2])
-        with pytest.raises(RecoveringError, match="node 2 may have them"):
+        with pytest.raises(RecoveringError, match="node 2 may have good copies"):
             await repair(cluster, 1)
         with pytest.raises(CorruptError):
             read(cluster, 1, OID, 1)
@@ -172,7 +172,7 @@ async def test_a_last_copy_that_lost_its_content_waits_for_the_other_one(tmp_pat
         await empty(cluster, 1)
         await cluster.nodes[1].start()
         cluster.publish([1], away=[2])
-        with pytest.raises(RecoveringError, match="node 2 may have them"):
+        with pytest.raises(RecoveringError, match="node 2 may have good copies"):
             await repair(cluster, 1)
         await cluster.nodes[2].start()
         cluster.publish([1], [2])

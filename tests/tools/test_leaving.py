@@ -240,7 +240,7 @@ def test_who_is_let_in_no_more_goes_on_alone(
         raise DeniedError("its certificate was revoked")
 
     monkeypatch.setattr(leave, "open_session", denied)
-    assert "on this host alone" in sheepctl.good("leave").err
+    assert "only local cleanup is left" in sheepctl.good("leave").err
     assert done == ["end_mounts", "end_services", "forget_cluster"]
 
 

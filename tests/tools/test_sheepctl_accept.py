@@ -105,7 +105,7 @@ def test_what_directories_know_of_is_told(sheepctl: Bench, disk: Path) -> None:
     assert not is_accepted(sheepctl)
     told = json.loads(accept(sheepctl, "--data", disk, "--yes", "--json").out)
     assert len(told["reasons"]) == 3
-    assert "of nothing that etcd does not" in accept(sheepctl, "--data", disk).out
+    assert "no changes that etcd lacks" in accept(sheepctl, "--data", disk).out
 
 
 def test_a_directory_of_another_cluster_is_refused(sheepctl: Bench, disk: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_directory_of_another_cluster_is_refused(sheepctl: Bench, disk: Path) 
     sheepctl.put(KEYS.map, ClusterMap(7, "cd" * 16).encoded)
     done = accept(sheepctl, "--data", disk, "--yes")
     assert done.code == 2
-    assert f"is of cluster {CLUSTER}" in done.err
+    assert f"belongs to cluster {CLUSTER}" in done.err
     assert not is_accepted(sheepctl)
 
 

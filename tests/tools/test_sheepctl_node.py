@@ -121,7 +121,7 @@ def test_a_node_that_is_needed_is_not_removed(sheepctl: Bench) -> None:
 
 def test_a_removal_is_wished_for_and_the_leader_waited_for(sheepctl: Bench) -> None:
     for node in (1, 5):
-        assert "no leader acts" in sheepctl.bad(1, f"node remove {node}")
+        assert "no leader has carried that out" in sheepctl.bad(1, f"node remove {node}")
         assert wish(sheepctl, node) == NodeWish(node, removed=True)
     without = ClusterMap(4, "ab" * 16, {2: Node(2, NodeState.ACTIVE, "h:1", 2, "z", 1.0)})
     sheepctl.put(KEYS.map, without.encoded)
@@ -159,7 +159,7 @@ def test_limits_for_nodes_that_come_and_go_are_shown_and_set(sheepctl: Bench) ->
     assert sheepctl.good("node flapping --json").json == shown
     assert "more than 5 times" in sheepctl.good("node flapping --returns 5").out
     sheepctl.good("node flapping --longest 60")
-    assert "does nothing for 30 s" in sheepctl.good("node flapping --disk 30").out
+    assert "no pending request for 30 s" in sheepctl.good("node flapping --disk 30").out
     assert "never taken out" in sheepctl.good("node flapping --slow 0").out
     assert "500 ms more" in sheepctl.good("node flapping --slow 500").out
     shown = {"returns": 5, "longest_s": 60.0, "disk_limit_s": 30.0, "slow_s": 0.5}

@@ -324,7 +324,7 @@ def test_the_metadata_of_another_cluster_is_refused(place: Place) -> None:
         "rescue", "--list", "--data", place.disks[0], "--metadata", place.export
     )
     assert code == 2
-    assert "of cluster" in err
+    assert "belongs to cluster" in err
 
 
 # -- an export and the data ------------------------------------------------------------------

@@ -152,7 +152,7 @@ def decode(data: bytes) -> ReceiverRecord:
     try:
         return ReceiverRecord.decode(data)
     except ProtocolError:
-        raise UsageError("it is no receiver that this version can read") from None
+        raise UsageError("this version cannot read the receiver's record") from None
 
 
 def _check_name(name: str) -> None:

@@ -301,9 +301,9 @@ class _Index:
         try:
             raw = json.loads(await self._repository.unsealed(name))
             if raw["format"] != FORMAT:
-                raise ValueError("it is of another format")
+                raise ValueError("it has another format")
             if self._repository.key.fingerprint(raw["cluster"]) != name.split(".")[1]:
-                raise ValueError("it is of another cluster")
+                raise ValueError("it belongs to another cluster")
             return raw["cluster"], [*map(_entry, raw["disks"])]
         except MissingError:
             raise

@@ -100,7 +100,7 @@ async def fill(
                 return data, reader.skipped
             wrong = digests.unequal(await partial.scan(), point.digests)
             for number in sorted(wrong):
-                note(f"GiB {number} of {point} does not have its digest, and is fetched again")
+                note(f"GiB {number} of {point} does not match its digest, and is fetched again")
                 await partial.punch(number * PAGE_BYTES, PAGE_BYTES)
             kept = 0
             # This also names the damage that an earlier attempt has skipped.

@@ -205,7 +205,7 @@ class Repository:
         for backup in await self._witnesses():
             with suppress(DamagedError):
                 await self.base_of(backup)
-                note(f"{self.store.url}: {CONFIG} is damaged, but the key fits the backups")
+                note(f"{self.store.url}: {CONFIG} is damaged, but the key decrypts the backups")
                 return
         raise problem
 
@@ -471,7 +471,8 @@ class Repository:
         await self.put_sealed(self.manifest_name(point.id, point.identity), point.encode())
         if not await self.is_listed(point.id):
             raise VdiNotFoundError(
-                f"the backup of {point} was pruned as it finished, as outdated or abandoned"
+                f"the backup of {point} was pruned just as it finished, because it looked outdated"
+                " or abandoned"
             )
 
 

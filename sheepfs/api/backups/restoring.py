@@ -292,7 +292,7 @@ async def _switch(
     if not is_begun and (base := await _find_base(access, repository, disk, point)):
         with suppress(digests.MismatchError):
             return await build_on(base)
-        note(f"{base.snapshot} does not hold what its backup did, so all is fetched")
+        note(f"{base.snapshot} differs from its backup, so all its data is fetched")
     return await build_on(None)
 
 

@@ -84,7 +84,7 @@ async def ask_host(
 
 def unknown_on(host: str) -> str:
     """Return why a host's service cannot freeze a disk."""
-    return f"no guest that the scheduler of {host} knows has it"
+    return f"the scheduler of {host} knows no guest that uses the disk"
 
 
 def _is_guest(record: FrozenRecord) -> bool:

@@ -35,7 +35,7 @@ MAX_GROUP = 32
 """The disks of a group wait for each other, and one transaction publishes them."""
 GROUP_S = 60.0
 """How long they wait."""
-APART = "not at one instant with the other disks of its host"
+APART = "not taken at the same instant as the other disks of its host"
 MIN_SHARE = 0.02
 """A schedule with less than this share of all disks reads their snapshots disk by disk."""
 

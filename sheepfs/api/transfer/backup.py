@@ -293,7 +293,9 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
             stream = _Verified(source, file, header, totals)
             if header.base_identity:
                 if copies is not None:
-                    raise UsageError("an increment changes a disk: --copies cannot be chosen")
+                    raise UsageError(
+                        "an increment changes an existing disk: --copies cannot be chosen"
+                    )
                 return await _restore_increment(access, stream, name)
             return await _restore_full(access, stream, name, copies)
 
@@ -394,7 +396,7 @@ async def _spool_and_verify(
             _check_start(data := await read_some(fd))
             await take(data)
             if data:
-                note(f"{file} is a pipe: it is kept in {folder} until all of it is proven good")
+                note(f"{file} is a pipe: it is kept in {folder} until all of it is verified")
             async for data in stream:
                 await take(data)
             reader.finish()
@@ -485,7 +487,7 @@ async def _fill(clone: OpenVolume, stream: _Verified, base: ImageInfo, lost: Unr
 def _damaged(base: ImageInfo) -> CorruptError:
     return CorruptError(
         f"{base} is damaged, and this increment cannot repair it: restore the full backup and its"
-        " increments under another name. sheepctl cluster damage lists what is hit"
+        " increments under another name. sheepctl cluster damage lists what is damaged"
     )
 
 

@@ -100,7 +100,7 @@ class Manifests:
         if xxh3_64_intdigest(body, edition) != checksum:
             return None
         if edition != FORMAT:
-            raise WrongClusterError(f"segment store of format {edition}: not known here")
+            raise WrongClusterError(f"segment store of format {edition}: not known to this version")
         *fields, count = _FIELDS.unpack_from(body)
         bitmaps = list(starmap(Bitmap, _BITMAP.iter_unpack(body[_FIELDS.size :])))
         return Manifest._make((*fields[:6], Root(*fields[6:]), bitmaps[:count], bitmaps[count:]))

@@ -156,7 +156,12 @@ AREA = Area(
         flag("--skip-deleted", "with --all, leave out the disks that were deleted", generation=2),
         Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
         Argument("--name", metavar="NAME", help="another name for the disk"),
-        Argument("--copies", metavar="N", type=int, help="of a new disk (default: as it had)"),
+        Argument(
+            "--copies",
+            metavar="N",
+            type=int,
+            help="copies of a new disk (default: as in the backup)",
+        ),
         flag("--update", "bring an existing disk up to date, unless it has changes of its own"),
         flag("--overwrite", "like --update, but keep such changes in a snapshot and go on"),
         Argument("--file", metavar="FILE", completer=files, help="write a raw file, not a disk"),

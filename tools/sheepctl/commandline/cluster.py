@@ -96,7 +96,9 @@ AREA = Area(
         returned late from an outage. These probably hold unflushed writes. With
         --repair, --keep current deletes them, and --keep quarantined restores them.
         """,
-        flag("--repair", "remove what no map names; copy what a replica lacks"),
+        flag(
+            "--repair", "delete data that belongs to no disk or snapshot; restore missing replicas"
+        ),
         Argument("--keep", metavar="SIDE", help="current or quarantined"),
     ),
     Command(
@@ -157,8 +159,16 @@ AREA = Area(
         More groups fill the nodes more evenly. Groups never merge, and after the
         first split older versions of sheepfs are refused.
         """,
-        Argument("count", metavar="N", nargs="?", type=int, help="at least so many in each pool"),
-        Argument("--copies", metavar="N", type=int, help="only in the pool of so many copies"),
+        Argument(
+            "count",
+            metavar="N",
+            nargs="?",
+            type=int,
+            help="the minimum number of groups in each pool",
+        ),
+        Argument(
+            "--copies", metavar="N", type=int, help="only in the pool with this number of copies"
+        ),
         Argument("--auto", choices=("on", "off"), help="split as the cluster grows (initially on)"),
         module="cluster_groups",
     ),
@@ -224,11 +234,11 @@ AREA = Area(
           sheepctl cluster damage --deep   read all data first
 
         Clones and the trash are included. A block that one replica can still supply
-        is not listed: it is repaired. Exits with 1 if anything is hit, or if a node
+        is not listed: it is repaired. Exits with 1 if it finds damage, or if a node
         does not answer.
         """,
         flag("--deep", "read all data, to find damage that nobody has noticed"),
-        flag("--accept-outdated", "make readable what may lack flushed writes"),
+        flag("--accept-outdated", "allow reads of outdated data, which may lack flushed writes"),
         module="cluster_damage",
     ),
     Command(

@@ -99,7 +99,7 @@ AREA = Command(
         help="take over the metadata from a host that is gone for good, or will be;"
         " or from this host's former address",
     ),
-    flag("--witness", "keep metadata alone: no storage daemon, no mount"),
+    flag("--witness", "run only etcd: no storage daemon, no mount"),
     *HOST,
     YES,
     asks_cluster=False,

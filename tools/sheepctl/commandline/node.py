@@ -150,7 +150,12 @@ AREA = Area(
         its drive or link takes --slow more than five times as long as its peers'.
         Once a pool has a device class, drives are compared only within a class.
         """,
-        Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
+        Argument(
+            "--returns",
+            metavar="N",
+            type=int,
+            help="how often a node may rejoin before it has to wait (default 3)",
+        ),
         Argument(
             "--longest",
             metavar="SECONDS",

@@ -58,7 +58,8 @@ AREA = Area(
             "--verify-every",
             metavar="TIME",
             type=duration_in("s"),
-            help="read all its backups back in this time, a share a run (default 30d; 0: never)",
+            help="verify all its backups within this time, a part in each run (default 30d; 0:"
+            " never)",
         ),
         Argument("--standby", metavar="TARGET", default="", help="apply another site's backups"),
         Argument(
@@ -159,7 +160,11 @@ AREA = Area(
             type=argument_type(lambda text: text and socket_address(text, "address")),
             help="serve Prometheus metrics over HTTP at this address (default: off)",
         ),
-        Argument("--libvirt", metavar="URI", help="of this host's guests (default qemu:///system)"),
+        Argument(
+            "--libvirt",
+            metavar="URI",
+            help="libvirt URI of this host's guests (default qemu:///system)",
+        ),
         Argument(
             "--agents",
             metavar="DIR",

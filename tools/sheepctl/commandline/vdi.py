@@ -17,14 +17,22 @@ from sheepctl.commandline.vdi_transfer import COMMANDS, COPIES
 from sheepfs.service import argument_type, parse_mode
 
 EXACT = flag("--exact", "names are exact: never add .raw", generation=1)
-NAMING = (EXACT, flag("--by-id", "what exists is given by its number, as in --json", generation=1))
+NAMING = (
+    EXACT,
+    flag(
+        "--by-id",
+        "name existing disks and snapshots by their ids, as shown by --json",
+        generation=1,
+    ),
+)
 EXIST_OK = flag("--exist-ok", "succeed if it exists as requested; fail if it differs", generation=1)
 MISSING_OK = flag("--missing-ok", "succeed if it does not exist")
 MODE = Argument(
     "--mode",
     metavar="OCTAL",
     type=argument_type(parse_mode),
-    help="of its file (default: 600; a clone keeps that of its source, unless it is 444)",
+    help="permissions of its file (default: 600; a clone keeps that of its source, unless it is"
+    " 444)",
 )
 HAVING = Argument(
     "--attribute",
@@ -56,7 +64,11 @@ TAKING = (
 ROLLING_BACK = (
     vdi_or_snapshot(),
     Argument("tag", metavar="TAG", nargs="?", help="the snapshot, after a disk"),
-    flag("--now", "drop what it held for good, not into the trash", generation=2),
+    flag(
+        "--now",
+        "delete the current contents for good, instead of moving them to the trash",
+        generation=2,
+    ),
     *NAMING,
 )
 
@@ -178,7 +190,11 @@ AREA = Area(
             metavar="HOST",
             help="take it from this host, dead or not, and spare any other holder",
         ),
-        flag("--if-silent", "force it only if neither etcd nor any node hears it", generation=2),
+        flag(
+            "--if-silent",
+            "force it only if the mount has lost contact with etcd and all nodes",
+            generation=2,
+        ),
         *NAMING,
     ),
     Command(

@@ -114,7 +114,12 @@ COMMANDS = (
         """,
         Argument("file", metavar="FILE", help="a backup, or - (stdin)", completer=files),
         vdi(),
-        Argument("--copies", metavar="N", type=int, help="of a new disk (default: as before)"),
+        Argument(
+            "--copies",
+            metavar="N",
+            type=int,
+            help="copies of a new disk (default: as in the backup)",
+        ),
         EXACT,
         module="vdi_transfer",
     ),

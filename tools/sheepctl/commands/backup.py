@@ -263,7 +263,10 @@ async def backup_verify(arguments: Namespace) -> int:
     if damaged:
         remedy = command("sheepctl backup forget", repository.name, *(d.id for d in found.damaged))
         if found.is_recorded:
-            lines.append("The next backup of each disk sends again what it needs of this data")
+            lines.append(
+                "The next backup of each disk sends the damaged data again, if the disk still has"
+                " it"
+            )
             lines.append(f"Restore these points with --skip-damaged, or give them up: {remedy}")
         else:
             lines.append(f"Keep later backups from building on the damage: {remedy}")

@@ -19,7 +19,7 @@ _REMEDIES = {
     "disk": "Restore a disk (sheepctl backup restore TARGET VDI --overwrite), or delete it"
     " (sheepctl vdi delete VDI --now).",
     "snapshot": "A snapshot cannot be repaired: sheepctl snapshot delete VDI@TAG --now",
-    "trash": "What is in the trash expires, or goes with sheepctl trash purge.",
+    "trash": "Damaged items in the trash expire, or can be deleted with sheepctl trash purge.",
 }
 
 
@@ -47,16 +47,19 @@ def _rows(file: DamagedFile) -> Iterator[tuple[object, ...]]:
 
 def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
     for node, why in sorted(report.unanswered.items()):
-        yield f"node {node} did not tell what it has found: {why}"
+        yield f"node {node} did not report its damage: {why}"
     if not report.files:
         yield "no damage found" if deep else "no known damage; --deep reads all data"
     causes = {(file.kind, at.cause) for file in report.files for at in file.ranges}
     if any(cause == UNAVAILABLE for _, cause in causes):
-        yield "What is unavailable waits for nodes: start them, or see sheepctl cluster recover"
+        yield (
+            "Unavailable data is on nodes that are down: start them, or see sheepctl cluster"
+            " recover"
+        )
     for kind in sorted({kind for kind, cause in causes if cause != UNAVAILABLE}):
         yield _REMEDIES[kind]
     if any(cause == OUTDATED for _, cause in causes):
         yield (
-            "What is outdated may lack flushed writes, so reads fail. To read it as it"
-            " is: sheepctl cluster damage --accept-outdated"
+            "Outdated data may lack flushed writes, so reads fail. To read it as it is: sheepctl"
+            " cluster damage --accept-outdated"
         )

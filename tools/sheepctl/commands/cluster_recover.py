@@ -44,7 +44,10 @@ async def cluster_recover(arguments: Namespace) -> int:
         return 1
     nodes = list(map(str, losses.waits_for))
     if not arguments.yes:
-        question = f"Give up for good what only nodes {', '.join(nodes)} have, and go on?"
+        question = (
+            f"Give up for good the data that only nodes {', '.join(nodes)} have, and continue"
+            " without them?"
+        )
         confirm(question, "nothing was given up")
     async with open_client(arguments) as client:
         await accept_loss(client, cluster_map, losses)
@@ -52,8 +55,8 @@ async def cluster_recover(arguments: Namespace) -> int:
     return answer(
         arguments,
         {**asdict(losses), "done": True},
-        f"{_counted(losses)} go on. What is lost reads as an I/O error;"
-        " sheepctl cluster damage lists it",
+        f"{_counted(losses)} go on. Lost data reads as an I/O error; sheepctl cluster damage lists"
+        " it",
         *([f"Remove the lost nodes: sheepctl node remove {lost}"] if lost else []),
     )
 
@@ -76,7 +79,7 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         node = cluster_map.nodes[node_id]
         state = f"down since {moment(node.down_since)}" if node.down_since else str(node.state)
         if node.state is not NodeState.DOWN:
-            state = "behind: its data directory has less than it acknowledged"
+            state = "behind: its data directory has lost writes that it had acknowledged"
         print(f"  node {node_id} at {node.address}, {state}")
     print()
     rows = []
@@ -91,8 +94,8 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         print()
     if losses.unreadable:
         print(
-            f"Parts of the maps of {', '.join(losses.unreadable)} were lost before: what they name"
-            " is not counted."
+            f"Parts of the maps of {', '.join(losses.unreadable)} were lost before: the data in"
+            " those parts is not counted."
         )
     if not losses.damage:
         print("No disk and no snapshot has anything there.")
@@ -111,7 +114,7 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
     )
     print(
         "\nLost: reads and writes there fail with an I/O error; restore it from a backup."
-        "\nMay be old: reads as it was when the node that goes on with it last was a full member."
+        "\nMay be old: reads return the data from when the remaining node was last in sync."
     )
     if losses.stripes:
         print("Of lost cold data, blocks stay readable if the shard that has them is left.")

@@ -76,8 +76,8 @@ async def drive_remove(arguments: Namespace) -> int:
 def _check_host(arguments: Namespace) -> None:
     if TCP.identity is not None and TCP.identity.me.role is not Role.NODE:
         raise UsageError(
-            "this host joined to keep no data: `sheepctl leave`, then join with the line of"
-            " `sheepctl cluster token` and --drive"
+            "this host joined without storage: run `sheepctl leave`, then join with the command"
+            " from `sheepctl cluster token` and --drive"
         )
     host_plan.check_host(needs_etcd=False)
     host_disks.refuse_other_cluster(arguments.etcd, arguments.cluster)

@@ -34,7 +34,7 @@ _STEPS = {
 }
 _HOW_TO_GO_ON = """
 Hosts do it by themselves within a day, at once by `sheepctl host upkeep` there. Others do it by
-`sheepctl identity renew DIR`; who is gone for good, by `sheepctl identity revoke NAME` here."""
+`sheepctl identity renew DIR`; for a host that is gone, run `sheepctl identity revoke NAME` here."""
 
 
 async def identity_authority(arguments: Namespace) -> int:
@@ -158,7 +158,7 @@ async def identity_rotate(arguments: Namespace) -> int:
     elif security.rotation:
         step = [*Rotation].index(Rotation(security.rotation)) + 1
         print(f"step {step} of {len(Rotation)}: {_STEPS[Rotation(security.rotation)]}")
-        print("\nNot done yet by:\n")
+        print("\nStill waiting for:\n")
         print_identities(behind)
         print(_HOW_TO_GO_ON)
     else:
@@ -205,10 +205,14 @@ async def identity_revoke(arguments: Namespace) -> int:
         identities = Identities(session.store, session.keys)
         found = [who for who in await identities.all() if arguments.who in (who.name, who.id)]
         if not found:
-            raise UsageError(f"nobody is called {arguments.who!r}: see `sheepctl identity list`")
+            raise UsageError(
+                f"no certificate has the name {arguments.who!r}: see `sheepctl identity list`"
+            )
         if len(found) > 1:
             known = ", ".join(f"{who.id} (until {moment(who.until)})" for who in found)
-            raise UsageError(f"several are called {arguments.who!r}: name one of {known}")
+            raise UsageError(
+                f"several certificates have the name {arguments.who!r}: name one of {known}"
+            )
         (who,) = found
         if TCP.identity is not None and TCP.identity.me.id == who.id:
             raise UsageError("this command is using that certificate: use another host")

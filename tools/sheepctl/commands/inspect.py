@@ -360,7 +360,7 @@ def _tell(whole: Salvaged, say: Callable[[str], None]) -> None:
     if lost := _lost_here(whole):
         say(f"lost blocks: {', '.join(_runs(lost))}")
     for reason, count in Counter(whole.undecoded.values()).items():
-        say(f"packed blocks that this directory alone does not give: {count} ({reason})")
+        say(f"packed blocks that need shards from other nodes: {count} ({reason})")
     if whole.outdated:
         say("outdated: it may lack flushed writes")
     if whole.unverified:

@@ -178,14 +178,15 @@ def _check_part(arguments: Namespace, hosts: list[str], address: str | None, rol
     if role is not Role.NODE and (address or arguments.witness):
         raise UsageError(
             "this host is to keep metadata, which a token made with --no-storage does not allow."
-            " Take the line of `sheepctl cluster token`; with --witness the host gets etcd alone"
+            " Use the command from `sheepctl cluster token`; with --witness the host runs only"
+            " etcd"
         )
     if arguments.witness and arguments.disk:
         raise UsageError("a witness keeps no data: leave --drive out")
     if arguments.witness and address is None:
         raise UsageError(
-            f"a witness keeps metadata, and that is on {', '.join(hosts)}: say with --replaces"
-            " whose place this host takes"
+            f"a witness runs etcd, which already has its members on {', '.join(hosts)}: use"
+            " --replaces to name the member that this host replaces"
         )
 
 

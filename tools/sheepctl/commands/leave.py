@@ -61,7 +61,7 @@ async def leave(arguments: Namespace) -> int:
         say("`sheepctl cluster init` did not finish here: undoing its changes")
         return await _carry_out(arguments, _local_steps())
     if await _is_revoked(arguments):
-        say("this host's certificate is revoked: what is left to do is on this host alone")
+        say("this host's certificate is revoked: only local cleanup is left")
         return await _carry_out(arguments, _local_steps())
     async with open_session(await with_current_members(arguments)) as session:
         return await _carry_out(arguments, list(await _steps(session)))
@@ -92,7 +92,7 @@ async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
     return answer(
         arguments,
         content,
-        "This host is in no cluster now. It can join again, or another one.",
+        "This host is in no cluster now. It can join this or another cluster.",
         *(f"Its old data is still in {quoted(directory)}." for directory in left_data()),
         "To erase what is left and unmount its drives: sheepctl host reset",
     )

@@ -174,7 +174,7 @@ async def metadata_accept(arguments: Namespace) -> int:
             _print(export, reasons, bool(arguments.data))
         if not arguments.yes:
             confirm(
-                "Go on with what etcd holds, and give up for good what it does not know?",
+                "Continue with the metadata in etcd, and give up all later changes to it for good?",
                 "nothing was accepted",
             )
         await accept(session.store, acceptance)
@@ -188,8 +188,8 @@ async def metadata_accept(arguments: Namespace) -> int:
     return answer(
         arguments,
         facts,
-        f"Accepted. Start the storage daemons of cluster {export.name} now. Then start all"
-        " mounts again: those that run may hold what etcd does not know.",
+        f"Accepted. Start the storage daemons of cluster {export.name} now. Then start all mounts"
+        " again: running mounts may hold disks that etcd does not know.",
         _HELD,
     )
 
@@ -198,7 +198,9 @@ async def metadata_resume(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         awaited = (await get_hold(session)).awaited
         if not awaited:
-            return answer(arguments, {"without": []}, "The cluster waits for no node's map")
+            return answer(
+                arguments, {"without": []}, "The cluster is not waiting for any node: nothing to do"
+            )
         nodes = f"node {', '.join(map(str, awaited))}"
         _confirm(arguments, f"Go on without {nodes}? Disks may then show older data.")
         await resume(session)
@@ -210,13 +212,17 @@ async def metadata_release(arguments: Namespace) -> int:
         hold = await get_hold(client)
         facts = {"released": hold.is_held, "reasons": hold.reasons}
         if not hold.is_held:
-            return answer(arguments, facts, "Collection is not held")
+            return answer(
+                arguments, facts, "Unused data is already being freed: nothing to release"
+            )
         if not hold.obstacle:
             for reason in () if arguments.json else hold.reasons:
                 print(f"held because {reason}")
             if not arguments.json:
                 print(_RELEASING)
-            _confirm(arguments, "Delete what the metadata does not name, for good?")
+            _confirm(
+                arguments, "Permanently delete all data that belongs to no known disk or snapshot?"
+            )
         await release(client, hold)
     return answer(arguments, facts, "Released: the nodes free unused data again")
 
@@ -258,11 +264,11 @@ def _print(export: Export, reasons: list[str], looked: bool) -> None:
         f" {_vdis(export)} disks, epoch {export.epoch()} of the cluster map.\n{_MEANING}\n"
     )
     if reasons:
-        print("The data directories know of more:")
+        print("The data directories show later changes:")
         for reason in reasons:
             print(f"  {printable(reason)}")
         print("Rescue that first (sheepctl rescue --list).")
     elif looked:
-        print("These data directories know of nothing that etcd does not.")
+        print("These data directories show no changes that etcd lacks.")
     else:
-        print("Add --data DIR... to see what data directories know and etcd does not.")
+        print("Add --data DIR... to check data directories for changes that etcd lacks.")

@@ -135,7 +135,9 @@ async def node_info(arguments: Namespace) -> int:
     if node.returns:
         facts.append(("returns", f"{node.returns} within a short time"))
     if node.state is NodeState.DOWN and node.held_until > node.down_since:
-        facts.append(("held out", f"until {moment(node.held_until)}, as it comes and goes"))
+        facts.append(
+            ("held out", f"until {moment(node.held_until)}, because it keeps leaving and rejoining")
+        )
     if wanted.leaves:
         facts.append(("wanted", "removed" if wanted.removed else "drained"))
     if isinstance(status, str):
@@ -240,10 +242,10 @@ async def node_flapping(arguments: Namespace) -> int:
         {**nodes.content(), "disk_limit_s": disks.limit_s},
         f"a node that comes back more than {nodes.returns} times within a short time is held"
         f" out for longer each time, up to {nodes.longest_s:g} s",
-        f"a node whose drive does nothing for {disks.limit_s:g} s, though work waits for it, is"
-        " out until the drive works again",
+        f"a node whose drive completes no pending request for {disks.limit_s:g} s is out until the"
+        " drive works again",
         f"a node that takes {nodes.slow_s * 1000:g} ms more than {SLOW_FACTOR:g} times its peers'"
-        " time, or that a mount cannot reach, is out until probes find it well"
+        " time, or that a mount cannot reach, is out until it passes its probes again"
         if nodes.slow_s
         else "sick nodes are reported, and never taken out",
     )

@@ -67,7 +67,9 @@ async def _named(path: str | None, directories: Sequence[OfflineDirectory]) -> l
     export = await read_export(path)
     own = directories[0].superblock.cluster
     if export.cluster != own:
-        raise UsageError(f"{path} is of cluster {export.cluster}, the directories are of {own}")
+        raise UsageError(
+            f"{path} belongs to cluster {export.cluster}, but the directories belong to {own}"
+        )
     return named_maps(export)
 
 
@@ -88,7 +90,9 @@ def _choose(
     living = [one for one in found if not one.trashed]
     if len(living or found) > 1:
         maps = ", ".join(f"{one.map:#x}" for one in found)
-        raise UsageError(f"{file} was deleted more than once: choose by the map, of {maps}")
+        raise UsageError(
+            f"{file} was deleted more than once: give the number of its map, one of {maps}"
+        )
     if found:
         return (living or found)[0]
     try:
@@ -114,7 +118,10 @@ async def _rebuild(
     if vdi_map.end and (vdi_map.end - 1) * OBJECT_SIZE >= size:
         size = vdi_map.end * OBJECT_SIZE
         if chosen.name:
-            say(f"the map names more than {chosen.name} had when the metadata was exported")
+            say(
+                f"the data reaches beyond the size that {chosen.name} had when the metadata was"
+                " exported"
+            )
     name = chosen.name or f"map {chosen.map:#x}"
     result = Rescued(name, chosen.map, arguments.out, size)
     total = sum(OBJECT_SIZE for _ in vdi_map.entries())
@@ -141,7 +148,7 @@ def _report(result: Rescued, as_json: bool) -> None:
     if missing:
         verdict = f"{format_size(missing)} missing: holes in the file"
     elif result.doubtful:
-        verdict = "nothing is missing, not all of it is proven"
+        verdict = "nothing is missing, but some data could not be verified"
     print(
         printable(
             f"Rescued {result.name} to {result.file}: {format_size(result.size)},"
@@ -203,7 +210,7 @@ def _candidate(vdi_map: StoredMap, records: Sequence[NamedMap]) -> dict[str, Any
 
 def _candidate_row(row: dict[str, Any], has_names: bool) -> tuple[object, ...]:
     notes = ["in the trash"] * row["trashed"]
-    notes += ["no name has it"] * (has_names and not row["names"])
+    notes += ["no known disk uses it"] * (has_names and not row["names"])
     notes += [f"parts of the map are lost: {len(row['lost'])}"] * bool(row["lost"])
     notes += ["nothing was ever stored"] * (not row["version"] and not row["lost"])
     size = row["size"]

@@ -34,7 +34,7 @@ def reasons_for_older(export: Export, salvage: Salvage) -> list[str]:
     for directory in salvage.directories:
         if directory.superblock.cluster != export.cluster:
             raise UsageError(
-                f"{directory.path} is of cluster {directory.superblock.cluster}, not"
+                f"{directory.path} belongs to cluster {directory.superblock.cluster}, not"
                 f" {export.cluster}"
             )
     return list(_newer(export, salvage))
