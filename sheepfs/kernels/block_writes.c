@@ -31,6 +31,7 @@ typedef struct {
     uint16_t entry[POSITIONS]; /* 1 + the index of each position's slot, or 0. */
 } Record;
 
+static const byte zeros[BLOCK];
 static u64 zeros_digest;
 
 static size_t get16(const byte *at) { return (size_t)(at[0] | at[1] << 8); }
@@ -116,7 +117,8 @@ typedef struct {
     const char *data;
     PyObject *unwritten, *cached, *load, *pool, *blocks, *taken, *freed;
     PyObject *pages[PAGES]; /* Owned. */
-    u64 *old, *checksums;   /* Of each block: its private address or 0, and its new checksum. */
+    u64 *old, *checksums;   /* Of each block: its private address and its new checksum, or 0. */
+    Py_buffer staging;      /* Its `obj` is NULL if there is none. */
 } Write;
 
 static PyObject *find_page(const Write *write, const byte *slot) {
@@ -147,82 +149,130 @@ static int is_plain(Write *write, const Record *record) {
         if (has(record->shared, record->head[SHARED], write->first + i)) return 0;
     for (size_t i = 0, block = write->first; i < write->count; i++, block++) {
         u64 checksum = write->checksums[i] = XXH3_64bits(write->data + i * BLOCK, BLOCK);
-        if (!checksum || checksum == zeros_digest) return 0;
+        if (!checksum) return 0;
+        if (checksum == zeros_digest) {
+            if (write->freed == Py_None || memcmp(write->data + i * BLOCK, zeros, BLOCK)) return 0;
+            checksum = write->checksums[i] = 0;
+        }
         int is_private = has(record->private, record->head[PRIVATE], block);
         write->old[i] = is_private ? address_of(write, record, block) : 0;
         if (is_private && !write->old[i]) return 0;
-        if ((write->freed != Py_None || !is_private) && left-- <= 0) return 0;
+        if (checksum && (write->freed != Py_None || !is_private) && left-- <= 0) return 0;
     }
     return 1;
 }
 
-/* Returns a block's address from now on, and notes what that takes and frees. */
+/* Notes that a block leaves its private address, if it does. 0: there is an exception. */
+static int release(const Write *write, u64 old) {
+    if (!old || write->freed == Py_None) return 1;
+    PyObject *address = PyLong_FromUnsignedLongLong(old);
+    int is_noted = address && !PyList_Append(write->freed, address);
+    Py_XDECREF(address);
+    return is_noted;
+}
+
+/* Returns a block's address from now on, and notes if that is taken from the pool. */
 static PyObject *place(const Write *write, u64 old) {
-    if (old) {
-        PyObject *address = PyLong_FromUnsignedLongLong(old);
-        if (!address || write->freed == Py_None) return address;
-        int has_failed = PyList_Append(write->freed, address);
-        Py_DECREF(address);
-        if (has_failed) return NULL;
-    }
+    if (old && write->freed == Py_None) return PyLong_FromUnsignedLongLong(old);
     Py_ssize_t left = PyList_Size(write->pool) - PyList_Size(write->taken);
     PyObject *address = PyList_GetItem(write->pool, left - 1);
     return !address || PyList_Append(write->taken, address) ? NULL : Py_NewRef(address);
 }
 
-static PyObject *apply(const Write *write, Record *record) {
-    size_t count = record->count;
-    for (size_t block = write->first; block < write->first + write->count; block++) {
-        make_private(record, block);
-        record->inherited[block / 8] &= (byte) ~(1 << block % 8);
-        if (!record->entry[block]) record->entry[block] = (uint16_t)++count;
+/* Returns the store's own copy of a block, when `copied` blocks of the write have theirs. */
+static PyObject *copy(const Write *write, const char *data, Py_ssize_t copied) {
+    if (!write->staging.obj) return PyBytes_FromStringAndSize(data, BLOCK);
+    memmove((char *)write->staging.buf + copied * BLOCK, data, BLOCK);
+    return PySequence_GetSlice(write->staging.obj, copied * BLOCK, (copied + 1) * BLOCK);
+}
+
+/* A new hole needs a slot only to hide the one in a page. Returns how many slots are left. */
+static size_t drop_holes(const Write *write, const Record *record, byte *slots, size_t count) {
+    size_t kept = 0;
+    for (const byte *entry = slots; entry < slots + count * ENTRY; entry += ENTRY) {
+        size_t block = get16(entry), i = block - write->first;
+        if (i >= write->count || write->checksums[i] || record->entry[BLOCKS + block / PAGE_SLOTS])
+            memmove(slots + kept++ * ENTRY, entry, ENTRY);
     }
-    while (record->head[HEIR] && !record->inherited[record->head[HEIR] - 1]) record->head[HEIR]--;
-    put64(record->head, write->version);
-    memset(record->head + HIGH, 0, 4);
-    put64(record->head + CHANGED, write->now);
-    byte *slots;
-    PyObject *value = encode(record, count * ENTRY, &slots);
-    if (value) memcpy(slots, record->slots, record->count * ENTRY);
-    for (size_t i = 0; value && i < write->count; i++) {
-        PyObject *content = PyBytes_FromStringAndSize(write->data + i * BLOCK, BLOCK);
+    return kept;
+}
+
+static PyObject *apply(const Write *write, Record *record) {
+    byte slots[POSITIONS * ENTRY], *head = record->head, *end;
+    size_t count = record->count;
+    Py_ssize_t copied = 0;
+    memcpy(slots, record->slots, count * ENTRY);
+    for (size_t i = 0, block = write->first; i < write->count; i++, block++) {
+        if (!release(write, write->old[i])) return NULL;
+        record->inherited[block / 8] &= (byte) ~(1 << block % 8);
+        record->private[block / 8] &= (byte) ~(1 << block % 8);
+        if (!record->entry[block]) record->entry[block] = (uint16_t)++count;
+        byte *entry = memset(slots + (record->entry[block] - 1) * ENTRY, 0, ENTRY);
+        put16(entry, block);
+        if (!write->checksums[i]) continue;
+        make_private(record, block);
+        PyObject *content = copy(write, write->data + i * BLOCK, copied++);
         PyObject *address = content ? place(write, write->old[i]) : NULL;
         if (address && !PyDict_SetItem(write->blocks, address, content)) {
-            byte *entry = slots + (record->entry[write->first + i] - 1) * ENTRY;
-            put16(entry, write->first + i);
             put64(entry + 2, PyLong_AsUnsignedLongLong(address));
             put64(entry + 10, write->checksums[i]);
             put64(entry + 18, write->layer);
         }
         Py_XDECREF(content);
         Py_XDECREF(address);
-        if (PyErr_Occurred()) Py_CLEAR(value);
+        if (PyErr_Occurred()) return NULL;
     }
-    return value ? Py_BuildValue("Nn", value, (Py_ssize_t)count) : NULL;
+    if ((size_t)copied < write->count) count = drop_holes(write, record, slots, count);
+    while (head[HEIR] && !record->inherited[head[HEIR] - 1]) head[HEIR]--;
+    while (head[PRIVATE] && !record->private[head[PRIVATE] - 1]) head[PRIVATE]--;
+    put64(head, write->version);
+    memset(head + HIGH, 0, 4);
+    put64(head + CHANGED, write->now);
+    PyObject *value = encode(record, count * ENTRY, &end);
+    if (!value) return NULL;
+    memcpy(end, slots, count * ENTRY);
+    return Py_BuildValue("Nn", value, (Py_ssize_t)count);
 }
 
 static PyObject *store(PyObject *Py_UNUSED(module), PyObject *args) {
     u64 old[BLOCKS], checksums[BLOCKS];
     Write write = {.old = old, .checksums = checksums};
     Record record;
-    PyObject *value, *result = NULL;
+    PyObject *value, *staging = Py_None, *result = NULL;
     Py_ssize_t first;
     Py_buffer data;
-    if (!PyArg_ParseTuple(args, "SKKny*K(O!O!O)(O!O!O!O):store", &value, &write.version, &write.now,
-                          &first, &data, &write.layer, &PyDict_Type, &write.unwritten, &PyDict_Type,
-                          &write.cached, &write.load, &PyList_Type, &write.pool, &PyDict_Type,
-                          &write.blocks, &PyList_Type, &write.taken, &write.freed))
+    if (!PyArg_ParseTuple(args, "SKKny*K(O!O!O)(O!O!O!O)|O:store", &value, &write.version,
+                          &write.now, &first, &data, &write.layer, &PyDict_Type, &write.unwritten,
+                          &PyDict_Type, &write.cached, &write.load, &PyList_Type, &write.pool,
+                          &PyDict_Type, &write.blocks, &PyList_Type, &write.taken, &write.freed,
+                          &staging))
         return NULL;
     write.first = (size_t)first;
     write.count = (size_t)data.len / BLOCK;
     write.data = data.buf;
     if (first < 0 || data.len % BLOCK || first > BLOCKS - data.len / BLOCK)
         invalid("range");
+    else if (staging != Py_None && (PyObject_GetBuffer(staging, &write.staging, PyBUF_WRITABLE) ||
+                                    write.staging.len < data.len))
+        invalid("staging");
     else if (decode(value, &record) && is_plain(&write, &record))
         result = apply(&write, &record);
     for (size_t i = 0; i < PAGES; i++) Py_XDECREF(write.pages[i]);
+    PyBuffer_Release(&write.staging);
     PyBuffer_Release(&data);
     return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}
+
+static PyObject *forget(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *unwritten, *blocks, *address, *data;
+    if (!PyArg_ParseTuple(args, "O!O!:forget", &PyDict_Type, &unwritten, &PyDict_Type, &blocks))
+        return NULL;
+    if (unwritten == blocks) return invalid("blocks");
+    for (Py_ssize_t position = 0; PyDict_Next(blocks, &position, &address, &data);) {
+        int is_current = PyDict_GetItemWithError(unwritten, address) == data;
+        if (is_current ? PyDict_DelItem(unwritten, address) : !!PyErr_Occurred()) return NULL;
+    }
+    Py_RETURN_NONE;
 }
 
 /* -- spills ----------------------------------------------------------------------------------- */
@@ -276,8 +326,7 @@ static PyObject *spilled(PyObject *Py_UNUSED(module), PyObject *args) {
 /* -- files ------------------------------------------------------------------------------------ */
 
 typedef struct {
-    PyObject *owner;
-    byte *data;
+    Py_buffer data;
     long long number, block;
     int fds[MOST_COPIES];
     Py_ssize_t copies;
@@ -286,8 +335,11 @@ typedef struct {
 /* 0: there is an exception. */
 static int aim(Target *target, PyObject *files, long long span, PyObject *key, PyObject *blocks) {
     long long address = key ? PyLong_AsLongLong(key) : 0;
-    if (PyErr_Occurred() || !(target->owner = PyObject_GetItem(blocks, key))) return 0;
-    if (!(target->data = block_of(target->owner))) return 0;
+    PyObject *block = PyErr_Occurred() ? NULL : PyObject_GetItem(blocks, key);
+    if (block && (PyObject_GetBuffer(block, &target->data, PyBUF_SIMPLE) || target->data.len != BLOCK))
+        invalid("block");
+    Py_XDECREF(block);
+    if (PyErr_Occurred()) return 0;
     target->block = address % span;
     PyObject *number = PyLong_FromLongLong(target->number = address / span);
     PyObject *fds = number ? PyObject_GetItem(files, number) : NULL;
@@ -305,7 +357,7 @@ static int write_run(int fd, const Target *run, size_t count) {
         struct iovec parts[MOST_BLOCKS];
         int used = 0;
         for (size_t i = done / BLOCK, skip = done % BLOCK; i < count; i++, skip = 0)
-            parts[used++] = (struct iovec){run[i].data + skip, BLOCK - skip};
+            parts[used++] = (struct iovec){(byte *)run[i].data.buf + skip, BLOCK - skip};
         ssize_t step = pwritev(fd, parts, used, (off_t)((u64)run->block * BLOCK + done));
         if (step > 0)
             done += (size_t)step;
@@ -344,13 +396,14 @@ static PyObject *write_blocks(PyObject *Py_UNUSED(module), PyObject *args) {
         Py_END_ALLOW_THREADS
         if ((errno = error)) PyErr_SetFromErrno(PyExc_OSError);
     }
-    for (Py_ssize_t i = 0; i < count; i++) Py_XDECREF(targets[i].owner);
+    for (Py_ssize_t i = 0; i < count; i++) PyBuffer_Release(&targets[i].data);
     PyMem_Free(targets);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
 static PyMethodDef methods[] = {
     {"store", store, METH_VARARGS, NULL},
+    {"forget", forget, METH_VARARGS, NULL},
     {"surplus", surplus, METH_VARARGS, NULL},
     {"spilled", spilled, METH_VARARGS, NULL},
     {"write", write_blocks, METH_VARARGS, NULL},
@@ -361,7 +414,6 @@ static struct PyModuleDef module = {
 };
 
 PyMODINIT_FUNC PyInit__block_writes(void) {
-    static const byte zeros[BLOCK];
     zeros_digest = XXH3_64bits(zeros, BLOCK);
     return PyModule_Create(&module);
 }

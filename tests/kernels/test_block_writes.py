@@ -41,27 +41,41 @@ def record_and_pages(rng):
     return record.encode(), (*places[:2], places[2].__getitem__)
 
 
-def stored(module, arguments, addresses):
-    addresses = deepcopy(addresses)
+def stored(module, arguments, addresses, is_staged):
+    addresses, memory = deepcopy(addresses), bytearray(len(arguments[4]))
     try:
-        return module.store(*arguments, addresses), addresses
+        result = module.store(*arguments, addresses, memoryview(memory) if is_staged else None)
     except KeyError as error:
-        return str(error), addresses
+        result = str(error)
+    blocks = addresses[1]
+    assert not is_staged or memory.startswith(b"".join(blocks.values()))
+    blocks.update({address: bytes(data) for address, data in blocks.items()})
+    return result, addresses
+
+
+def with_zeros(data, rng):
+    data, share = bytearray(data), rng.choice([0.1, 0.5, 1])
+    for at in range(0, len(data), BLOCK_SIZE):
+        if rng.random() < share:
+            data[at : at + BLOCK_SIZE] = bytes(BLOCK_SIZE)
+    return data
 
 
 def test_records_are_the_same_and_a_refusal_changes_nothing(fast):
     rng, outcomes = random.Random(1), Counter()
-    for _ in range(600):
+    for _ in range(700):
         record, pages = record_and_pages(rng)
         count = rng.choice([1, 1, 1, 2, 9, 9, 200] * 3 + [1024])
         first = rng.choice([0, rng.randint(0, 1024 - count), 1024 - count])
         data = DATA[-count * BLOCK_SIZE :] if rng.random() < 0.1 else DATA[: count * BLOCK_SIZE]
+        data, is_staged = with_zeros(data, rng) if rng.random() < 0.3 else data, rng.random() < 0.5
         pool = list(range(7, 7 + count + rng.randrange(4)))
         addresses = pool, {1: b""}, pool[-1:], rng.choice([None, [3]])
         arguments = record, rng.getrandbits(64), rng.getrandbits(40), first, data, 1 << 34, pages
-        result, after = stored(fast, arguments, addresses)
-        assert (result, after) == stored(twin, arguments, addresses)
-        assert (after != addresses) == isinstance(result, tuple)
+        result, after = stored(fast, arguments, addresses, is_staged)
+        assert (result, after) == stored(twin, arguments, addresses, is_staged)
+        if any(data) or not isinstance(result, tuple):  # Zeros over holes need no address.
+            assert (after != addresses) == isinstance(result, tuple)
         outcomes[type(result)] += 1
         most, page = rng.choice([7, 31]), rng.randbytes(BLOCK_SIZE)
         assert (found := fast.surplus(record, most)) == twin.surplus(record, most)
@@ -83,12 +97,27 @@ def test_the_kernel_stays_within_bad_records_and_ranges(fast):
     for first, size in ((-1, BLOCK_SIZE), (1024, BLOCK_SIZE), (0, 1025 * BLOCK_SIZE), (0, 5)):
         with pytest.raises(ValueError, match="range"):
             fast.store(NEW, 1, 1, first, DATA[:size], 1, pages, ([5], {}, [], None))
+    for staging in (bytearray(BLOCK_SIZE - 1), bytes(BLOCK_SIZE), 5):
+        with pytest.raises(ValueError, match="staging"):
+            fast.store(NEW, 1, 1, 0, DATA[:BLOCK_SIZE], 1, pages, ([5], {}, [], []), staging)
+
+
+def test_only_blocks_without_newer_data_are_forgotten(fast):
+    rng, equal = random.Random(3), [bytearray(1), bytearray(1)]
+    for module in (fast, twin) * 20:
+        unwritten, blocks = (
+            {rng.randrange(30): rng.choice(equal) for _ in range(20)} for _ in "ab"
+        )
+        newer = [at for at, data in unwritten.items() if blocks.get(at) is not data]
+        module.forget(unwritten, blocks)
+        assert list(unwritten) == newer
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_blocks_get_to_each_copy_and_errors_are_raised(fast, is_compiled, tmp_path):
     write, addresses = (fast if is_compiled else twin).write, [1, 3, 4, *range(20, 70), 127]
     blocks = {at: bytes([at]) * BLOCK_SIZE for at in addresses}
+    blocks[21] = memoryview(blocks[21])
     whole = b"".join(blocks.get(at, bytes(BLOCK_SIZE)) for at in range(128))
     with ExitStack() as stack:
         a, b, c = (stack.enter_context((tmp_path / n).open("w+b")).fileno() for n in "abc")

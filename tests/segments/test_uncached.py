@@ -21,18 +21,18 @@ def test_a_direct_write_is_repeated_only_if_it_was_refused_untried(number, tmp_p
     rig.store.close()
     rig.is_writing = True
 
-    def pwrite(fd, *arguments):
+    def pwritev(fd, *arguments, real=os.pwritev):
         flags.append(fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_DIRECT | os.O_DSYNC))
         if number:
             raise OSError(number, os.strerror(number))
-        return FileDisk.pwrite(fd, *arguments)
+        return real(fd, *arguments)
 
     with closing(DirectWriter()) as direct:
         rig.store = SegmentStore(rig.disk, rig.health, rig, rig.sizes, direct=direct)
         with closing(rig.store), monkeypatch.context() as patch:
             if direct._fd < 0:
                 pytest.skip("no direct I/O here")
-            patch.setattr(os, "pwrite", pwrite)
+            patch.setattr(os, "pwritev", pwritev)
             rig.write(oid(1), 0, data := b"".join(map(block, range(1, 100))), NOTHING)
             with pytest.raises(DiskError) if number == errno.EIO else nullcontext():
                 rig.call("flush")

@@ -90,8 +90,10 @@ class Admission:
         if type(row) is Write and self.write((row,)):
             return
         state.files.health.check()
-        if not (has_waited or self._journal.takes_large()) and self._is_large(row):
-            raise self._not_ready(row, partial(self._after, self._journal.until_large, row.name))
+        count = 0 if has_waited else self._large_blocks(row)
+        if count and (not self._journal.takes_large() or self._checkpoints.can_refill(count)):
+            wait = partial(self._until_large, count)
+            raise self._not_ready(row, partial(self._after, wait, row.name))
         state.cache.at_hand = self._at_hand
         try:
             if not self._is_short:
@@ -140,11 +142,23 @@ class Admission:
 
         return NotReadyError(prepare_with_edges if edges else prepare)
 
-    def _is_large(self, row: Row) -> bool:
-        large = self._state.sizes.large
+    def _large_blocks(self, row: Row) -> int:
+        """Return how many blocks a row changes, if it is large enough to bypass the log, or 0."""
+        count = len(row.blocks) if type(row) is Patch else 0
         if type(row) is Write and not isinstance(row.data, int):
-            return len(row.data) >= large * BLOCK_SIZE
-        return type(row) is Patch and len(row.blocks) >= large
+            count = -(-(row.offset % BLOCK_SIZE + len(row.data)) // BLOCK_SIZE)
+        return count if count >= self._state.sizes.large else 0
+
+    def _until_large(self, count: int) -> Task[None]:
+        """Wait for a place in the drive's queue, and for `count` free blocks.
+
+        Without free blocks, an overwrite would go through the log. That writes its data twice, and
+        slows down the very checkpoint that refills the pool.
+        """
+        yield from self._journal.until_large()
+        if self._checkpoints.can_refill(count):
+            yield from self._checkpoints.until_refilled(count)
+            yield from self._journal.until_large()
 
     def _load(self, name: int) -> Task[Loaded]:
         loaded: Loaded = {}

@@ -108,14 +108,13 @@ class Bitmaps:
 
     def by_file(self, addresses: Iterable[int]) -> dict[int, list[int]]:
         """Return those addresses that lie in these files, by index and in ascending order."""
-        # Not `filter`: it would keep the interpreter's lock from the loop for all of them.
-        is_data, span = self._is_data, self._files.span
-        mine = sorted([each for each in addresses if (each < TABLES) is is_data])
-        found, at = {}, 0
-        while at < len(mine):
-            number = mine[at] // span
-            end = bisect_left(mine, (number + 1) * span, at)
-            found[number - self.first], at = mine[at:end], end
+        ordered, span, found = sorted(addresses), self._files.span, {}
+        first_page = bisect_left(ordered, TABLES)
+        at, stop = (0, first_page) if self._is_data else (first_page, len(ordered))
+        while at < stop:
+            number = ordered[at] // span
+            end = bisect_left(ordered, (number + 1) * span, at)
+            found[number - self.first], at = ordered[at:end], end
         return found
 
     def change(self, index: int, taken: Iterable[int], freed: Iterable[int]) -> None:

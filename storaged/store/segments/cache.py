@@ -36,8 +36,9 @@ class Cache:
     """Keeps up to `size` pages, in front of the kernel's page cache."""
 
     def __init__(self, files: Files, tasks: Tasks, size: int) -> None:
-        self.unwritten: dict[int, bytes] = {}
-        """The accepted blocks and pages that are not in place yet (S8)."""
+        self.unwritten: dict[int, Any] = {}
+        """The accepted blocks and pages that are not in place yet (S8). They are `bytes`, except
+        that the blocks of large writes are views (staging.py)."""
         self.pages: OrderedDict[Reference, Any] = OrderedDict()
         """Oldest first. The hottest loops look here before they call `get`."""
         self.at_hand: Loaded = {}

@@ -30,6 +30,8 @@ class Checkpoint:
         self._manifest = Manifest(*state.sizes[:3], nonce, tail, state.objects, state.index.root)
         self._changes = state.index.freeze()
         self._taken, self._freed, state.taken, state.freed = state.taken, state.freed, [], []
+        self._freed_pages: list[int] = []
+        """`write` moves them out of `_freed`."""
         self._pages = {at: page for at, page in state.cache.unwritten.items() if at >= TABLES}
         count = state.index.root.pages_for(len(self._changes))
         self._pool = state.tables.pool[-count:]
@@ -40,11 +42,11 @@ class Checkpoint:
         state = self._state
         rewrite = Rewrite(state.files, self._pool, write_pages)
         root = rewrite.apply(self._manifest.root, sorted(self._changes.items()))
-        self._taken += rewrite.taken
-        self._freed += rewrite.freed
+        taken_blocks, taken_pages = _blocks_and_pages(self._taken + rewrite.taken)
+        self._freed, self._freed_pages = _blocks_and_pages(self._freed + rewrite.freed)
         unsynced = unsynced | rewrite.unsynced | write_pages(self._pages)
-        for space in (state.data, state.tables):
-            unsynced |= space.record(self._taken, self._freed)
+        unsynced |= state.data.record(taken_blocks, self._freed)
+        unsynced |= state.tables.record(taken_pages, self._freed_pages)
         state.files.sync(unsynced)
         segments, tables = state.data.bitmaps, state.tables.bitmaps
         manifests.store(self._manifest._replace(root=root, segments=segments, tables=tables))
@@ -59,8 +61,15 @@ class Checkpoint:
 
     def release(self, wanted: int = 0) -> list[int]:
         """Free what it no longer names; return up to `wanted` blocks for the pool. Blocks."""
-        self._state.tables.release(self._freed)
+        self._state.tables.release(self._freed_pages)
         return self._state.data.release(self._freed, wanted)
+
+
+def _blocks_and_pages(addresses: list[int]) -> tuple[list[int], list[int]]:
+    """Sort and split addresses once, because a stream of large writes changes very many."""
+    addresses.sort()
+    first_page = bisect_left(addresses, TABLES)
+    return addresses[:first_page], addresses[first_page:]
 
 
 class Checkpoints:
@@ -103,6 +112,16 @@ class Checkpoints:
         """Bring the pool to `count` blocks, if that `share` of the reserve is enough for it."""
         self._loans.append((count, share))
         return self._await_round()
+
+    def can_refill(self, count: int) -> bool:
+        """Return whether the pool has under `count` blocks, and a round is likely to bring them."""
+        space = self._state.data
+        return len(space.pool) < count <= self._state.sizes.pool // 2 and not space.is_exhausted
+
+    def until_refilled(self, count: int) -> Task[None]:
+        """Wait while `can_refill`, but for one whole round at most: the drive may be full."""
+        awaited = self._awaited = self._begun + 1
+        yield lambda: self._ended >= awaited or not self.can_refill(count)
 
     def _await_round(self) -> Task[None]:
         awaited = self._awaited = self._begun + 1

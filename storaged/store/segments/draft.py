@@ -64,6 +64,8 @@ class Draft(Effects):
     new_blocks = 0
     from_gaps = 0
     """How many of the new blocks come from the pool of gaps."""
+    staged: memoryview | None = None
+    """All data of `bypassing` in its order, if that lies in the store's `Staging`."""
     is_cleanup = False
     """It leads to free space, and may use the last pages for that (I14)."""
     has_retired = False

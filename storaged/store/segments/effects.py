@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 
+from sheepfs.core.wire import Buffer
 from storaged.store.segments import strings
 
 OVERHEAD = 64
@@ -24,7 +25,7 @@ class Effects:
         """Changes of the index; an empty value removes its key."""
         self.logged: dict[int, bytes] = {}
         """Data that goes through the log, by address (S1)."""
-        self.bypassing: dict[int, bytes] = {}
+        self.bypassing: dict[int, Buffer] = {}
         """Data for free blocks, which is made durable before the append (S2)."""
         self.spills: list[bytes] = []
         """How to make new pages of slots (record.py)."""

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 from sheepfs import kernels
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_writes
 from storaged.store.disk import (
     Disk,
@@ -171,7 +172,7 @@ class Files:
                 self.sync_file(fd)
         return good
 
-    def write(self, blocks: Mapping[int, bytes]) -> set[int]:
+    def write(self, blocks: Mapping[int, Buffer]) -> set[int]:
         """Write blocks to their addresses; return the segments to `sync`."""
         if self.disk.pwrite is os.pwrite:
             _write(self.segments, self.span, sorted(blocks), blocks)

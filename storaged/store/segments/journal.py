@@ -16,8 +16,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
+from sheepfs import kernels
 from sheepfs.core.errors import NoSpaceError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, is_map_object, place_of
+from sheepfs.core.wire import Buffer
+from sheepfs.kernels import block_writes
 from storaged.store.direct_writer import MOST_BYTES, DirectWriter, has_direct_io
 from storaged.store.rows import SHELF
 from storaged.store.segments import uncached
@@ -28,6 +31,7 @@ from storaged.store.segments.files import TABLES, extents
 from storaged.store.segments.held_rows import Held, overtake
 from storaged.store.segments.keys import KEY, RECORD, name_in
 from storaged.store.segments.ring import PIECE, Ring
+from storaged.store.segments.staging import LargeData
 from storaged.store.segments.state import State
 from storaged.store.segments.tasks import Suspend, Task
 from storaged.store.segments.view import View
@@ -42,6 +46,7 @@ _MOST_RUNS = 4
 """Each direct write costs a flush of the drive's cache: more than so many share a sync instead."""
 _WORTH_AN_APPEND = 48
 """Blocks. Fewer hardly delay the flush that finds them in the open append."""
+_forget = kernels.pick(block_writes.forget)
 _NOTHING = Effects()
 """The open append while it is empty: its first draft takes its place."""
 
@@ -101,7 +106,7 @@ class Journal:
         """What they may take in the log, if each gets an append and a flush of its own."""
         self._sealed: deque[tuple[bytes, int]] = deque()
         """Each append that is not durable, and what `_streamed` has to reach first."""
-        self._large: dict[int, bytes] = {}
+        self._large = LargeData()
         """Data that bypasses the log, and is not being written yet."""
         self._bypassed = self._streamed = 0
         """Counts of such blocks: accepted, and durable."""
@@ -204,6 +209,7 @@ class Journal:
 
     def _release(self, released: Iterable[Held]) -> None:
         for each in released:
+            each.draft.bypassing, each.draft.staged = {}, None  # The log needs none of that memory.
             self._enter(each.draft, each.size)
             self._held_bytes -= each.size + _SPARE_BYTES
 
@@ -213,13 +219,15 @@ class Journal:
         del state.tables.pool[len(state.tables.pool) - len(draft.pages) :]
         state.cache.unwritten |= draft.bypassing
         state.cache.unwritten |= draft.pages
-        for address in filter(TABLES.__le__, draft.freed):
-            state.cache.unwritten.pop(address, None)
+        for address in draft.freed:
+            if address >= TABLES:
+                state.cache.unwritten.pop(address, None)
         state.taken += draft.taken
         state.freed += draft.freed
         if state.unallocated.masks:
             state.unallocated.forget(draft.freed)
-        self._large |= draft.bypassing
+        if draft.bypassing:
+            self._large.add(draft.bypassing, draft.staged)
         self._bypassed += len(draft.bypassing)
         self._unplaced += len(draft.bypassing)
 
@@ -417,14 +425,15 @@ class Journal:
     def _stream_forever(self) -> Task[None]:
         while True:
             yield partial(len, self._large), 1
-            blocks, self._large = self._large, {}
+            blocks, self._large = self._large, LargeData()
             yield from self._state.tasks.write(self._write_durably, blocks)
             self._forget(blocks, len(blocks))
             self._streamed += len(blocks)
+            del blocks  # Their memory is free for the next rows.
             self._release_until(self._streamed)
             self.append()
 
-    def _write_durably(self, blocks: Mapping[int, bytes]) -> None:
+    def _write_durably(self, blocks: LargeData) -> None:
         files = self._state.files
         if self._for_data and len(runs := extents(blocks)) <= _MOST_RUNS:
             with self._writing_segments:
@@ -452,12 +461,9 @@ class Journal:
             yield from self.write_back.place(end, write, self._forget)
             self.placed = end
 
-    def _forget(self, blocks: Mapping[int, bytes], count: int) -> None:
+    def _forget(self, blocks: Mapping[int, Buffer], count: int) -> None:
         """Drop blocks from memory that are in place, unless a later row has changed them."""
-        unwritten = self._state.cache.unwritten
-        for address, data in blocks.items():
-            if unwritten.get(address) is data:
-                del unwritten[address]
+        _forget(self._state.cache.unwritten, blocks)
         self._unplaced -= count
         assert self._unplaced >= 0, "more blocks were put in place than were accepted"
 

@@ -100,7 +100,10 @@ def save_large(draft: Draft, record: Record, version: int, first: int, data: Buf
     pages = state.cache.unwritten, state.cache.pages, state.cache.get
     addresses = state.data.pool, draft.bypassing, draft.taken, draft.freed
     now, layer = int(state.clock()), layer_of(record.name)
-    if new := _store(record.encode(), version, now, first, data, layer, pages, addresses):
-        draft.new_blocks = count
+    staging = state.staging.take(len(data))
+    if new := _store(record.encode(), version, now, first, data, layer, pages, addresses, staging):
+        if draft.taken:
+            draft.new_blocks = len(draft.taken)
+            draft.staged = staging and staging[: draft.new_blocks * BLOCK_SIZE]
         draft.save_encoded(record.name, new[0])
     return bool(new)

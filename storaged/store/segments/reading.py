@@ -96,7 +96,7 @@ def read_now(state: State, wanted: Range) -> Buffer | None:
         if not address:
             return None if checksum else ZERO_BLOCK
         data = state.cache.unwritten.get(address) or state.files.read_cached(address, 1)
-        return data if len(data) == length and xxh3_64_intdigest(data) == checksum else None
+        return bytes(data) if len(data) == length and xxh3_64_intdigest(data) == checksum else None
     try:
         return _join(state.files, False, state.cache.unwritten, _locate(state, wanted), wanted)
     except (ColdError, SheepError):
@@ -114,7 +114,7 @@ def locate(
             known[row] = ZERO_BLOCK
         elif address in unwritten:
             if xxh3_64_intdigest(unwritten[address]) == checksum:
-                known[row] = unwritten[address]
+                known[row] = bytes(unwritten[address])
         elif address:
             fd = segments[address // span][0]
             places[row] = ROW.pack(fd, address % span * BLOCK_SIZE, checksum)
@@ -239,7 +239,7 @@ def _locate(state: State, wanted: Range) -> _Table:
 
 def _in_memory(state: State, addresses: set[int]) -> dict[int, bytes]:
     unwritten = state.cache.unwritten
-    return {0: ZERO_BLOCK} | {each: unwritten[each] for each in addresses if each in unwritten}
+    return {0: ZERO_BLOCK} | {at: bytes(unwritten[at]) for at in addresses if at in unwritten}
 
 
 def _fetch(read_run: Callable[[int, int], bytes], addresses: Iterable[int]) -> dict[int, bytes]:

@@ -16,6 +16,7 @@ from storaged.store.segments.manifest import Manifest
 from storaged.store.segments.record import Record
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.space import Space
+from storaged.store.segments.staging import Staging
 from storaged.store.segments.tasks import Tasks
 from storaged.store.segments.unallocated import Unallocated
 
@@ -42,6 +43,7 @@ class State:
         self.tables = Space(files, sizes, TABLES, manifest.tables)
         self.unallocated = Unallocated(files, self.data, sizes.reserve)
         self.packed = PackedBlocks()
+        self.staging = Staging()
         self.on_accept: Callable[[dict[bytes, bytes]], None] = lambda puts: None
         self.on_scattered: Callable[[int], None] = lambda name: None
         self.objects = manifest.objects

@@ -11,14 +11,17 @@ import errno
 import mmap
 import os
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from storaged.store.segments.files import Files
+from storaged.store.segments.staging import LargeData
 
 MOST_BYTES = 12 << 20
+_MOST_PARTS = 1024
+"""Of one system call (IOV_MAX)."""
 
 
 class Uncached:
@@ -29,16 +32,20 @@ class Uncached:
         with suppress(OSError):  # Each write pins its pages, and describes each one to the drive.
             self._buffer.madvise(mmap.MADV_HUGEPAGE)
 
-    def write_runs(self, files: Files, blocks: Mapping[int, bytes], runs: list[list[int]]) -> bool:
+    def write_runs(self, files: Files, blocks: LargeData, runs: list[list[int]]) -> bool:
         """Like `write`, for blocks by address, and their `extents`."""
-        step = MOST_BYTES // BLOCK_SIZE
+        return all(self._write_run(files, blocks, start, end) for start, end in runs)
+
+    def _write_run(self, files: Files, blocks: LargeData, start: int, end: int) -> bool:
+        fd, step = files.segments[start // files.span][0], MOST_BYTES // BLOCK_SIZE
+        if 0 < len(parts := blocks.staged(start, end)) <= _MOST_PARTS:
+            return _write_aligned(fd, parts, start % files.span * BLOCK_SIZE)
         return all(
             self.write(
-                files.segments[at // files.span][0],
+                fd,
                 map(blocks.__getitem__, range(at, min(end, at + step))),
                 at % files.span * BLOCK_SIZE,
             )
-            for start, end in runs
             for at in range(start, end, step)
         )
 
@@ -47,16 +54,20 @@ class Uncached:
         buffer = self._buffer
         buffer.seek(0)
         deque(map(buffer.write, parts), 0)
-        try:
-            # Not kept: a large drive has thousands of segments.
-            direct = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
-        except OSError:
-            return False
-        try:
-            return os.pwrite(direct, memoryview(buffer)[: buffer.tell()], offset) == buffer.tell()
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOMEM):
-                raise
-            return False
-        finally:
-            os.close(direct)
+        return _write_aligned(fd, [memoryview(buffer)[: buffer.tell()]], offset)
+
+
+def _write_aligned(fd: int, parts: list[memoryview], offset: int) -> bool:
+    try:
+        # Not kept: a large drive has thousands of segments.
+        direct = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
+    except OSError:
+        return False
+    try:
+        return os.pwritev(direct, parts, offset) == sum(map(len, parts))
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOMEM):
+            raise
+        return False
+    finally:
+        os.close(direct)
