@@ -111,12 +111,16 @@ class Turn:
 class Lane:
     """One party's queue for one kind of request."""
 
-    __slots__ = ("in_flight", "moved_at", "party", "rests_until", "scheduler", "turns", "waiting")
+    __slots__ = (
+        "in_flight", "moved_at", "party", "rests_until", "scheduler", "turns", "unready", "waiting",
+    )  # fmt: skip
 
     def __init__(self, scheduler: Scheduler, party: Party) -> None:
         self.scheduler = scheduler
         self.party = party
         self.waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self.unready: set[Callable[[], None]] = set()
+        """The `start` of each waiting request that is deferred."""
         self.turns: set[Turn] = set()
         self.in_flight = 0
         self.rests_until = -inf
@@ -145,6 +149,16 @@ class Lane:
         self.waiting.append((cost, start))
         if len(self.waiting) == 1:
             self.scheduler.add_backlogged(self)
+
+    def defer(self, start: Callable[[], None]) -> Callable[[], None]:
+        """Keep a waiting request, and those behind it, from starting until the result is called."""
+
+        def ready() -> None:
+            self.unready.discard(start)
+            self.scheduler.release_soon(self, 0)
+
+        self.unready.add(start)
+        return ready
 
     def submit(self, cost: int, start: Callable[[Turn], None]) -> None:
         """Call `start` with a turn, now or later. Its work must end that turn."""
@@ -317,13 +331,14 @@ class Scheduler:
             self.rank(party, now)
         if now >= lane.moved_at + STUCK_S:
             lane.moved_at = now
+            lane.unready.clear()
             for turn in list(lane.turns):
                 turn.end()
         while lane.waiting:
             cost, start = lane.waiting[0]
             if cost and now < lane.rests_until:
                 return lane.rests_until
-            if cost and lane.in_flight >= party.window:
+            if (cost and lane.in_flight >= party.window) or start in lane.unready:
                 return lane.moved_at + STUCK_S
             needs_shared = cost and party.gives_way and lane.in_flight + cost > SMALL_COST
             if needs_shared and (room_at := self.shared_room_at(party, now)) > now:

@@ -13,14 +13,16 @@ Always holds:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
 
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
 from storaged.client import Client, check_number, dispatch
+from storaged.store.fast_path import Edges
 
 REMOVAL_COST = 128 << 10
 """Of a PUNCH or a DELETE: it carries no data, but may free a thousand blocks."""
@@ -34,6 +36,7 @@ _QUIET_SHARE = 1 / 8
 _READ, _READS, _WRITE, _WRITES = int(Op.READ), int(Op.READS), int(Op.WRITE), int(Op.WRITES)
 _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
 _VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
+_range_of = itemgetter(*map(Header._fields.index, ("oid", "offset", "span")))
 _Answer = Callable[[SheepError | None], None]
 
 
@@ -44,6 +47,7 @@ class Sharing:
         self.scheduler = scheduler
         self.write_delay_s: Callable[[int, int], float] = lambda writes, size_bytes: 0.0
         """Returns how long a disk pauses after so many writes, for the drive to catch up."""
+        self.edges: Edges | None = None
 
     def end_when_stored(self, turn: Turn) -> None:
         """End the turn of changes when their data is durable: flushes wait behind it until then."""
@@ -106,6 +110,11 @@ class DiskQueues:
             return
         disk = self._disks.get(vdi) or self._add_disk(vdi)
         lane = disk.changes if writes else disk.reads
+        if op == _WRITES and (edges := self._sharing.edges) and edges.batches_to_load:
+            edges.batches_to_load -= 1
+            if _WRITE in self._client.handlers and (ranges := _misaligned(payload, writes)):
+                self._wait(disk, lane, cost, writes, header, payload, ranges)
+                return
         if lane.admit(cost):
             self._carry_out(lane, cost, writes, header, payload)
         else:
@@ -145,11 +154,17 @@ class DiskQueues:
                 lane.rest(delay_s * _QUIET_SHARE if is_quiet else delay_s)
 
     def _wait(
-        self, disk: _Disk, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview
-    ) -> None:
-        client = self._client
+        self, disk: _Disk, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview,
+        misaligned: Sequence[tuple[int, int, int]] = (),
+    ) -> None:  # fmt: skip
+        """Queue a request. A batch also waits until the edges of `misaligned` writes are read.
+
+        Otherwise each of those writes would leave the batch, to wait for the drive on its own.
+        """
+        client, edges = self._client, self._sharing.edges if misaligned else None
         kept, received_ns = memoryview(bytes(payload)), client.received_ns
         held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
+        held_bytes += 2 * BLOCK_SIZE * len(misaligned)
         oids = _objects(header, kept, writes) if lane is disk.changes else set()
         disk.waiting_objects.update(oids)
 
@@ -164,6 +179,8 @@ class DiskQueues:
             newest, client.last_request = client.last_request, header.request
             try:
                 work = partial(self._carry_out, lane, cost, writes, header, kept)
+                if edges:
+                    work = partial(edges.apply_with, loaded, work)
                 client.connection.handle_late(received_ns, work)
             except ProtocolError as error:
                 self._on_garbage(str(error))
@@ -171,6 +188,8 @@ class DiskQueues:
 
         client.hold(held_bytes)
         lane.wait(cost, start)
+        if edges:
+            loaded = edges.load(misaligned, lane.defer(start))
 
     def _add_disk(self, vdi: int) -> _Disk:
         scheduler = self._sharing.scheduler
@@ -183,6 +202,12 @@ class DiskQueues:
             self._prune_at = max(_LEAST_KEPT, 2 * len(self._disks))
         disk = self._disks[vdi] = _Disk(scheduler, vdi)
         return disk
+
+
+def _misaligned(payload: memoryview, writes: int) -> list[tuple[int, int, int]]:
+    """Return object, offset and length of the writes in a batch that are not whole blocks."""
+    ranges = map(_range_of, HEADER.iter_unpack(payload[: writes * HEADER_SIZE]))
+    return [(oid, offset, span) for oid, offset, span in ranges if (offset | span) % BLOCK_SIZE]
 
 
 def _objects(header: Header, payload: memoryview, writes: int) -> set[int]:

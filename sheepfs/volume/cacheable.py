@@ -1,8 +1,9 @@
 """Which writes of a batch go to the write cache.
 
 Always holds:
-- Only whole blocks do, since they cannot run into a damaged one; and only if the replicas of the
-  object that they build on are known to be equal.
+- A write does only if the replicas of the object that it builds on are known to be equal.
+- A write to a part of a block fails if no member can read the rest. So it is cached only if at
+  least two members have verified that block under the current cluster map.
 - No copy of a frozen object does. Only the attempt shows whether any node can make it, and a write
   that fails after its acknowledgement fails every later flush.
 """
@@ -11,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.geometry import BLOCK_SIZE, MAP_ENTRIES_PER_BLOCK, OBJECT_SIZE, data_object
 from sheepfs.core.wire import Buffer
-from sheepfs.replication.object_writes import EQUAL, ObjectState
+from sheepfs.replication.object_writes import EQUAL, ObjectState, edges_of
 from sheepfs.volume.first_writes import FirstWrites
 
 LARGEST = 128 << 10
@@ -41,13 +43,16 @@ def cacheable(
         index = offset // OBJECT_SIZE
         page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
         if (
-            page is None or index in creating
-            or (offset | length) % BLOCK_SIZE or not 0 < length <= LARGEST
+            page is None or index in creating or not 0 < length <= LARGEST
             or offset + length > end or offset % OBJECT_SIZE + length > OBJECT_SIZE
         ):  # fmt: skip
             break
         owner = page[index % MAP_ENTRIES_PER_BLOCK]
-        if owner == layer:
+        if (offset | length) % BLOCK_SIZE:
+            state = objects.get(first_oid + index) if owner == layer else None
+            if state is None or not _has_good_edges(replicator.router.map, state, offset, length):
+                break
+        elif owner == layer:
             state = objects.get(first_oid + index)
             if state is None or state.replicas is not EQUAL:
                 state = replicator.table.recall(first_oid + index)
@@ -60,3 +65,13 @@ def cacheable(
             firsts.add(len(states))
         states.append(state)
     return states, firsts
+
+
+def _has_good_edges(cluster_map: ClusterMap, state: ObjectState, offset: int, length: int) -> bool:
+    pool, pg = state.group
+    return (
+        not edges_of(offset % OBJECT_SIZE, length) & ~state.verified
+        and state.verified_in == cluster_map.epoch
+        and state.replicas is EQUAL
+        and len(cluster_map.pools[pool][pg].sync) > 1
+    )

@@ -6,8 +6,8 @@ Always holds:
 - A flush ends only when all that was acknowledged before it is complete and durable (I1), and so
   does whatever settles the volume. A read takes the bytes of incomplete writes from the cache.
 - Writes are acknowledged early only as long as no node is full. One that meets a full node all the
-  same waits for room (sheepfs.replication.postponed). It fails only if the object that it builds on
-  is lost; every later flush reports that, in the next process too.
+  same waits for room (sheepfs.replication.postponed). It fails only if all members lose the object
+  or the block that it builds on; every later flush reports that, in the next process too.
 - A write leaves the cache before any later change of its bytes is complete, whether it succeeds or
   fails. So a replay never covers newer data, however often it is interrupted.
 """

@@ -83,6 +83,7 @@ class Pacer(Sharing):
         super().__init__(scheduler)
         self.now = scheduler.now
         self.write_delay_s = store.write_delay_s
+        self.edges = store.edges
         self._store = store
         self._gave_way_at = -inf
         """When a disk that gives way last wrote much at once."""

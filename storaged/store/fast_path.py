@@ -18,6 +18,7 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import Directory
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.segments.edges import Edges as Edges
 from storaged.store.segments.store import SegmentStore
 from storaged.store.streams import Streams
 
@@ -66,6 +67,8 @@ class FastPath:
         )
         """Apply tuples with the fields of `rows.Write` until one needs `Store.write`; return how
         many were applied."""
+        self.edges: Edges = segments.now.edges
+        """Reads ahead the blocks that a batch of writes covers only in part."""
         self.has_room: Callable[[], bool] = partial(getattr, self._space, "has_room")
         """Return whether a mount may acknowledge a write before this node has it."""
         self.write_delay_s = segments.write_delay_s

@@ -28,6 +28,7 @@ from storaged.store.segments import plain_writes
 from storaged.store.segments.cache import ColdError, Loaded
 from storaged.store.segments.checkpoints import Checkpoints
 from storaged.store.segments.draft import Draft, NoBlocksError
+from storaged.store.segments.edges import Edges
 from storaged.store.segments.journal import BacklogError, Journal
 from storaged.store.segments.listing import table_of
 from storaged.store.segments.planning import PLANS
@@ -55,6 +56,7 @@ class Admission:
         self._state = state
         self._journal = journal
         self._checkpoints = checkpoints
+        self.edges = Edges(state)
         self.arrived = self.decided = 0
         """Counts of batches in the queue."""
         self._decided = partial(getattr, self, "decided")
@@ -77,7 +79,7 @@ class Admission:
             return 0
         state.cache.at_hand = self._at_hand
         try:
-            if count := plain_writes.plan(draft := Draft(state), rows):
+            if count := plain_writes.plan(draft := Draft(state), rows, self.edges):
                 self._journal.accept(draft)
         except (ColdError, BacklogError, SheepError):
             return 0

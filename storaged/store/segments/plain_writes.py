@@ -1,4 +1,4 @@
-"""The usual rows: writes of whole blocks, into encoded records. Small ones share a draft.
+"""The usual rows: writes of data, straight into encoded records. Small ones share a draft.
 
 Always holds:
 - A row has the effects that `planning` would give it. The first for which that takes more than
@@ -19,6 +19,7 @@ from sheepfs.kernels import block_writes
 from storaged.store.rows import NOTHING, SHELF
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.draft import Draft
+from storaged.store.segments.edges import Edges
 from storaged.store.segments.keys import KEY
 from storaged.store.segments.record import (
     NEW,
@@ -36,7 +37,7 @@ _VERSION_BYTES = 12
 """A record begins with them."""
 
 
-def plan(draft: Draft, rows: Iterable[Fields]) -> int:
+def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
     """Add the first rows to an empty draft; return how many. Raises as `Draft.save`."""
     state, puts, logged = draft.state, draft.puts, draft.logged
     index, sizes, cache, now = state.index, state.sizes, state.cache, int(state.clock())
@@ -51,7 +52,7 @@ def plan(draft: Draft, rows: Iterable[Fields]) -> int:
         for name, offset, data, prev, version, parent in rows:
             if isinstance(data, int) or not 0 < (size := len(data)) < large:
                 break
-            if (offset | size) % BLOCK_SIZE or not 0 <= offset <= OBJECT_SIZE - size:
+            if not 0 <= offset <= OBJECT_SIZE - size:
                 break
             if name >= SHELF or len(logged) >= append or not 0 <= prev < version < SHELF:
                 break
@@ -61,6 +62,10 @@ def plan(draft: Draft, rows: Iterable[Fields]) -> int:
                 break
             if (old or NEW)[:_VERSION_BYTES] != prev.to_bytes(_VERSION_BYTES, "little"):
                 break
+            if (offset | size) % BLOCK_SIZE:
+                data = edges.widened(name, old or NEW, offset, data, logged) or b""
+                if not 0 < (size := len(data)) < large:
+                    break
             first, layer = offset // BLOCK_SIZE, name // _IDS if name < _PLAIN else layer_of(name)
             fits_gaps = (
                 gap_count
