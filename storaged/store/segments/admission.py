@@ -89,12 +89,13 @@ class Admission:
         """Accept a row, or raise why not. Only a `Write`'s buffer is free after NotReadyError."""
         state, has_waited = self._state, row.name in self._ready
         refusal = self._ready.pop(row.name, None)
-        if type(row) is Write and self.write((row,)):
+        large = self._large_blocks(row)
+        if type(row) is Write and not large and self.write((row,)):
             return
         state.files.health.check()
-        count = 0 if has_waited else self._large_blocks(row)
-        if count and (not self._journal.takes_large() or self._checkpoints.can_refill(count)):
-            wait = partial(self._until_large, count)
+        may_wait = large and not has_waited
+        if may_wait and (not self._journal.takes_large() or self._checkpoints.can_refill(large)):
+            wait = partial(self._until_large, large)
             raise self._not_ready(row, partial(self._after, wait, row.name))
         state.cache.at_hand = self._at_hand
         try:

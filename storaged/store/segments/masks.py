@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-
-_SET_BITS = re.compile("1+")
 
 
 class Runs:
@@ -30,17 +27,36 @@ class Runs:
 
 def mask_of(runs: Iterable[Sequence[int]], span: int) -> int:
     """Return a bit for each block of one file, set within the runs [start, end) of addresses."""
-    digits = bytearray(b"0") * span
+    bits = bytearray(span // 8 + 1)
     for run in runs:
-        start, count = run[0] % span, run[1] - run[0]
-        digits[start : start + count] = b"1" * count
-    return int(digits[::-1], 2)
+        start = run[0] % span
+        end = start + run[1] - run[0]
+        first, last = start >> 3, end >> 3
+        if first == last:
+            bits[first] |= (1 << (end & 7)) - (1 << (start & 7))
+        else:
+            bits[first] |= 256 - (1 << (start & 7))
+            bits[first + 1 : last] = b"\xff" * (last - first - 1)
+            bits[last] |= (1 << (end & 7)) - 1
+    return int.from_bytes(bits, "little")
+
+
+def pieces_of(addresses: Sequence[int], span: int, piece: int) -> int:
+    """Return a bit for each piece of one file that has any of these ascending addresses."""
+    mask = at = 0
+    while at < len(addresses):
+        number, within = divmod(addresses[at] % span, piece)
+        mask |= 1 << number
+        at = bisect_left(addresses, addresses[at] - within + piece, at)
+    return mask
 
 
 def runs_in(mask: int, start: int = 0) -> Iterator[range]:
     """Return the runs of set bits, as addresses of the file that begins at `start`."""
-    runs = _SET_BITS.finditer(f"{mask:b}"[::-1])
-    return (range(start + run.start(), start + run.end()) for run in runs)
+    digits, end = f"0{mask:b}"[::-1], 0
+    while (first := digits.find("1", end)) >= 0:
+        end = digits.find("0", first)
+        yield range(start + first, start + end)
 
 
 def first_blocks(runs: Iterable[range], count: int) -> Iterator[range]:

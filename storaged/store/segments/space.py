@@ -27,7 +27,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.store.disk import copies_on_write, fits, is_full
 from storaged.store.segments.bitmaps import Bitmap, Bitmaps
 from storaged.store.segments.files import PIECE, TABLES, Files, extents
-from storaged.store.segments.masks import Runs, first_blocks, mask_of, runs_in
+from storaged.store.segments.masks import Runs, first_blocks, mask_of, pieces_of, runs_in
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.tasks import Task, Tasks
 
@@ -422,7 +422,7 @@ class Space:
                 self._count_gaps(index, self._gaps[index] + len(some))
                 self._only_short_gaps.discard(index)
                 if is_in_debt or self.bitmaps[index].has_long_run:
-                    pieces = sum([1 << n for n in {at % span // piece for at in some}])
+                    pieces = pieces_of(some, span, piece)
                     self._surplus[index] = self._surplus.get(index, 0) | pieces
         if not self._is_data:
             return []

@@ -77,7 +77,7 @@ class LargeData(dict[int, Buffer]):
         if addresses[-1] - addresses[0] == len(blocks) - 1 and addresses == sorted(addresses):
             self._runs[addresses[0]] = staged
         else:
-            self._runs.update(zip(addresses, map(memoryview, blocks.values()), strict=True))
+            self._runs |= {address: memoryview(data) for address, data in blocks.items()}
 
     def staged(self, start: int, end: int) -> list[memoryview]:
         """Return the data of one of its extents; nothing if some of it is not in `Staging`."""
