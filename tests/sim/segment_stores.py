@@ -12,8 +12,10 @@ from fakes.small_store import SMALL_STORE
 from storaged.store.segments import draft, relocation, startup
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.checkpoints import Checkpoints
+from storaged.store.segments.edges import Edges
 from storaged.store.segments.journal import Journal
 from storaged.store.segments.sizes import Sizes
+from storaged.store.segments.staging import Staging
 
 _SIZES = {
     # Only family seeds have objects of over 64 blocks.
@@ -33,6 +35,9 @@ _EVENTS = {
     "waits for room": (Checkpoints, "make_room"),
     "spills": (draft.Draft, "_spill"),
     "large writes": (Journal, "_write_durably"),
+    "staged writes": (Staging, "take"),
+    "misaligned writes": (Edges, "widened"),
+    "loads of edges": (Edges, "load"),
     "checkpoints": (Checkpoints, "_checkpoint"),
     "moves": (relocation, "plan"),
     "replayed appends": (startup, "_redo"),
