@@ -438,7 +438,7 @@ async def protect(
         SnapshotProtectedError: a final protection ends later.
     """
     if final and until is None:
-        raise UsageError("a final protection needs an end date date")
+        raise UsageError("a final protection needs an end date")
     found, now = await get(client, snapshot), time.time()
     if until is not None and not now - _LATE_S < until <= now + MAX_DURATION_S:
         raise UsageError(
