@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.traffic import Traffic
 from sheepfs.monitoring.exposition import family, labels, traffic_metrics
 
@@ -140,9 +141,9 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
     yield from family(
         "sheepfs_cluster_groups", "gauge", "Placement groups by pool and number of good copies.",
         [
-            (labels(copies=copies, good=up), good[copies, up])
+            (_pool_labels(copies, good=up), good[copies, up])
             for copies in sorted(cluster_map.used_pools)
-            for up in sorted({*range(copies + 1), *(u for c, u in good if c == copies)})
+            for up in sorted({*range(copies_in(copies) + 1), *(u for c, u in good if c == copies)})
         ],
     )  # fmt: skip
     for name, about, counts in (
@@ -151,5 +152,10 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
     ):
         yield from family(
             f"sheepfs_cluster_groups_{name}", "gauge", about,
-            [(labels(copies=copies), counts[copies]) for copies in sorted(cluster_map.used_pools)],
+            [(_pool_labels(copies), counts[copies]) for copies in sorted(cluster_map.used_pools)],
         )  # fmt: skip
+
+
+def _pool_labels(pool: int, **more: int) -> str:
+    chosen = {"device_class": name} if (name := class_of_pool(pool)) else {}
+    return labels(copies=copies_in(pool), **chosen, **more)

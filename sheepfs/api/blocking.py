@@ -13,14 +13,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, fields
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
 
 from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snapshots, trash, vdis
+from sheepfs.api.argument_types import Age, Attributes, File, Size, as_bytes, as_seconds
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
+from sheepfs.api.disk_classes import get_default_class, set_default_class
 from sheepfs.api.drives import Drive, list_drives
-from sheepfs.api.lazy_steps import at_target, find_damage, transfer
+from sheepfs.api.lazy_steps import at_target, find_damage, restore_point, transfer
 from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.records import (
     Deleted,
@@ -36,22 +38,14 @@ from sheepfs.api.vdi_file import VdiFile
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.units import parse_duration, parse_new_size, parse_rate, parse_size
+from sheepfs.units import parse_new_size, parse_rate
 
 if TYPE_CHECKING:
     from sheepfs.api.backups import restoring, sending
     from sheepfs.api.backups.points import Point
-    from sheepfs.api.backups.repository import Repository
     from sheepfs.api.damage import DamageReport
     from sheepfs.api.transfer.backup import BackedUp, Restored
     from sheepfs.api.transfer.images import Exported, Imported
-
-Size: TypeAlias = int | str
-"""Bytes, or a text like `20G`."""
-Age: TypeAlias = float | str | None
-"""Seconds, or a text like `7d`."""
-File: TypeAlias = str | os.PathLike[str]
-Attributes: TypeAlias = Mapping[str, str]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -158,11 +152,12 @@ class Connection:
         attributes: Attributes | None = None,
         exist_ok: bool = False,
         cold: str | None = None,
+        device_class: str | None = None,
     ) -> Vdi:
         """Create an empty disk; with `exist_ok`, return one that is there and as requested."""
         made = self._run(
-            vdis.create, name, _bytes(size), copies=copies, mode=mode, attributes=attributes,
-            exist_ok=exist_ok, cold=cold,
+            vdis.create, name, as_bytes(size), copies=copies, mode=mode, attributes=attributes,
+            exist_ok=exist_ok, cold=cold, device_class=device_class,
         )  # fmt: skip
         return self._vdi(made)
 
@@ -241,18 +236,22 @@ class Connection:
         image_format: str | None = None,
         copies: int | None = None,
         member: str | None = None,
+        device_class: str | None = None,
     ) -> Imported:
         """Create a disk from an image file, as `sheepctl vdi import` does."""
         from sheepfs.api.transfer.images import import_image
 
         work = partial(import_image, image_format=image_format, copies=copies, member=member)
-        return self._run(transfer, work, os.fspath(file), name)
+        return self._run(transfer, partial(work, device_class=device_class), os.fspath(file), name)
 
-    def restore_backup(self, file: File, name: str, *, copies: int | None = None) -> Restored:
+    def restore_backup(
+        self, file: File, name: str, *, copies: int | None = None, device_class: str | None = None
+    ) -> Restored:
         """Create a disk from a full backup, or apply an increment to it."""
         from sheepfs.api.transfer.backup import restore
 
-        return self._run(transfer, partial(restore, copies=copies), os.fspath(file), name)
+        work = partial(restore, copies=copies, device_class=device_class)
+        return self._run(transfer, work, os.fspath(file), name)
 
     # -- backup targets -----------------------------------------------------------------------
 
@@ -261,15 +260,11 @@ class Connection:
         return self._run(at_target, target, lambda _, repository: repository.points())
 
     def restore_point(
-        self, target: str, point: str, name: str | None = None, *, update: bool = False
-    ) -> restoring.Restored:
+        self, target: str, point: str, name: str | None = None, *, update: bool = False,
+        device_class: str | None = None,
+    ) -> restoring.Restored:  # fmt: skip
         """Create a disk from a point, given by its id; with `update`, bring one up to it."""
-        from sheepfs.api.backups import restoring
-
-        async def work(client: Client, repository: Repository) -> restoring.Restored:
-            how = restoring.update if update else restoring.restore
-            return await how(client, repository, await repository.point(point), name)
-
+        work = partial(restore_point, point, name, update, device_class)
         return self._run(at_target, target, work)
 
     # -- the cluster --------------------------------------------------------------------------
@@ -303,12 +298,20 @@ class Connection:
         """Set that number for the whole cluster. Existing disks keep theirs."""
         return self._run(set_default_copies, copies)
 
+    def default_class(self, folder: str = "") -> str:
+        """Return the device class of new disks in a folder."""
+        return self._run(get_default_class, folder)
+
+    def set_default_class(self, folder: str, device_class: str) -> str:
+        """Set it to `ssd`, `hdd`, `any` or `inherit`. Existing disks keep their class."""
+        return self._run(set_default_class, folder, device_class)
+
     def hot_class(self) -> classes.HotClass:
-        """Return the device class of all replicated data."""
+        """Return the device class of the disks that have chosen none."""
         return self._run(classes.get_hot_class)
 
     def set_hot_class(self, device_class: str) -> classes.HotClass:
-        """Have all replicated data moved to `ssd` or `hdd` nodes, or to `any`."""
+        """Have those disks moved to `ssd` or `hdd` nodes, or to `any`."""
         return self._run(classes.set_hot_class, device_class)
 
     # -- cold pools ---------------------------------------------------------------------------
@@ -327,7 +330,7 @@ class Connection:
         """Create a cold pool. A weak one needs `yes`."""
         return self._run(
             cold_pools.create_pool, name, code=code, device_class=device_class, compress=compress,
-            default=default, after_s=_seconds(after), yes=yes,
+            default=default, after_s=as_seconds(after), yes=yes,
         )  # fmt: skip
 
     def delete_cold_pool(self, name: str) -> None:
@@ -340,7 +343,7 @@ class Connection:
 
     def set_cold_default(self, pool: str | None, *, after: Age = None) -> cold_pools.Packing:
         """Set the cold pool of all disks without a policy; None: their data stays as it is."""
-        after_s = _seconds(after)
+        after_s = as_seconds(after)
         return self._run(cold_pools.set_default, pool, after_s)
 
     def pause_packing(self, paused: bool = True) -> cold_pools.Packing:
@@ -376,7 +379,7 @@ class Vdi(VdiInfo):
     def resize(self, size: Size, *, shrink: bool = False) -> Vdi:
         """Grow it, also while it is in use; `+10G` adds to its present size."""
         wanted = parse_new_size(size, self.refresh().size) if isinstance(size, str) else size
-        return self._changed(vdis.resize, _bytes(wanted), shrink=shrink)
+        return self._changed(vdis.resize, as_bytes(wanted), shrink=shrink)
 
     def rename(self, name: str) -> Vdi:
         """Rename it; missing folders are made."""
@@ -394,6 +397,10 @@ class Vdi(VdiInfo):
     def set_copies(self, copies: int) -> Vdi:
         """Change its number of replicas, which copies all its data once."""
         return self._changed(vdis.set_copies, copies)
+
+    def set_class(self, device_class: str) -> Vdi:
+        """Move its data to `ssd` or `hdd` drives, or to `any`. Its snapshots do not move."""
+        return self._changed(vdis.set_class, device_class)
 
     def flatten(self) -> Vdi:
         """Make a clone independent of its origin."""
@@ -416,7 +423,7 @@ class Vdi(VdiInfo):
     ) -> VdiColdPolicy:
         """Have its unchanged data packed into a pool, or with None unpacked; see `vdi cold`."""
         return self._connection._run(
-            vdis.set_cold, self.id, pool, after_s=_seconds(after), now=now, wait=wait
+            vdis.set_cold, self.id, pool, after_s=as_seconds(after), now=now, wait=wait
         )
 
     def snapshot(
@@ -444,9 +451,10 @@ class Vdi(VdiInfo):
         mode: int | None = None,
         attributes: Attributes | None = None,
         exist_ok: bool = False,
+        device_class: str | None = None,
     ) -> Vdi:
         """Clone it as it is now; see `Snapshot.clone`."""
-        return _clone(self, name, size, mode, attributes, exist_ok)
+        return _clone(self, name, size, mode, attributes, exist_ok, device_class)
 
     def export(
         self, file: File, *, image_format: str | None = None, force: bool = False
@@ -504,9 +512,10 @@ class Snapshot(SnapshotInfo):
         mode: int | None = None,
         attributes: Attributes | None = None,
         exist_ok: bool = False,
+        device_class: str | None = None,
     ) -> Vdi:
         """Make a disk that begins as this; by default of its size, attributes and readers."""
-        return _clone(self, name, size, mode, attributes, exist_ok)
+        return _clone(self, name, size, mode, attributes, exist_ok, device_class)
 
     def rename(self, tag: str) -> Snapshot:
         """Give it another tag."""
@@ -554,14 +563,6 @@ def _values(info: VdiInfo | SnapshotInfo) -> dict[str, Any]:
     return {each.name: getattr(info, each.name) for each in fields(info)}
 
 
-def _bytes(size: Size) -> int:
-    return parse_size(size) if isinstance(size, str) else size
-
-
-def _seconds(age: Age) -> float | None:
-    return parse_duration(age, "after") if isinstance(age, str) else age
-
-
 def _clone(
     source: Vdi | Snapshot,
     name: str,
@@ -569,10 +570,11 @@ def _clone(
     mode: int | None,
     attributes: Attributes | None,
     exist_ok: bool,
+    device_class: str | None,
 ) -> Vdi:
     made = source._connection._run(
-        snapshots.clone, source.id, name, size=None if size is None else _bytes(size), mode=mode,
-        attributes=attributes, exist_ok=exist_ok,
+        snapshots.clone, source.id, name, size=None if size is None else as_bytes(size), mode=mode,
+        attributes=attributes, exist_ok=exist_ok, device_class=device_class,
     )  # fmt: skip
     return source._connection._vdi(made)
 

@@ -1,4 +1,4 @@
-"""Operations on device classes: a node's class, and the class of all replicated pools.
+"""Operations on device classes: a node's class, and the class of disks that chose none.
 
 Always holds: a change that is refused stores nothing.
 """
@@ -8,28 +8,29 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from sheepfs.api.analysis.classes import changed, cold_problem, hot_problem
+from sheepfs.api.analysis.classes import changed, chosen_problem, cold_problem, hot_problem
 from sheepfs.api.client import with_session
+from sheepfs.api.disk_classes import parse_class as parse_class
 from sheepfs.api.features import require_level
 from sheepfs.api.nodes import all_wishes, known_nodes, wish
 from sheepfs.api.session import Session
-from sheepfs.core.clustermap import DEVICE_CLASSES, HOT, SSD, ClusterMap
+from sheepfs.core.clustermap import HOT, SSD, ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall
-from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.core.geometry import copies_of
-from sheepfs.core.quoting import excerpt
+from sheepfs.core.errors import TerminalError
+from sheepfs.core.geometry import pool_of_layer
+from sheepfs.core.pools import ANY as ANY
+from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.room import portions, together
 from sheepfs.metadata.transactions import Draft
 from sheepfs.units import format_size
 
-ANY = "any"
 AUTO = "auto"
 
 
 @dataclass(frozen=True, slots=True)
 class HotClass:
-    """The class of all replicated pools.
+    """The class of disks that chose none.
 
     Attributes:
         device_class: `ssd`, `hdd` or `any`.
@@ -42,13 +43,6 @@ class HotClass:
     nodes: tuple[int, ...]
     groups_outside: int
     problems: tuple[str, ...]
-
-
-def parse_class(text: str, none: str = ANY) -> str:
-    """Return a class as records have it: empty for the word `none`. Raises UsageError."""
-    if text not in (*DEVICE_CLASSES, none):
-        raise UsageError(f"class {excerpt(text)}: use {', '.join(DEVICE_CLASSES)} or {none}")
-    return "" if text == none else text
 
 
 @with_session
@@ -79,7 +73,11 @@ async def set_node_class(session: Session, node: int, device_class: str) -> str:
     # A node that is down keeps its class until its daemon announces one.
     own = (running.device_class or SSD) if running else before.nodes[node].device_class
     after = changed(before, [node], device_class=wanted or own)
-    if problem := hot_problem(before, after) or cold_problem(before, after):
+    if (
+        problem := chosen_problem(before, after)
+        or hot_problem(before, after)
+        or cold_problem(before, after)
+    ):
         raise TerminalError(f"node {node} stays {before.nodes[node].device_class}, as {problem}")
     await wish(session, node, device_class=wanted)
     return wanted or own
@@ -87,21 +85,22 @@ async def set_node_class(session: Session, node: int, device_class: str) -> str:
 
 @with_session
 async def get_hot_class(session: Session) -> HotClass:
-    """Return the class of all replicated pools, and how far their data is on it."""
+    """Return the class of disks that chose none, and how far their data is on it."""
     found = await wished_map(session)
     hot = found.hot_class
     others = found.nodes.keys() - found.of_class(hot)
+    pools = [groups for pool, groups in found.pools.items() if not class_of_pool(pool)]
     return HotClass(
         hot or ANY,
         tuple(sorted(candidates(found, hot))),
-        sum(not others.isdisjoint(g.members) for groups in found.pools.values() for g in groups),
+        sum(not others.isdisjoint(g.members) for groups in pools for g in groups),
         tuple(_shortfalls(found, hot, await _pools_in_use(session))),
     )
 
 
 @with_session
 async def set_hot_class(session: Session, device_class: str) -> HotClass:
-    """Have all replicated data moved to the nodes of a class; `any` ends the rule.
+    """Have the disks without a class moved to the nodes of a class; `any` ends the rule.
 
     Raises:
         UsageError: there is no such class.
@@ -134,9 +133,10 @@ async def _pools_in_use(session: Session) -> set[int]:
     """Return the pools that have layers, else the default one: the map keeps unused pools."""
     prefix = session.keys.layers
     pools = await session.catalog.records.read_all(
-        prefix, lambda kv: copies_of(int(kv.key.removeprefix(prefix)))
+        prefix, lambda kv: pool_of_layer(int(kv.key.removeprefix(prefix)))
     )
-    return set(pools) or {await session.catalog.vdis.default_copies()}
+    following = {pool for pool in pools if not class_of_pool(pool)}
+    return following or {await session.catalog.vdis.default_copies()}
 
 
 def _shortfalls(found: ClusterMap, hot: str, pools: Collection[int]) -> list[str]:
@@ -150,6 +150,9 @@ async def _lack_of_room(session: Session, found: ClusterMap, hot: str) -> str:
     known = {n: s for n, s in (await session.statuses(found)).items() if not isinstance(s, str)}
     taking = candidates(found, hot)
     data = sum(int(s.get("used") or 0) for n, s in known.items() if n not in taking)
+    # The disks that chose the other class stay there.
+    disks = (record for _, record, _ in await session.catalog.vdis.all())
+    data -= sum(d.allocated * d.copies for d in disks if d.device_class not in ("", hot))
     free = together(portions({n: s for n, s in known.items() if n in taking}).values()).free
     if data <= free:
         return ""

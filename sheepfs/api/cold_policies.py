@@ -27,8 +27,9 @@ from sheepfs.api.text import command
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import ConflictError, NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, copies_of, layer_of, pool_of
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import LayerRecord
-from sheepfs.core.room import NEARLY_FULL, hot_rooms, portions
+from sheepfs.core.room import NEARLY_FULL, portions, rooms_of_pool
 from sheepfs.core.stripes import POOL_SHIFT, Code
 from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
@@ -163,12 +164,14 @@ async def _check_room(session: Session, vdi: VdiInfo, survey: Survey) -> None:
     for copies in survey.copies.values():
         # Objects that share a pack share its blocks afterwards, too.
         blocks |= Counter({p: n for p, n in copies[0].packed.items() if survey.is_own_pack(p)})
-    needed = sum(n * BLOCK_SIZE * pool_of(survey.deciders[pack]) for pack, n in blocks.items())
+    needed = sum(
+        n * BLOCK_SIZE * copies_in(pool_of(survey.deciders[pack])) for pack, n in blocks.items()
+    )
     statuses = await session.statuses(survey.map) if needed else {}
     known = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
     if not known or len(known) < len(statuses):
         return
-    hot = hot_rooms(survey.map, known)
+    hot = rooms_of_pool(survey.map, vdi.record.pool, known)
     room = sum(max(0, round(r.free - (1 - NEARLY_FULL) * r.total)) for r in hot.values())
     if 0 < room < needed:
         # Shards go as their packs are unpacked, which helps only on the same nodes.

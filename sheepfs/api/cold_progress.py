@@ -17,6 +17,7 @@ from sheepfs.api.session import Session
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import BLOCK_SIZE, pool_of
+from sheepfs.core.pools import copies_in
 from sheepfs.core.stripes import POOL_SHIFT, Code
 from sheepfs.feedback import note, progress
 from sheepfs.metadata.transactions import Draft
@@ -80,7 +81,7 @@ class Progress:
         """Return object -> blocks to do, for packs in the wrong place and the awaited objects."""
         left = {}
         for oid, (first, *others) in survey.copies.items():
-            if pool_of(oid) <= self._parity:
+            if copies_in(pool_of(oid)) <= self._parity:
                 continue
             blocks = sum(
                 max(1, count)

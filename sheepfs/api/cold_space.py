@@ -11,6 +11,7 @@ from sheepfs.api.cold_survey import Survey, stored_bytes, take_survey
 from sheepfs.api.records import ColdSpace, Protection
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, map_object, pool_of
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.splitting import stripe_of
@@ -36,8 +37,8 @@ async def measure(client: Client, vdi: VdiRecord) -> tuple[ColdSpace, int]:
         packed.update(copy.packed)
         blocks = max(0, copy.data - sum(copy.packed.values()))
         hot += blocks * BLOCK_SIZE
-        hot_stored += blocks * BLOCK_SIZE * pool_of(oid)
-        replicated += copy.data * BLOCK_SIZE * pool_of(oid)
+        hot_stored += blocks * BLOCK_SIZE * copies_in(pool_of(oid))
+        replicated += copy.data * BLOCK_SIZE * copies_in(pool_of(oid))
     stored = hot_stored + await stored_bytes(client.session, survey, packed)
     inherited = sum(blocks for pack, blocks in packed.items() if not survey.is_own_pack(pack))
     shared = {

@@ -14,7 +14,7 @@ from typing import TypeVar
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, copies_of, is_map_object, layer_of
+from sheepfs.core.geometry import BLOCK_SIZE, is_map_object, layer_of, pool_of_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import POOL_SHIFT
@@ -89,7 +89,7 @@ async def take_survey(session: Session, vdi: VdiRecord) -> Survey:
                 deciders.setdefault(pack, oid)
     is_complete = not any(found[0].in_doubt for found in copies.values()) and all(
         not answers.keys().isdisjoint(group.sync)
-        for pool in set(map(copies_of, layers))
+        for pool in set(map(pool_of_layer, layers))
         for group in cluster_map.pools.get(pool, ())
     )
     return Survey(cluster_map, await catalog.layers.of_vdi(vdi.id), copies, deciders, is_complete)

@@ -12,6 +12,7 @@ from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
+from sheepfs.core.pools import ANY
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
@@ -49,6 +50,7 @@ def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
     for internal in ("generation", "maps"):
         del facts[internal]
     facts["attributes"] = {key: text for key, text in record.attributes.items() if key != ORIGIN}
+    facts["device_class"] = record.device_class or ANY
     return {"name": name, **facts, "held_by": holder or None}
 
 
@@ -69,6 +71,7 @@ async def create_vdi(
     *,
     checks_etcd: bool = True,
     cold: ColdPolicy | None = None,
+    device_class: str = "",
 ) -> VdiRecord:
     """Create an empty VDI; missing folders are made, too.
 
@@ -83,8 +86,9 @@ async def create_vdi(
     await session.catalog.entries.make_way(name, os.getuid(), os.getgid())
     mode = PRIVATE if birth.mode is None else birth.mode
     return await session.catalog.vdis.create(
-        name, size, copies, mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes, cold
-    )
+        name, size, copies, mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes, cold,
+        device_class,
+    )  # fmt: skip
 
 
 def read_iops(text: str) -> int:

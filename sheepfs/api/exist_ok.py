@@ -38,7 +38,7 @@ def check_same(
     found: VdiInfo | SnapshotInfo,
     attributes: Mapping[str, str] | None,
     origin: int | None,
-    **fields: int | None,
+    **fields: int | str | None,
 ) -> None:
     """Raise ConflictError unless what exists is as requested; None: anything will do.
 
@@ -52,7 +52,7 @@ def check_same(
         differences.append("it is not a clone of that source" if origin else "it is a clone")
     for name, wanted in fields.items():
         if wanted not in (None, there := getattr(found, name)):
-            form = "o" if name == "mode" else "d"
+            form = "o" if name == "mode" else ""
             differences.append(f"{name} is {there:{form}}, not {wanted:{form}}")
     differences += [
         f"attribute {key!r} is not {text!r}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from sheepfs.api.analysis.health import Health, PoolHealth, assess
@@ -10,6 +10,7 @@ from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
+from sheepfs.api.disk_classes import say_move
 from sheepfs.api.drives import drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
@@ -108,11 +109,14 @@ async def get_status(session: Session) -> ClusterStatus:
     cold = await read_settings(session, cluster_map)
     drives = await drives_for_health(session, cluster_map, statuses)
     lost = await find_lost_mounts(session, cluster_map, statuses)
-    vdis = [record for _, record, _ in await session.catalog.vdis.all()]
+    named = await session.catalog.vdis.all()
+    vdis = [record for _, record, _ in named]
+    moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
+    health = assess(cluster_map, statuses, await session.store.members(), cold, drives, lost)
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
-        assess(cluster_map, statuses, await session.store.members(), cold, drives, lost),
+        replace(health, activity=(*health.activity, *moves)),
         len(vdis),
         tuple(node_statuses(cluster_map, statuses, drives)),
         provisioned_bytes=sum(vdi.size for vdi in vdis),

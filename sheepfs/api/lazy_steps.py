@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 from sheepfs.api import vdis
 from sheepfs.api.client import Client
+from sheepfs.core.errors import UsageError
 
 if TYPE_CHECKING:
     from sheepfs.api.backups.repository import Repository
+    from sheepfs.api.backups.restoring import Restored
     from sheepfs.api.damage import DamageReport
 
 _T = TypeVar("_T")
@@ -41,3 +43,22 @@ async def find_damage(client: Client, deep: bool) -> DamageReport:
     from sheepfs.api.damage import list_damage
 
     return await list_damage(client, deep=deep)
+
+
+async def restore_point(
+    point: str,
+    name: str | None,
+    update: bool,
+    device_class: str | None,
+    client: Client,
+    repository: Repository,
+) -> Restored:
+    """Create a disk from a point of a backup target, or with `update` bring one up to it."""
+    from sheepfs.api.backups import restoring
+
+    found = await repository.point(point)
+    if not update:
+        return await restoring.restore(client, repository, found, name, device_class=device_class)
+    if device_class is not None:
+        raise UsageError("device_class is for new disks")
+    return await restoring.update(client, repository, found, name)

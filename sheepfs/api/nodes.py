@@ -34,6 +34,7 @@ from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
+from sheepfs.core.pools import describe_pool
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Op
@@ -281,7 +282,9 @@ async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> S
 
 def say_without(after: Stopping) -> str:
     """Say which placement groups stop."""
-    hot = [f"{n} groups of {c} copies" for c, n in after.stopped.items() if c not in COLD_POOLS]
+    hot = [
+        f"{n} groups of {describe_pool(c)}" for c, n in after.stopped.items() if c not in COLD_POOLS
+    ]
     cold = sum(n for pool, n in after.stopped.items() if pool in COLD_POOLS)
     parts = [f"{' and '.join(hot)} take no writes"] if hot else []
     parts += [f"{cold} stripes of cold data cannot be read"] if cold else []
@@ -327,7 +330,7 @@ async def drain(session: Session, ids: Iterable[int], *, wait: bool = False) -> 
         wait: until they are empty, or cannot become so.
 
     Raises:
-        TerminalError: the hot class would be too small without them; nothing is drained.
+        TerminalError: a device class would be too small without them; nothing is drained.
     """
     nodes, found = await known_nodes(session, ids)
     _keep_hot_class(found, nodes)
@@ -365,7 +368,7 @@ async def set_weight(session: Session, node: int, weight: float | None) -> None:
 
     Raises:
         UsageError: there is no such node or weight.
-        TerminalError: with weight 0, the hot class would be too small.
+        TerminalError: with weight 0, a device class would be too small.
     """
     if weight is not None and not 0 <= weight < MAX_WEIGHT:
         raise UsageError(

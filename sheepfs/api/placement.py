@@ -12,6 +12,7 @@ from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.group_counts import SETTING, GroupsRecord, advised, doubled, wanted, weights_of
+from sheepfs.core.pools import ANY, class_of_pool, copies_in
 from sheepfs.core.racks import AUTO, check_rack
 from sheepfs.core.splitting import MAX_GROUPS
 from sheepfs.metadata.node_racks import change_racks
@@ -36,6 +37,7 @@ class PoolGroups:
     per_node: float
     advised: int
     target: int
+    device_class: str = ANY
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +75,10 @@ async def get_groups(session: Session) -> GroupCounts:
     wishes = await all_wishes(session)
     pools = (
         PoolGroups(
-            *(copies, len(groups), round(_per_node(found, copies, len(groups)), 1)),
+            *(copies_in(copies), len(groups), round(_per_node(found, copies, len(groups)), 1)),
             advised(found, copies, len(groups)),
             wanted(found, setting, copies, len(groups), wishes),
+            class_of_pool(copies) or ANY,
         )
         for copies, groups in found.used_pools.items()
     )
@@ -90,7 +93,7 @@ async def set_groups(
 
     Args:
         count: pools double until they have at least so many.
-        copies: only this pool; None: all that are in use.
+        copies: only the pools with so many copies; None: all that are in use.
 
     Raises:
         UsageError: there is no such pool, or it cannot get that count.
@@ -118,7 +121,9 @@ async def set_groups(
 
 def _counts(found: ClusterMap, count: int, copies: int | None) -> dict[str, str]:
     """Return the changes to `GroupsRecord.at_least`. Raises UsageError."""
-    have = {n: len(groups) for n, groups in found.used_pools.items() if copies in (None, n)}
+    have = {
+        n: len(groups) for n, groups in found.used_pools.items() if copies in (None, copies_in(n))
+    }
     if not have:
         which = "" if copies is None else f" with {copies} copies"
         raise UsageError(f"there is no disk{which}, and so no pool to split")
@@ -136,5 +141,6 @@ def _counts(found: ClusterMap, count: int, copies: int | None) -> dict[str, str]
     return {str(pool): str(doubled(groups, count)) for pool, groups in have.items()}
 
 
-def _per_node(found: ClusterMap, copies: int, count: int) -> float:
-    return count * copies / max(copies, len(weights_of(found, copies)))
+def _per_node(found: ClusterMap, pool: int, count: int) -> float:
+    copies = copies_in(pool)
+    return count * copies / max(copies, len(weights_of(found, pool)))

@@ -15,14 +15,16 @@ from dataclasses import asdict, dataclass
 
 import trio
 
-from sheepfs.api import health, snapshots, vdis
+from sheepfs.api import disk_classes, health, snapshots, vdis
 from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import make_or_find
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.cluster.birth import PRIVATE, Birth
+from sheepfs.core.device_classes import class_shortfall
 from sheepfs.core.errors import ConflictError, HeldElsewhereError, UsageError, VdiNotFoundError
 from sheepfs.core.names import HANDOVER, folder_of
+from sheepfs.core.pools import ANY, make_pool
 
 ORDER = "sheepfs.order"
 """An internal attribute: the `Order` that made the disk."""
@@ -47,6 +49,7 @@ class Order:
         iops, bandwidth: limits; 0: none.
         shared: writers on several hosts take it from each other by hand-over.
         source: the exact name of a disk or snapshot to clone.
+        device_class: None: the default of its folder, or that of the source.
     """
 
     copies: int | None = None
@@ -54,6 +57,7 @@ class Order:
     bandwidth: int = 0
     shared: bool = False
     source: str = ""
+    device_class: str | None = None
 
 
 async def provision(client: Client, name: str, order: Order, least: int, most: int) -> VdiInfo:
@@ -64,7 +68,10 @@ async def provision(client: Client, name: str, order: Order, least: int, most: i
         VdiNotFoundError: the source is not there.
         UsageError: the source has other copies; TooLargeError if it has more than `most` bytes.
     """
-    ordered = json.dumps(asdict(order), sort_keys=True)
+    terms, chosen = asdict(order), order.device_class
+    if chosen is None:
+        del terms["device_class"]  # Orders that earlier releases stored must still match.
+    ordered = json.dumps(terms, sort_keys=True)
     attributes = {ORDER: ordered, HANDOVER: "on" if order.shared else "off"}
 
     async def find() -> VdiInfo:
@@ -78,7 +85,9 @@ async def provision(client: Client, name: str, order: Order, least: int, most: i
     async def make() -> VdiInfo:
         if not order.source:
             birth = Birth(attributes={**attributes, FORMAT: _NEW})
-            return await vdis.create(client, name, least, copies=order.copies, birth=birth)
+            return await vdis.create(
+                client, name, least, copies=order.copies, device_class=chosen, birth=birth
+            )
         source = await snapshots.get_either(client, order.source)
         if order.copies not in (None, source.copies):
             raise UsageError(f"a clone of {source.name} has its {source.copies} copies")
@@ -86,9 +95,13 @@ async def provision(client: Client, name: str, order: Order, least: int, most: i
             raise TooLargeError(f"a clone of {source.name} has at least its {source.size} bytes")
         birth = Birth(attributes={**attributes, **_newness(source)})
         size = max(least, source.size)
-        return await snapshots.clone(client, source.id, name, size=size, mode=PRIVATE, birth=birth)
+        return await snapshots.clone(
+            client, source.id, name, size=size, mode=PRIVATE, device_class=chosen, birth=birth
+        )
 
     made = await make_or_find(make, find, exist_ok=True)
+    if chosen and order.source:  # An earlier call may have been interrupted in its move.
+        made = await vdis.set_class(client, made.id, chosen)
     if (made.iops, made.bandwidth) == (order.iops, order.bandwidth):
         return made
     return await vdis.limit(client, made.id, iops=order.iops, bandwidth=order.bandwidth)
@@ -169,9 +182,16 @@ async def take_snapshot(client: Client, name: str, tag: str) -> SnapshotInfo:
     return await make_or_find(make, find, exist_ok=True)
 
 
-async def writable_bytes(client: Client, copies: int | None) -> int:
-    """Return how much can still be written to disks with that many copies."""
+async def writable_bytes(
+    client: Client, copies: int | None, device_class: str | None = None, folder: str = ""
+) -> int:
+    """Return how much can still be written to disks of these copies and class in a folder."""
     copies = copies or await client.session.catalog.vdis.default_copies()
+    device_class = device_class or await disk_classes.get_default_class(client, folder)
+    wanted = make_pool(copies, disk_classes.parse_class(device_class))
+    if class_shortfall(await client.session.cluster_map(), wanted):
+        return 0
     found = await health.get_health(client)
-    pools = {pool.copies: pool.writable for pool in found.pools}
-    return pools.get(copies, found.hot_free_bytes // copies)
+    pools = {(pool.copies, pool.device_class): pool.writable for pool in found.pools}
+    free = {ANY: found.hot_free_bytes} | {c.device_class: c.free_bytes for c in found.classes}
+    return pools.get((copies, device_class), free.get(device_class, 0) // copies)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from sheepfs.core.names import user_attributes
+from sheepfs.core.pools import ANY
 from sheepfs.core.records import OpenerRecord, SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 
@@ -39,6 +40,16 @@ class VdiInfo:
     held_by: str | None
     """`host:pid:mountpoint` of its writer."""
     record: VdiRecord = field(repr=False, compare=False)
+
+    @property
+    def device_class(self) -> str:
+        """The class of the drives that take its writes: `ssd`, `hdd` or `any`."""
+        return self.record.device_class or ANY
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether a move to `device_class` is under way, or was interrupted."""
+        return self.record.is_moving
 
     @classmethod
     def of(cls, name: str, record: VdiRecord, holder: str = "") -> Self:
@@ -72,6 +83,11 @@ class SnapshotInfo:
     record: SnapshotRecord = field(repr=False, compare=False)
     exclusive: int | None = field(default=None, kw_only=True, compare=False)
     """Bytes of each copy that deleting it alone would free; None if that was not measured."""
+
+    @property
+    def device_class(self) -> str:
+        """The class that its disk had when it was taken: `ssd`, `hdd` or `any`."""
+        return self.record.device_class or ANY
 
     @property
     def file(self) -> str:

@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api import audit, disks, vdis
+from sheepfs.api import audit, disk_classes, disks, vdis
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
@@ -311,6 +311,7 @@ async def clone(
     mode: int | None = None,
     attributes: Mapping[str, str] | None = None,
     exist_ok: bool = False,
+    device_class: str | None = None,
     birth: Birth = AS_USUAL,
 ) -> VdiInfo:
     """Clone a disk or a snapshot. One transaction makes it, with size, mode and attributes.
@@ -320,6 +321,7 @@ async def clone(
         mode: None: that of the source, writable for its owner; 0600 if that is a template (0444).
         attributes: instead of those of the source.
         exist_ok: return a disk of that name that is a clone of this source, and as requested.
+        device_class: None: that of the source. For another, `vdis.set_class` copies all data.
         birth: see `vdis.create`.
 
     Raises:
@@ -332,10 +334,13 @@ async def clone(
     check_vdi_size(size or 0)
     birth = vdis.born_with(birth, mode, attributes)
     origin = await get_either(client, source)
+    chosen = None if device_class is None else disk_classes.parse_class(device_class)
 
     async def make() -> VdiInfo:
         if size is not None and size < origin.size:
             raise UsageError(f"a clone of {origin.name} has at least its {origin.size} bytes")
+        if chosen is not None:
+            await disk_classes.prepare_move(client, origin.record, chosen)
         larger = size if size is not None and size > origin.size else 0
         async with client.connect() as cluster:
             cluster.names_changed()  # The source may be too new for its cached listing.
@@ -349,7 +354,8 @@ async def clone(
         check_same(found, attributes, origin.id, size=size, mode=mode)
         return found
 
-    return await make_or_find(make, find, exist_ok)
+    result = await make_or_find(make, find, exist_ok)
+    return await vdis.set_class(client, result.id, device_class) if device_class else result
 
 
 async def rollback(

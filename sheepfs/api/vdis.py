@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 
-from sheepfs.api import audit, disks
+from sheepfs.api import audit, disk_classes, disks
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.names import find_vdi, vdi_only
@@ -36,6 +36,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
+from sheepfs.core.pools import make_pool
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.feedback import note, steps
 from sheepfs.metadata import audit_events
@@ -192,6 +193,7 @@ async def create(
     attributes: Mapping[str, str] | None = None,
     exist_ok: bool = False,
     cold: str | None = None,
+    device_class: str | None = None,
     birth: Birth = AS_USUAL,
 ) -> VdiInfo:
     """Create an empty disk, with its mode and attributes, in one transaction.
@@ -203,6 +205,7 @@ async def create(
         mode: None: 0600.
         exist_ok: return a disk of that name that is as requested.
         cold: as the pool of `set_cold`.
+        device_class: `ssd`, `hdd` or `any`; None: the default of its folder.
         birth: for a service: a reserved id, and attributes that may be internal.
 
     Raises:
@@ -217,23 +220,25 @@ async def create(
         copies = await client.session.catalog.vdis.default_copies()
     check_copies(copies)
     birth = born_with(birth, mode, attributes)
-    policy = None
+    policy, chosen = None, await disk_classes.class_for(client, name, device_class)
     if cold is not None:
         from sheepfs.api import cold_policies
 
         policy = await cold_policies.first_policy(client, cold, copies)
 
     async def make() -> VdiInfo:
+        await disk_classes.prepare(client, make_pool(copies, chosen), size)
         record = await disks.create_vdi(
-            client.session, name, size, copies, birth, checks_etcd=client.checks_etcd, cold=policy
-        )
+            client.session, name, size, copies, birth, checks_etcd=client.checks_etcd, cold=policy,
+            device_class=chosen,
+        )  # fmt: skip
         client.on_change()
         return VdiInfo.of(name, record)
 
     async def find() -> VdiInfo:
         found = await get(client, name)
         wanted = {"size": size, "copies": copies, "mode": mode}
-        check_same(found, attributes, origin=0, **wanted)
+        check_same(found, attributes, origin=0, device_class=device_class, **wanted)
         if cold is not None:
             await cold_policies.check_same(client, found, cold)
         return found
@@ -479,9 +484,36 @@ async def set_copies(
     check_copies(copies)
     found = await get(client, vdi)
     await cold_policies.check_new_copies(client, found, copies)
+    await disk_classes.prepare(client, make_pool(copies, found.record.device_class), found.size)
     async with client.connect() as cluster:
         with steps(f"copying {found.name}", OBJECT_SIZE) as shown:
             await cluster.change_copies(found.id, copies, on_progress or shown)
+    return await get(client, found.id)
+
+
+async def set_class(
+    client: Client, vdi: Ref, device_class: str, on_progress: OnProgress | None = None
+) -> VdiInfo:
+    """Move a disk to `ssd` or `hdd` drives, or to `any`, also while it is in use.
+
+    Its snapshots and clones stay where they are. After an interruption, the next call copies
+    what is left. Progress goes to `feedback` by default.
+
+    Raises:
+        UsageError: the class has too few hosts for the disk's copies.
+        NoSpaceError: the class has too little room.
+        TerminalError: programs of an older version run.
+    """
+    chosen, found = disk_classes.parse_class(device_class), await get(client, vdi)
+    if found.device_class == device_class and not found.is_moving:
+        return found
+    await disk_classes.prepare_move(client, found.record, chosen)
+    async with client.connect() as cluster:
+        with steps(f"moving {found.name} to {device_class}", OBJECT_SIZE) as shown:
+            await cluster.change_class(found.id, chosen, on_progress or shown)
+    snapshots = await client.catalog.snapshots.of(found.id)
+    if left := sum(each.record.device_class != chosen for each in snapshots):
+        note(f"snapshots do not move: {found.name} has {left}, whose space stays in use")
     return await get(client, found.id)
 
 

@@ -238,7 +238,7 @@ class Attachments:
         """Return a VDI's name and record as they are now. Raises VdiNotFoundError."""
         name, record, _ = await self._find(vdi)
         # Another mount may have given it another number of copies.
-        await self._router.wait_pool(record.copies)
+        await self._router.wait_pool(record.pool)
         return name, record
 
     async def reader_token(self, vdi: int) -> tuple[int, int]:

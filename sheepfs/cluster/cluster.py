@@ -38,24 +38,44 @@ from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.cluster.space_used import capacity_of
 from sheepfs.core.backend import Attributes, Capacity, OpenVolume
-from sheepfs.core.errors import ReadOnlyError, SheepError, UsageError, VdiNotFoundError
+from sheepfs.core.device_classes import check_class
+from sheepfs.core.errors import (
+    ReadOnlyError,
+    RetryableError,
+    SheepError,
+    UsageError,
+    VdiNotFoundError,
+)
+from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.heartbeat import is_full_mesh
-from sheepfs.core.names import DEFAULT_COPIES, DELETED, snapshot_file, split_name, user_attributes
+from sheepfs.core.names import (
+    DEFAULT_COPIES,
+    DELETED,
+    check_copies,
+    folder_of,
+    snapshot_file,
+    split_name,
+    user_attributes,
+)
+from sheepfs.core.pools import DEVICE_CLASSES, make_pool
 from sheepfs.core.records import EntryRecord, LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking
+from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
 from sheepfs.volume.frozen import snapshot_attributes
 from sheepfs.volume.volume import Volume
+from sheepfs.volume.write_gate import LetGoError
 
 log = logging.getLogger(__name__)
 
 KEEP_S = TRASH_KEEP_S / 6
 LEAVE_TENDED_S = 1.0
 """How long a handover waits for background work to stop before it flushes the open VDIs."""
+MOVE_TRIES = 20
 SETTING_TIMEOUT_S = 0.25
 
 
@@ -95,6 +115,8 @@ class Cluster:
         )
         self._default_copies = DEFAULT_COPIES
         """As last read."""
+        self._classes: dict[int, str] = {}
+        """Id of a file or folder that `capacity` was asked about -> its class as last read."""
         self._range_copies = RangeCopies(catalog, self.attachments, transactions, self.freeze)
 
     # -- names and attributes -----------------------------------------------------------------
@@ -136,10 +158,17 @@ class Cluster:
         self.catalog.snapshots.forget(item)
 
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
-        """Make an empty VDI with the default copies. Raises VdiExistsError, UsageError."""
-        record = await self.catalog.vdis.create(name, 0, None, mode, uid, gid)
+        """Make an empty VDI of default copies and class. Raises VdiExistsError, UsageError."""
+        vdis = self.catalog.vdis
+        copies, chosen = await vdis.default_copies(), await self._default_class(folder_of(name))
+        check_class(self.router.map, make_pool(copies, chosen))
+        record = await vdis.create(name, 0, copies, mode, uid, gid, device_class=chosen)
         self._listing.forget()
         return self._attributes(ListedFile(name, record, name))
+
+    async def _default_class(self, folder: str) -> str:
+        found = await self.catalog.entries.default_class(folder)
+        return found if found in DEVICE_CLASSES else ""
 
     async def make_folder(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         """Make an empty folder. Raises VdiExistsError, UsageError."""
@@ -249,7 +278,7 @@ class Cluster:
         if volume is None:
             await self.attachments.tell(vdi)
             item = await self._find(vdi, again=again)
-            await self.router.wait_pool(item.record.copies)
+            await self.router.wait_pool(item.record.pool)
             volume = self.volumes.open(item)
         volume.handles += 1
         return volume
@@ -436,9 +465,27 @@ class Cluster:
         self, vdi: int, copies: int, on_progress: OnProgress = ignore_progress
     ) -> None:
         """Change a VDI's number of replicas."""
-        await self.catalog.layers.want_pool(copies)
-        await self.router.wait_pool(copies)
+        check_copies(copies)
+        _, record, _ = await self.catalog.vdis.find(vdi)
+        await self.prepare_pool(make_pool(copies, record.device_class))
         await self._at_holder(vdi, "copies", {"copies": str(copies)}, on_progress)
+
+    async def change_class(
+        self, vdi: int, device_class: str, on_progress: OnProgress = ignore_progress
+    ) -> None:
+        """Move a VDI's data to the drives of a class; empty: of any."""
+        _, record, _ = await self.catalog.vdis.find(vdi)
+        await self.prepare_pool(make_pool(record.copies, device_class))
+        for _ in range(MOVE_TRIES):
+            # A VM that starts meanwhile gets the VDI. Its mount is then asked to move the rest.
+            with suppress(LetGoError):
+                return await self._at_holder(vdi, "class", {"class": device_class}, on_progress)
+        raise RetryableError("the disk keeps changing hands: repeat the command to move the rest")
+
+    async def prepare_pool(self, pool: int) -> None:
+        """Ask the leader for a pool, and wait until the map has it. Raises UnreachableError."""
+        await self.catalog.layers.want_pool(pool)
+        await self.router.wait_pool(pool)
 
     async def limit(self, vdi: int, iops: int | None, bandwidth: int | None) -> None:
         """Limit a VDI's requests and bytes per second.
@@ -502,15 +549,26 @@ class Cluster:
 
     # -- figures ------------------------------------------------------------------------------
 
-    async def capacity(self) -> Capacity:
-        """How full the cluster is, counted in VDIs with the default copies; for `df`."""
+    async def capacity(self, item: int = ROOT) -> Capacity:
+        """How full the class of a file or folder is, in VDIs with the default copies; for `df`."""
         leader = None
         # It must answer without etcd, too (I10).
         with trio.move_on_after(SETTING_TIMEOUT_S), suppress(SheepError):
             self._default_copies = await self.catalog.vdis.default_copies()
             if not is_full_mesh(self.router.map):
                 leader = await self.catalog.records.get(self.catalog.keys.leader, LeaderRecord)
-        return await capacity_of(self.router, self._default_copies, leader.node if leader else 0)
+            if DISK_CLASSES in self.router.map.requires:
+                self._classes[item] = await self._class_of(item)
+        pool = make_pool(self._default_copies, self._classes.get(item, ""))
+        return await capacity_of(self.router, pool, leader.node if leader else 0)
+
+    async def _class_of(self, item: int) -> str:
+        if item == ROOT:
+            return await self._default_class("")
+        found = await self._listing.by_id(item)
+        if isinstance(found, Entry):
+            return await self._default_class(found.name)
+        return found.record.device_class
 
     def metrics(self) -> Iterator[str]:
         """Return the mount's metrics in pieces."""

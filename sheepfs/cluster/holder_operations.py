@@ -76,6 +76,9 @@ class HolderOperations:
             "copies": lambda volume, words, on_progress: rewriting.change_copies(
                 volume, int(words["copies"]), on_progress
             ),
+            "class": lambda volume, words, on_progress: rewriting.change_class(
+                volume, words["class"], on_progress
+            ),
             "resize": lambda volume, words, _: self._resize(volume, int(words["size"])),
             "grow": lambda volume, words, _: _grow(volume, int(words["size"])),
             "limit": lambda volume, words, _: _limit(volume, words),

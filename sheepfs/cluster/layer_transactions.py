@@ -18,7 +18,7 @@ from functools import partial
 import trio
 
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import MAX_VDI_SIZE, copies_of
+from sheepfs.core.geometry import MAX_VDI_SIZE, pool_of_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, DraftMore
 from sheepfs.metadata.catalog import Catalog
@@ -101,7 +101,7 @@ class LayerTransactions:
 
         Args:
             publish: receives the frozen state and commits it.
-            copies: of the new layer; 0: as many as the VDI has.
+            copies: the pool of the new layer; 0: that of the VDI.
             together: with other VDIs that are frozen as of the same moment.
         """
         async with self.new_layers() as layers:
@@ -111,11 +111,11 @@ class LayerTransactions:
                 old, target = volume.record, 0
                 async with together.turn:
                     (upcoming,) = await layers.make(
-                        old.id, old.family, copies or old.copies, size=held.capacity
+                        old.id, old.family, copies or old.pool, size=held.capacity
                     )
                     if copy_map:
                         (target,) = await layers.make(
-                            old.id, old.family, copies_of(old.map), size=None
+                            old.id, old.family, pool_of_layer(old.map), size=None
                         )
                 await self.commit(
                     volume,

@@ -160,13 +160,15 @@ class RangeCopies:
     async def _join_family(self, target: Volume, source: Source) -> bool:
         """Return whether two may share objects; an empty target joins the source's family."""
         old, other = target.record, source.record
+        if old.device_class and (old.device_class != other.device_class or other.is_moving):
+            return False  # Shared objects would stay on the drives of the source.
         if old.family == other.family:
             return True
         if not target.is_empty:
             return False
         async with self._transactions.new_layers() as layers:
             size = max(old.size, target.size, source.size)
-            (layer,) = await layers.make(old.id, other.family, other.copies, size=size)
+            (layer,) = await layers.make(old.id, other.family, other.pool, size=size)
 
             async def make(replicator: Replicator) -> None:
                 """A map without any entry is not stored."""
@@ -180,7 +182,7 @@ class RangeCopies:
                     raise RetryableError(f"{target.name} has grown meanwhile: copy again")
                 return dataclasses.replace(
                     found, layer=layer, next=0, map=layer, maps=0, family=other.family,
-                    copies=other.copies, allocated=0, parent=other.id,
+                    copies=other.copies, allocated=0, parent=other.id, is_moving=other.is_moving,
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, target, joined, more)

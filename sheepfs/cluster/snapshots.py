@@ -17,8 +17,9 @@ import trio
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
 from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
-from sheepfs.core.geometry import copies_of
+from sheepfs.core.geometry import copies_of, pool_of_layer
 from sheepfs.core.names import check_tag, check_vdi_name
+from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import FencingRecord, SnapshotRecord, VdiRecord
 from sheepfs.metadata.attach import RecordChange
 from sheepfs.metadata.catalog import Catalog
@@ -144,8 +145,8 @@ class Snapshots:
         if keeps:
             await volume.as_holder(prepare_seal if keep_as else give_resync_time)
         async with self._transactions.new_layers() as layers:
-            copies = copies_of(snapshot.map)
-            target, layer = await layers.make(vdi, family, copies, 2, snapshot.size)
+            (target,) = await layers.make(vdi, family, pool_of_layer(snapshot.map), size=None)
+            (layer,) = await layers.make(vdi, family, snapshot.pool, size=snapshot.size)
 
             async def make(held: Attached, replicator: Replicator) -> None:
                 nonlocal kept
@@ -178,6 +179,7 @@ class Snapshots:
                     old, layer=layer, next=0, map=target, maps=snapshot.maps, size=snapshot.size,
                     copies=snapshot.copies, allocated=snapshot.allocated, family=family,
                     parent=snapshot.parent if is_undo else snapshot.id, modified=time.time(),
+                    is_moving=snapshot.is_moving,
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)
@@ -216,7 +218,7 @@ class Snapshots:
         await self._catalog.names.check_free(name)
         async with self._transactions.new_layers() as layers:
             (target,) = await layers.make(
-                source.vdi, source.family, copies_of(source.map), size=None
+                source.vdi, source.family, pool_of_layer(source.map), size=None
             )
             copy = dataclasses.replace(source, map=target)
             record = await self._new_vdi(copy, source.id, 0, layers, birth)
@@ -243,7 +245,7 @@ class Snapshots:
         ident = birth.reserved or await self._catalog.vdis.new_id()
         async with self._transactions.new_layers() as layers:
             (target,) = await layers.make(
-                source.vdi, source.family, copies_of(source.map), size=None
+                source.vdi, source.family, pool_of_layer(source.map), size=None
             )
             await self._copy_map(source, target, ident)
             record = dataclasses.replace(
@@ -294,7 +296,7 @@ class Snapshots:
         check_vdi_name(name)
         await self._catalog.names.check_free(name)
         async with self._transactions.new_layers() as layers:
-            (target,) = await layers.make(vdi.id, vdi.family, vdi.copies, size=None)
+            (target,) = await layers.make(vdi.id, vdi.family, vdi.pool, size=None)
             empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
             record = await self._new_vdi(empty, vdi.parent, 0, layers, birth)
             decide = partial(self._add_vdi, name, record, birth)
@@ -312,12 +314,12 @@ class Snapshots:
         attributes = birth.attributes_after(source.attributes)
         ident = birth.reserved or await self._catalog.vdis.new_id()
         now, size = time.time(), max(source.size, birth.size)
-        (layer,) = await layers.make(ident, source.family, source.copies, size=size)
+        (layer,) = await layers.make(ident, source.family, source.pool, size=size)
         return VdiRecord(
             ident, size, source.copies, layer, source.map, source.family, parent=parent,
             mode=birth.mode_after(source.mode), uid=source.uid, gid=source.gid, created=now,
             modified=now, changed=now, maps=source.maps, allocated=source.allocated,
-            attributes=attributes, generation=generation,
+            attributes=attributes, generation=generation, is_moving=source.is_moving,
         )  # fmt: skip
 
     async def _add_vdi(self, name: str, record: VdiRecord, birth: Birth, draft: Draft) -> None:
@@ -333,5 +335,6 @@ def _frozen(vdi: VdiRecord, captured: Captured, ident: int, mode: int) -> Snapsh
     return SnapshotRecord(
         ident, vdi.id, captured.size, copies_of(captured.layer), captured.map, vdi.family,
         captured.maps, vdi.parent, captured.allocated, time.time(), mode=mode, uid=vdi.uid,
-        gid=vdi.gid, attributes=vdi.attributes,
+        gid=vdi.gid, attributes=vdi.attributes, is_moving=vdi.is_moving,
+        device_class=class_of_pool(pool_of_layer(captured.layer)),
     )  # fmt: skip

@@ -20,13 +20,14 @@ from sheepfs.core.errors import MALFORMED, ObjectNotFoundError, SheepError, Unre
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
-    copies_of,
     data_object,
     describe_oid,
     layer_of,
     map_object,
+    pool_of_layer,
 )
-from sheepfs.core.room import Room, hot_rooms, portions, room_of, writable
+from sheepfs.core.pools import copies_in
+from sheepfs.core.room import Room, portions, room_of, rooms_of_pool, writable
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.wire import FLAG_UNCHARGED, Op
@@ -48,9 +49,9 @@ _SEVERAL = 0
 
 
 async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
-    """Return how full the cluster is, counted in VDIs of `copies` replicas.
+    """Return how full the drives of the pool `copies` are, counted in its VDIs.
 
-    `copies` is capped at the number of nodes. Only the nodes are asked that the `leader` has no
+    Copies are capped at the number of nodes. Only the nodes are asked that the `leader` has no
     figures of.
     """
     rooms = await _rooms_known_to(router, leader)
@@ -71,8 +72,8 @@ async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
             if node not in rooms:
                 nursery.start_soon(ask, node)
     rooms |= portions(statuses)
-    kept = max(1, min(copies, len(router.map.nodes)))
-    hot = hot_rooms(router.map, rooms).values()
+    kept = max(1, min(copies_in(copies), len(router.map.nodes)))
+    hot = rooms_of_pool(router.map, copies, rooms).values()
     return Capacity(
         sum(room.total for room in hot) // kept,
         sum(room.free for room in hot) // kept,
@@ -153,7 +154,7 @@ class _FamilyCount:
             for number in set_bits(root.maps):
                 self._check_reachable(map_object(root.map, number))
             async for index, layer in stored_entries(self._reader, root.map, root.maps):
-                oid, named = data_object(layer, index), related[copies_of(layer), index]
+                oid, named = data_object(layer, index), related[pool_of_layer(layer), index]
                 named[oid] = _SEVERAL if oid in named else root.map
                 if root.map in self._maps:
                     counted[root.map].append(oid)

@@ -318,8 +318,8 @@ class Namespace(Protocol):
         Durability: all that was written is durable when the namespace has ended.
         """
 
-    async def capacity(self) -> Capacity:
-        """For `df`."""
+    async def capacity(self, item: int = 1) -> Capacity:
+        """For `df`: the space of the device class of a file or folder, by default of the root."""
 
     def metrics(self) -> Iterable[str]:
         """Return the mount's metrics in pieces (`exposition.py`); never blocks."""

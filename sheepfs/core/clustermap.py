@@ -22,16 +22,17 @@ from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
 from sheepfs.core.features import FEATURES, UPGRADE, level_of
 from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.map_memo import GroupIndex, MapMemo, build_index
+from sheepfs.core.pools import DEVICE_CLASSES as DEVICE_CLASSES
+from sheepfs.core.pools import HDD as HDD
+from sheepfs.core.pools import MAX_COPIES as MAX_COPIES
+from sheepfs.core.pools import SSD as SSD
+from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
 from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten, encode_marks, parse_marks
 
-MAX_COPIES = 5
-SSD = "ssd"
-HDD = "hdd"
-DEVICE_CLASSES = (SSD, HDD)
 HOT = "hot"
-"""In `ClusterMap.class_rules`: all replicated pools."""
+"""In `ClusterMap.class_rules`: the replicated pools without a class of their own."""
 FORMAT_2 = "2 (this cluster needs a newer version of sheepfs: upgrade this host)"
 """Format 1 with `requires`. It is text, because older programs quote it when they refuse a map."""
 
@@ -150,7 +151,7 @@ class ClusterMap:
 
     Attributes:
         cluster: the cluster's unique id (hex), so that no node talks to another cluster's.
-        pools: number of copies -> its placement groups.
+        pools: number of a pool (sheepfs.core.pools) -> its placement groups.
         unknown: fields of a newer version, by name, as they were read.
         sick: nodes that run, but are slow or cannot be reached by a mount.
         cold: number of a cold pool -> its stripes.
@@ -226,8 +227,22 @@ class ClusterMap:
 
     @property
     def hot_class(self) -> str:
-        """The device class of all replicated pools; empty: any."""
+        """The device class of the replicated pools without one of their own; empty: any."""
         return self.class_rules.get(HOT, "")
+
+    @property
+    def chosen_classes(self) -> set[str]:
+        """The device classes that disks or snapshots have chosen."""
+        return set(map(class_of_pool, self.used_pools)) - {""}
+
+    @property
+    def uses_classes(self) -> bool:
+        """Whether a rule or a disk relies on the nodes' classes, so that these can be trusted."""
+        return bool(self.class_rules or self.chosen_classes)
+
+    def pool_class(self, pool: int) -> str:
+        """Return the device class on which a replicated pool is placed; empty: any."""
+        return class_of_pool(pool) or self.hot_class
 
     def cold_class(self, pool: int) -> str:
         """Return the device class of a cold pool; empty: any."""
@@ -265,11 +280,11 @@ class ClusterMap:
         return self.unwritten.get((pool, pg), NO_MARK)
 
     def needed(self, copies: int) -> int:
-        """Return how many `sync` members a PG of `copies` needs to take writes.
+        """Return how many `sync` members a PG of the pool `copies` needs to take writes.
 
         Half of the copies, rounded up; with fewer nodes than copies, half of the nodes.
         """
-        return max(1, -(-min(copies, len(self.nodes)) // 2))
+        return max(1, -(-min(copies_in(copies), len(self.nodes)) // 2))
 
     def writable(self, copies: int, pg: int) -> bool:
         """Return whether PG `pg` of the pool takes writes."""

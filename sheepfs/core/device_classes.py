@@ -3,7 +3,8 @@
 Pure. Always holds:
 - The hot class never costs a copy or a zone. Where its nodes cannot spread a group as widely as
   all nodes can, others stand in, for as few copies as possible.
-- A cold pool has no stand-ins.
+- A cold pool has no stand-ins, and neither has a pool whose disks have chosen a class: the data of
+  a dead hard disk must not fill the SSDs.
 - Without a rule, all nodes are candidates with their own weights.
 """
 
@@ -13,7 +14,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import UsageError
 from sheepfs.core.placement import AnyCandidate, candidate
+from sheepfs.core.pools import class_of_pool, copies_in
 
 STAND_IN = 1e-6
 """All stand-ins together weigh this share of the lightest node of the class. So they get only the
@@ -70,6 +73,37 @@ def hot_shortfall(cluster_map: ClusterMap, device_class: str, copies: int) -> st
         + (f", in {zones} more zones" if zones > 1 else "")
         + f" (too few take data in zone {', '.join(places)})"
     )
+
+
+def class_shortfall(cluster_map: ClusterMap, pool: int) -> str:
+    """Return why a pool's own class cannot keep its copies apart, for people; empty if it can.
+
+    Nodes that are down count, so that disks can be created while a host reboots.
+    """
+    device_class, copies = class_of_pool(pool), copies_in(pool)
+    if not device_class:
+        return ""
+    nodes = [node for node in cluster_map.nodes.values() if node.weight > 0]
+    there = Counter(node.zone for node in nodes)
+    have = Counter(node.zone for node in nodes if node.is_of(device_class))
+    if not have:
+        return f"the cluster has no {device_class} drive that takes data"
+    needs = f"{copies} copies on {device_class} need"
+    if len(have) < (hosts := min(copies, len(there))):
+        where = ", ".join(sorted(have))
+        return f"{needs} {device_class} drives in {hosts} hosts, but they are only in {where}"
+    if have.total() < copies:
+        return f"{needs} {copies} {device_class} drives, but the cluster has {have.total()}"
+    return ""
+
+
+def check_class(cluster_map: ClusterMap, pool: int) -> None:
+    """Refuse a pool whose class has too few hosts or drives (UsageError)."""
+    if why := class_shortfall(cluster_map, pool):
+        raise UsageError(
+            f"{why}. Add drives or use fewer copies. If a drive has the wrong class, correct it"
+            " with sheepctl node class"
+        )
 
 
 def _sizes(nodes: Mapping[int, AnyCandidate]) -> Counter[str]:

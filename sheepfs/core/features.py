@@ -15,15 +15,21 @@ CLASSES, PACKS, COLD_DELETE, STANDBY, SCALE = "classes", "packs", "cold-delete",
 """The words that programs of 64228979 expect of a daemon."""
 FENCE_RANGES = "fence-ranges"
 """The word of level 2, whose daemons enforce fences for ranges of ids."""
+DISK_CLASSES = "disk-classes"
+"""The word of level 3, whose programs know pools and object ids with a device class."""
 
-_LEVEL_WORDS = (SCALE, FENCE_RANGES)
+_LEVEL_WORDS = (SCALE, FENCE_RANGES, DISK_CLASSES)
 """The word that each level from 1 on adds. To begin a new level, append a word."""
+LEVEL = len(_LEVEL_WORDS)
+"""The level of this version."""
 OLDEST_LEVEL = 1
 """The lowest level that this version works with."""
 FEATURES = " ".join((CLASSES, PACKS, COLD_DELETE, STANDBY, *_LEVEL_WORDS))
 """The level of this version, as it is announced."""
 REQUIRED = frozenset(_LEVEL_WORDS[:OLDEST_LEVEL])
 """`OLDEST_LEVEL`, as a cluster map requires it. Older programs refuse to read such a map."""
+REQUIRED_BY_CLASSES = frozenset(_LEVEL_WORDS[:3])
+"""What a cluster map requires from its first pool with a device class on."""
 
 UPGRADE = "this cluster needs a newer version of sheepfs: upgrade this host"
 """What a program is told if its level is too low."""

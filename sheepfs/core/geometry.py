@@ -22,6 +22,14 @@ Format 1 has the serials up to `MAX_SERIAL`. Later ones are *wide* (format 2): t
 | 2, data 128 TiB | 1,020    | 1, row 26, tag 6, 111, copies 3, index 25                |
 
 In format 1 these would be maps with an index above 511, or with 6 or 7 copies, which never exist.
+
+A layer of a disk with a device class has format 3, whether its serial is wide or not. Its class c
+(6: ssd, 7: hdd) stands in the place of the copies, and its copies are serial % 5 + 1. Its rows
+count from serial 0, and row 0 is not used. In format 1 these would be data with 6 or 7 copies.
+
+| 3, map          | p        | 0, row 26, tag 6, c 3, zeros 6, p 10, index 12           |
+| 3, data 16 TiB  | 16 s     | 0, row 26, tag 6, c 3, s 6 (1 to 55), index 22           |
+| 3, data 128 TiB | 896      | 0, row 26, tag 6, c 3, 111, index 25                     |
 """
 
 from __future__ import annotations
@@ -29,6 +37,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
+
+from sheepfs.core.pools import HDD, SSD, class_of_pool, copies_in, make_pool
 
 BLOCK_SIZE = 4096
 """Bytes covered by one checksum."""
@@ -79,6 +89,16 @@ _POOLS = range(1, 6)
 _TAG_OF_LAYER = _TAG_MASK << _COPIES_BITS
 _ROW_SHIFT = _INDEX_BITS + _SERIAL_SHIFT
 
+CLASS_BITS = 6
+"""Both are set in a layer of format 3."""
+CLASS_STRIDE = STRIDE * len(_POOLS)
+"""Serials from one data layer of format 3 to the next one of its pool."""
+_CLASS_MARKS = {SSD: 6, HDD: 7}
+_CLASS_OF_MARK = {mark: name for name, mark in _CLASS_MARKS.items()}
+_CLASS_ID_BITS = CLASS_BITS << _INDEX_BITS
+_CLASS_SERIALS = range(ROW, FIRST_WIDE * ROW)
+_CLASS_MEDIUM_AT = 896
+
 
 class _Form(NamedTuple):
     """How to read an id whose top bit is set. `position` is 0 for a map."""
@@ -112,14 +132,32 @@ def make_layer(serial: int, tag: int, copies: int) -> int:
     Args:
         serial: number that no other layer has, from `next_serial`.
         tag: of the layer's family; a new family takes `first_tag`.
-        copies: replicas of each of its objects.
+        copies: its pool, which without a class is the number of copies.
     """
-    return serial << _SERIAL_SHIFT | (tag & _TAG_MASK) << _COPIES_BITS | copies
+    mark = _CLASS_MARKS.get(class_of_pool(copies), copies)
+    return serial << _SERIAL_SHIFT | (tag & _TAG_MASK) << _COPIES_BITS | mark
+
+
+def _has_class(layer: int) -> bool:
+    return layer & CLASS_BITS == CLASS_BITS and layer >> _SERIAL_SHIFT in _CLASS_SERIALS
+
+
+def pool_of_layer(layer: int) -> int:
+    """Return the pool of a layer's objects (sheepfs.core.pools)."""
+    mark = layer & _COPIES_MASK
+    if not _has_class(layer):
+        return mark
+    return make_pool(serial_of(layer) % len(_POOLS) + 1, _CLASS_OF_MARK[mark])
+
+
+def most_bytes_in(pool: int) -> int:
+    """Return the size of the largest VDI that a pool has object ids for."""
+    return _MEDIUM * OBJECT_SIZE if class_of_pool(pool) else MAX_VDI_SIZE
 
 
 def copies_of(layer: int) -> int:
     """Return the number of copies of a layer's objects."""
-    return layer & _COPIES_MASK
+    return copies_in(pool_of_layer(layer))
 
 
 def tag_of(layer: int) -> int:
@@ -141,11 +179,17 @@ def capacity_for(size_bytes: int) -> int:
 
 def capacity_of(layer: int) -> int:
     """Return up to which byte of a VDI a layer has ids for data objects."""
-    return MAX_VDI_SIZE if layer <= MAX_LAYER else _wide_data(layer)[1] * OBJECT_SIZE
+    is_narrow = layer <= MAX_LAYER and not _has_class(layer)
+    return MAX_VDI_SIZE if is_narrow else _wide_data(layer)[1] * OBJECT_SIZE
 
 
 def next_serial(last: int, copies: int, size_bytes: int | None) -> int:
-    """Return the first serial after `last` that suits a VDI of this size; None: only its map."""
+    """Return the first serial after `last` that suits a VDI of this size; None: only its map.
+
+    `copies` is the layer's pool.
+    """
+    if class_of_pool(copies):
+        return _next_class_serial(last, copies_in(copies), size_bytes)
     if last < MAX_SERIAL:
         return last + 1
     row, position = divmod(last + 1 - FIRST_WIDE, ROW)
@@ -161,8 +205,48 @@ def next_serial(last: int, copies: int, size_bytes: int | None) -> int:
     return FIRST_WIDE + row * ROW + wanted
 
 
-def first_tag(serial: int) -> int:
+def _next_class_serial(last: int, copies: int, size_bytes: int | None) -> int:
+    """Return a serial of format 3; one above `MAX_WIDE_SERIAL` if none is left."""
+    first = max(last + 1, _CLASS_SERIALS.start)
+    step, objects = (1, 0) if size_bytes is None else (STRIDE, object_count(size_bytes) or 1)
+    if objects > _MEDIUM:
+        raise ValueError(f"no layer with a class holds {size_bytes} bytes")
+    for serial in range(first + -first % step, _CLASS_SERIALS.stop, step):
+        if serial % len(_POOLS) + 1 == copies and _class_objects(serial % ROW) >= objects:
+            return serial
+    return MAX_WIDE_SERIAL + 1
+
+
+def _class_objects(position: int) -> int:
+    """Return how many data objects a layer of format 3 can have at this position of its row."""
+    if position % STRIDE or not 0 < position <= _CLASS_MEDIUM_AT:
+        return 0
+    return _MEDIUM if position == _CLASS_MEDIUM_AT else _SMALL
+
+
+def _class_id(layer: int, rest: int) -> int:
+    tag_and_class = layer & (_TAG_OF_LAYER | _COPIES_MASK)
+    return serial_of(layer) // ROW << _ROW_SHIFT | tag_and_class << _INDEX_BITS | rest
+
+
+def _class_layer(oid: int) -> int:
+    rest = oid & _INDEX_MASK
+    position = min(rest // _SMALL * STRIDE, _CLASS_MEDIUM_AT) or rest // _MAPS
+    serial = (oid >> _ROW_SHIFT) * ROW + position
+    return serial << _SERIAL_SHIFT | oid >> _INDEX_BITS & (_TAG_OF_LAYER | _COPIES_MASK)
+
+
+def _class_place(oid: int) -> int:
+    tag, rest = oid & _TAG_OF_LAYER << _INDEX_BITS, oid & _INDEX_MASK
+    if rest < _SMALL:
+        return _MAP_BIT | tag | rest % _MAPS
+    return tag | rest % (_SMALL if rest < MAX_OBJECTS - _MEDIUM else _MEDIUM)
+
+
+def first_tag(serial: int, pool: int = 0) -> int:
     """Return the tag of a family that begins with this serial; successive ones differ."""
+    if class_of_pool(pool):
+        return serial // CLASS_STRIDE + serial // ROW & _TAG_MASK
     return (serial if serial <= MAX_SERIAL else serial // STRIDE - serial // ROW) & _TAG_MASK
 
 
@@ -173,7 +257,11 @@ def _wide_id(layer: int, mark: int, rest: int) -> int:
 
 @lru_cache(maxsize=4096)
 def _wide_data(layer: int) -> tuple[int, int]:
-    """Return the first id of a wide layer's data objects, and how many it can have."""
+    """Return the first id of a layer's data objects, and their number, in formats 2 and 3."""
+    if _has_class(layer):
+        position = serial_of(layer) % ROW
+        count = _class_objects(position)
+        return (_class_id(layer, position // STRIDE * _SMALL) if count else 0), count
     (row, position), copies = divmod(serial_of(layer) - FIRST_WIDE, ROW), copies_of(layer)
     if layer <= MAX_WIDE_LAYER and copies in _POOLS and position:
         if not position % STRIDE:
@@ -186,9 +274,9 @@ def _wide_data(layer: int) -> tuple[int, int]:
 
 
 def pool_of(oid: int) -> int:
-    """Return the pool (number of copies) of an object."""
+    """Return the pool of an object."""
     mark = oid >> _INDEX_BITS & _COPIES_MASK
-    return mark if mark < _LARGE_MARK else layer_of(oid) & _COPIES_MASK
+    return mark if mark < _LARGE_MARK else pool_of_layer(layer_of(oid))
 
 
 def data_object(layer: int, index: int) -> int:
@@ -196,7 +284,7 @@ def data_object(layer: int, index: int) -> int:
 
     If the layer can have no such object, the id is one of layer 0, which is in no pool.
     """
-    if layer <= MAX_LAYER:
+    if layer <= MAX_LAYER and not (layer & CLASS_BITS == CLASS_BITS and _has_class(layer)):
         return layer << _INDEX_BITS | index
     first, count = _wide_data(layer)
     return first + index if index < count else index
@@ -204,6 +292,8 @@ def data_object(layer: int, index: int) -> int:
 
 def map_object(layer: int, index: int) -> int:
     """Return the id of the map object `index` (each holds 524,288 map entries) of `layer`."""
+    if _has_class(layer):
+        return _class_id(layer, serial_of(layer) % ROW * _MAPS | index)
     if layer <= MAX_LAYER:
         return _MAP_BIT | layer << _INDEX_BITS | index
     position, copies = serial_of(layer) % ROW, copies_of(layer)
@@ -221,14 +311,15 @@ def ids_of(layer: int) -> list[range]:
 
 def is_map_object(oid: int) -> bool:
     """Return whether an object is a map object rather than a data object."""
-    return oid >= _MAP_BIT and place_of(oid) >= _MAP_BIT
+    return place_of(oid) >= _MAP_BIT
 
 
 def layer_of(oid: int) -> int:
     """Return the layer that an object belongs to."""
     upper = oid >> _INDEX_BITS & _LAYER_MASK
     if not oid & _MAP_BIT:
-        return upper
+        has_class = upper & CLASS_BITS == CLASS_BITS and upper >> _SERIAL_SHIFT
+        return _class_layer(oid & _U64) if has_class else upper
     mask, copies, position = _FORMS[oid >> 22 & 511]
     if not (position := position or (oid & ~mask & _INDEX_MASK) // _MAPS):
         return upper
@@ -244,12 +335,16 @@ def kind_and_layer(oid: int) -> int:
 
 def index_of(oid: int) -> int:
     """Return an object's index within its layer and kind."""
-    return (oid if oid < _MAP_BIT else place_of(oid)) & _INDEX_MASK
+    return place_of(oid) & _INDEX_MASK
 
 
 def place_of(oid: int) -> int:
     """Return what an object has in common with all that it can share blocks with."""
-    return oid & (_FORMS[oid >> 22 & 511][0] if oid & _MAP_BIT else _PLACE_MASK)
+    if oid & _MAP_BIT:
+        return oid & _FORMS[oid >> 22 & 511][0]
+    if oid & _CLASS_ID_BITS == _CLASS_ID_BITS and (oid & _U64) >> _ROW_SHIFT:
+        return _class_place(oid)
+    return oid & _PLACE_MASK
 
 
 def format_oid(oid: int) -> str:
@@ -277,7 +372,8 @@ def pg_of(oid: int, pg_count: int) -> int:
     Source: Fibonacci hashing (Knuth, TAOCP 3, 6.4): neighbouring indexes of one layer, which is
     what a sequential stream touches, spread evenly.
     """
-    place = oid & _PLACE_MASK if oid < _MAP_BIT else place_of(oid)
+    is_narrow = oid < _MAP_BIT and oid & _CLASS_ID_BITS != _CLASS_ID_BITS
+    place = oid & _PLACE_MASK if is_narrow else place_of(oid)
     return ((place * 0x9E3779B97F4A7C15 & _U64) >> 32) % pg_count
 
 

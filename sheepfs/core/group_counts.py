@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.pools import copies_in
 from sheepfs.core.record_format import Record
 from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import MAX_GROUPS
@@ -38,7 +39,7 @@ class GroupsRecord(Record):
     auto: bool = True
     """They split as the cluster grows."""
     at_least: dict[str, str] = field(default_factory=dict)
-    """Copies -> the groups that an operator has asked for."""
+    """Pool -> the groups that an operator has asked for."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a count is no number."""
@@ -52,7 +53,8 @@ def weights_of(cluster_map: ClusterMap, pool: int, ignored: Collection[int] = ()
     Args:
         ignored: nodes that get the lowest weight of the others, which never raises a count.
     """
-    rule = cluster_map.cold_class(pool) if pool in cluster_map.cold else cluster_map.hot_class
+    is_cold = pool in cluster_map.cold
+    rule = cluster_map.cold_class(pool) if is_cold else cluster_map.pool_class(pool)
     nodes = [n for n in cluster_map.nodes.values() if n.weight > 0 and n.is_of(rule)]
     lowest = min((n.weight for n in nodes if n.id not in ignored), default=1.0)
     return [lowest if n.id in ignored else n.weight for n in nodes]
@@ -83,7 +85,7 @@ def _needed(cluster_map: ClusterMap, pool: int, per_node: int, ignored: Collecti
     if len(weights) <= SMALL_CLUSTER:
         return 0
     lightest = max(min(weights), LIGHTEST * sum(weights) / len(weights))
-    width = cluster_map.cold[pool].code.shards if pool in cluster_map.cold else pool
+    width = cluster_map.cold[pool].code.shards if pool in cluster_map.cold else copies_in(pool)
     return max(per_node * len(weights), ON_LIGHTEST * sum(weights) / lightest) / width
 
 

@@ -23,7 +23,8 @@ from xxhash import xxh3_128_hexdigest
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UsageError
-from sheepfs.core.geometry import MAX_SERIAL, STRIDE
+from sheepfs.core.features import DISK_CLASSES
+from sheepfs.core.geometry import CLASS_STRIDE, MAX_SERIAL, STRIDE
 from sheepfs.core.keys import Keys
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.quoting import cause, excerpt
@@ -57,6 +58,8 @@ _SNAPSHOTS = 1 << 21
 """17 days of hourly snapshots of 5,000 disks."""
 _BUSY_GAPS = {"node": 1 << 16, "vdi": _SNAPSHOTS, "layer": 2 * _SNAPSHOTS}
 _WIDE_GAP = STRIDE * _SNAPSHOTS
+_CLASS_GAP = 2 * CLASS_STRIDE * _SNAPSHOTS
+"""Layers with a device class use serials faster."""
 _KEYS = Keys("x")
 _LEASED = tuple(
     key.removeprefix(_KEYS.root)
@@ -226,6 +229,12 @@ def imported(export: Export) -> dict[str, bytes]:
     keys = dict(export.keys)
     for what in ID_GAPS:
         last = _skipped(what, export.counter(what))
+        if (
+            what == "layer"
+            and _MAP in keys
+            and DISK_CLASSES in ClusterMap.decode(keys[_MAP]).requires
+        ):
+            last = export.counter(what) + _CLASS_GAP
         if last > COUNTERS[what].last:
             raise UsageError(f"the ids of {what}s are used up: they cannot be imported once more")
         keys[f"counters/{what}"] = b"%d" % last

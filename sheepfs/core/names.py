@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import MAX_VDI_SIZE
+from sheepfs.core.geometry import MAX_VDI_SIZE, most_bytes_in
 
 MAX_NAME_BYTES = 128
 """Limit for each component of a path."""
@@ -123,6 +123,12 @@ def check_vdi_size(size_bytes: int) -> None:
     """Refuse sizes that a VDI cannot have (UsageError)."""
     if not 0 <= size_bytes <= MAX_VDI_SIZE:
         raise UsageError(f"size of {size_bytes} bytes: a disk has 0 to {MAX_VDI_SIZE} (1 PiB)")
+
+
+def check_size_in(pool: int, size: int) -> None:
+    """Refuse a size that a pool with a device class has no object ids for (UsageError)."""
+    if size > (most := most_bytes_in(pool)):
+        raise UsageError(f"a disk with a device class has at most {most >> 40} TiB")
 
 
 def check_copies(copies: int) -> None:

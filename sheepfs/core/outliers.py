@@ -209,9 +209,9 @@ def probers(cluster_map: ClusterMap, suspect: int, device_class: str = "") -> li
 def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
     """Return the nodes that a suspect's disk is compared with; if none, it is never slow.
 
-    Without a class rule they are its probers: nobody has checked the classes that drives claim.
+    Until classes are used they are its probers: nobody has checked the classes that drives claim.
     """
-    own = cluster_map.nodes[suspect].device_class if cluster_map.class_rules else ""
+    own = cluster_map.nodes[suspect].device_class if cluster_map.uses_classes else ""
     return probers(cluster_map, suspect, own)
 
 

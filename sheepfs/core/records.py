@@ -13,11 +13,16 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from sheepfs.core.errors import ProtocolError
+from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.outliers import SLOW_S
+from sheepfs.core.pools import class_of_pool, make_pool
 from sheepfs.core.record_format import FORMAT as FORMAT
 from sheepfs.core.record_format import LATER as LATER
 from sheepfs.core.record_format import Record as Record
+from sheepfs.core.security_records import IdentityRecord as IdentityRecord
+from sheepfs.core.security_records import Rotation as Rotation
+from sheepfs.core.security_records import SecurityRecord as SecurityRecord
 from sheepfs.core.snapshot_lock import LATEST, SnapshotLock
 
 
@@ -128,7 +133,7 @@ class ClassesRecord(Record):
     """`settings/classes`: where replicated data goes."""
 
     hot: str = ""
-    """The device class of all replicated pools; empty: any."""
+    """The device class of the disks that have none of their own; empty: any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +238,18 @@ class VdiRecord(Record):
     """Maximum bytes per second; 0: unlimited."""
     reserved_generation: int = field(default=0, metadata=LATER)
     """A holder's versions may have carried into generations up to this one."""
+    is_moving: bool = field(default=False, metadata=LATER)
+    """A move to `device_class` has begun and not finished, so some data may be elsewhere."""
+
+    @property
+    def device_class(self) -> str:
+        """The class of the drives that take its writes; empty: it has chosen none."""
+        return class_of_pool(pool_of_layer(self.next or self.layer))
+
+    @property
+    def pool(self) -> int:
+        """The pool of its new layers."""
+        return make_pool(self.copies, self.device_class)
 
     @property
     def last_generation(self) -> int:
@@ -264,6 +281,14 @@ class SnapshotRecord(Record):
     uid: int = 0
     gid: int = 0
     attributes: dict[str, str] = field(default_factory=dict)
+    device_class: str = field(default="", metadata=LATER)
+    is_moving: bool = field(default=False, metadata=LATER)
+    """Both as the VDI had them. A clone or a rollback takes them over."""
+
+    @property
+    def pool(self) -> int:
+        """The pool that took the VDI's writes."""
+        return make_pool(self.copies, self.device_class)
 
     def __post_init__(self) -> None:
         # Earlier versions stored any end, even infinity, which no date and no JSON can express.
@@ -388,6 +413,8 @@ class EntryRecord(Record):
     target: str = ""
     """A symbolic link's target; empty: it is a folder."""
     attributes: dict[str, str] = field(default_factory=dict)
+    device_class: str = field(default="", metadata=LATER)
+    """The class of new disks in a folder: `ssd`, `hdd` or `any`. Empty: as in its parent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,67 +494,6 @@ class RecoveryRecord(Record):
             raise ValueError("out-after: use a second or more")
         if not 1 <= self.peer_wait_s <= 1e9:
             raise ValueError("peer-wait: use a second or more")
-
-
-@dataclass(frozen=True, slots=True)
-class SecurityRecord(Record):
-    """`settings/security`: access control at storage daemons that have a certificate."""
-
-    required: bool = False
-    """Refuse peers without a certificate."""
-    etcd_users: bool = False
-    """Etcd has a user for each identity, who may do there what its role needs."""
-    revoked: dict[str, str] = field(default_factory=dict)
-    """Revoked identity -> when its certificates expire (seconds since 1970)."""
-    authorities: dict[str, str] = field(default_factory=dict)
-    """Id -> certificate, in PEM, of the authorities whose certificates are good, the newest last.
-    Empty: the cluster has only ever had one."""
-    rotation: str = field(default="", metadata=LATER)
-    """The current `Rotation` step; empty if no rotation is in progress."""
-
-    @property
-    def trusted(self) -> str:
-        """The authorities' ids, in order: the expected value of `IdentityRecord.trusts`."""
-        return " ".join(self.authorities)
-
-    @property
-    def signs(self) -> str:
-        """Id of the authority that signs certificates; empty: of the only one there ever was."""
-        place = 0 if self.rotation == Rotation.TRUST else -1
-        return [*self.authorities][place] if self.authorities else ""
-
-
-class Rotation(StrEnum):
-    """The steps that every identity must complete when the authority is replaced."""
-
-    TRUST = "trust"
-    """Trust the new one, too."""
-    RENEW = "renew"
-    """Get a certificate of the new one."""
-    FORGET = "forget"
-    """Stop trusting the old one."""
-
-
-@dataclass(frozen=True, slots=True)
-class IdentityRecord(Record):
-    """`identities/<id>`: the owner of a certificate from the cluster's authority."""
-
-    id: str
-    role: str
-    name: str
-    until: float
-    """When its newest certificate expires."""
-    is_brief: bool = field(default=False, metadata=LATER)
-    """Issued for a shorter time than usual, and not renewable."""
-    authority: str = field(default="", metadata=LATER)
-    """Id of the authority that signed the newest certificate it is known to use."""
-    trusts: str = field(default="", metadata=LATER)
-    """Ids of the authorities that it trusts, as last reported."""
-
-    def follows(self, security: SecurityRecord) -> bool:
-        """Return whether it has completed the current rotation step."""
-        has = self.trusts, self.authority
-        return not security.rotation or has == (security.trusted, security.signs)
 
 
 @dataclass(frozen=True, slots=True)

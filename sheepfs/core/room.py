@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.pools import class_of_pool, copies_in
 
 NEARLY_FULL = 0.85
 """A node that is fuller gives groups away, if others have room."""
@@ -83,33 +84,39 @@ def rooms_of_class(
 
 
 def rooms_by_class(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> list[Mapping[int, Room]]:
-    """Split the rooms into sets that can relieve each other: with a hot class, by class."""
-    if not cluster_map.hot_class:
+    """Split the rooms into sets that can relieve each other: by class, if classes are in use."""
+    if not (cluster_map.hot_class or cluster_map.chosen_classes):
         return [rooms]
     names = sorted({node.device_class for node in cluster_map.nodes.values()})
     return [rooms_of_class(cluster_map, name, rooms) for name in names]
 
 
 def hot_rooms(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> Mapping[int, Room]:
-    """Return the rooms for replicated data: of the hot class, and of others that have some."""
+    """Return the rooms for disks without a class: of the hot class, and of its stand-ins."""
     if not cluster_map.hot_class:
         return rooms
-    used = {
-        n for groups in cluster_map.used_pools.values() for group in groups for n in group.members
-    }
+    pools = (groups for pool, groups in cluster_map.used_pools.items() if not class_of_pool(pool))
+    used = {n for groups in pools for group in groups for n in group.members}
     used |= cluster_map.of_class(cluster_map.hot_class)
     return {n: room for n, room in rooms.items() if n in used} or rooms
 
 
+def rooms_of_pool(
+    cluster_map: ClusterMap, pool: int, rooms: Mapping[int, Room]
+) -> Mapping[int, Room]:
+    """Return the rooms that a replicated pool can use."""
+    if device_class := class_of_pool(pool):
+        return rooms_of_class(cluster_map, device_class, rooms)
+    return hot_rooms(cluster_map, rooms)
+
+
 def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -> bool:
     """Return whether a group or stripe of a node could move to another one that has room."""
-    roomy = _roomy(cluster_map, rooms_of_class(cluster_map, cluster_map.hot_class, rooms) or rooms)
-    if any(
-        node in group.members and not roomy.issubset(group.members)
-        for groups in cluster_map.used_pools.values()
-        for group in groups
-    ):
-        return True
+    for number, groups in cluster_map.used_pools.items():
+        own = rooms_of_class(cluster_map, cluster_map.pool_class(number), rooms)
+        roomy = _roomy(cluster_map, own if own or class_of_pool(number) else rooms)
+        if any(node in group.members and not roomy.issubset(group.members) for group in groups):
+            return True
     for number, pool in cluster_map.cold.items():
         own = rooms_of_class(cluster_map, cluster_map.cold_class(number), rooms)
         roomy = _roomy(cluster_map, own)
@@ -133,14 +140,14 @@ def _roomy(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> set[int]:
 
 
 def writable(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> int:
-    """Return how many bytes VDIs of `copies` replicas can still take.
+    """Return how many bytes the VDIs of the pool `copies` can still take.
 
     Data spreads evenly over the placement groups, and a group takes no more once one of its
     members is full. So it is the fullest node that counts, for its share of the groups.
     """
     groups = cluster_map.pools.get(copies, ())
     if not groups:
-        rooms = hot_rooms(cluster_map, rooms)
+        rooms, copies = rooms_of_pool(cluster_map, copies, rooms), copies_in(copies)
         return sum(room.free for room in rooms.values()) // max(1, min(copies, len(rooms)))
     shares = dict.fromkeys(rooms, 0)
     for group in groups:

@@ -19,6 +19,8 @@ POOL_SHIFT = 56
 COPIES_SHIFT = 53
 AFTER_SPLIT = 6
 """In a pack's id in place of the copies, which follow in 3 bits, and the doublings less 1 in 4."""
+WITH_CLASS = 7
+"""Likewise, for a pool with a device class. The pool follows in 5 bits, and the doublings in 5."""
 MAX_DATA = 8
 MAX_PARITY = 3
 _LIMITS = f"a code is k+m, like 4+2: 1 to {MAX_DATA} data and 1 to {MAX_PARITY} parity shards"
@@ -32,11 +34,15 @@ def is_pack(number: int) -> bool:
 def copies_of_pack(pack: int) -> int:
     """Return the replicated pool of the objects that may name a pack."""
     copies = pack >> COPIES_SHIFT & 7
+    if copies == WITH_CLASS:
+        return pack >> COPIES_SHIFT - 5 & 31
     return pack >> COPIES_SHIFT - 3 & 7 if copies == AFTER_SPLIT else copies
 
 
 def doublings_of_pack(pack: int) -> int:
     """Return how often the groups of that pool had doubled when a pack was made."""
+    if pack >> COPIES_SHIFT & 7 == WITH_CLASS:
+        return pack >> COPIES_SHIFT - 10 & 31
     return 1 + (pack >> COPIES_SHIFT - 7 & 15) if pack >> COPIES_SHIFT & 7 == AFTER_SPLIT else 0
 
 

@@ -34,7 +34,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.features import FEATURES
-from sheepfs.core.geometry import copies_of, serial_of
+from sheepfs.core.geometry import most_bytes_in, pool_of_layer, serial_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.metadata_export import least_layer_gap
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
@@ -125,7 +125,7 @@ class Attachment:
 
         async def decide(draft: Draft) -> VdiRecord:
             old = self.record
-            (new,) = await self.catalog.layers.add(old.id, old.family, old.copies, 1, draft, size)
+            (new,) = await self.catalog.layers.add(old.id, old.family, old.pool, 1, draft, size)
             return await self._draft(
                 draft, lambda record: dataclasses.replace(record, layer=open_layer, next=new), None
             )
@@ -437,7 +437,8 @@ async def _with_new_layer(draft: Draft, catalog: Catalog, record: VdiRecord) -> 
     if last is None or serial_of(layer) + least_layer_gap(serial_of(layer)) > int(last.value):
         return record
     # Of full capacity: the VDI may have grown since.
-    (new,) = await catalog.layers.add(record.id, record.family, copies_of(layer), 1, draft)
+    pool = pool_of_layer(layer)
+    (new,) = await catalog.layers.add(record.id, record.family, pool, 1, draft, most_bytes_in(pool))
     return dataclasses.replace(record, layer=layer, next=new)
 
 

@@ -59,6 +59,16 @@ class EntryRecords:
         """Return a folder or link. Raises ProtocolError."""
         return await self._records.get(self._keys.entry(name), EntryRecord)
 
+    async def default_class(self, folder: str) -> str:
+        """Return the class of new disks in a folder, which need not exist yet.
+
+        The nearest folder that has a default decides. The result is empty if none has one.
+        """
+        record = await self.get(folder)
+        if record is not None and record.device_class:
+            return record.device_class
+        return await self.default_class(folder_of(folder)) if folder else ""
+
     async def create(
         self, name: str, mode: int = 0o755, uid: int = 0, gid: int = 0, target: str = ""
     ) -> EntryRecord:

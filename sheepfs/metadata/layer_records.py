@@ -16,9 +16,10 @@ from dataclasses import replace
 import trio.lowlevel
 
 from sheepfs.core.errors import ProtocolError, UsageError
-from sheepfs.core.geometry import MAX_VDI_SIZE, copies_of, first_tag, make_layer, tag_of
+from sheepfs.core.geometry import MAX_VDI_SIZE, first_tag, make_layer, pool_of_layer, tag_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_copies
+from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import HolderRecord, LayerRecord
 from sheepfs.metadata.roots import RECORDS_AT_ONCE
 from sheepfs.metadata.serials import Serials
@@ -57,7 +58,7 @@ class LayerRecords:
             UsageError: all ids are used up.
         """
         layers = [
-            make_layer(serial, tag_of(family) if family else first_tag(serial), copies)
+            make_layer(serial, tag_of(family) if family else first_tag(serial, copies), copies)
             for serial in await self._serials.take(copies, size, count, draft)
         ]
         for layer in layers:
@@ -76,8 +77,8 @@ class LayerRecords:
         await self._records.commit(decide)
 
     async def want_pool(self, copies: int) -> None:
-        """Ask the leader for a pool with this many copies. Idempotent."""
-        check_copies(copies)
+        """Ask the leader for the pool of this number. Idempotent."""
+        _check_pool(copies)
         await self._records.commit(lambda draft: self._add_pool(copies, draft))
 
     async def _add_pool(self, copies: int, draft: Draft) -> None:
@@ -104,7 +105,7 @@ class LayerRecords:
             LeaseGoneError: the lease has ended.
             UsageError: a bad number of copies.
         """
-        check_copies(copies)
+        _check_pool(copies)
 
         async def decide(draft: Draft) -> list[int]:
             layers = await self.add(vdi, family, copies, count, draft, size)
@@ -232,9 +233,9 @@ class LayerRecords:
         }
 
     async def pools_of(self, family: int) -> set[int]:
-        """Return the pools, by number of copies, of a family's layers. Raises ProtocolError."""
+        """Return the pools of a family's layers. Raises ProtocolError."""
         return {
-            copies_of(layer)
+            pool_of_layer(layer)
             async for layer, kv in self._known()
             # The id rules out most families, which is cheaper than decoding.
             if tag_of(layer) == tag_of(family) and LayerRecord.decode(kv.value).family == family
@@ -247,3 +248,8 @@ class LayerRecords:
             yield int(kv.key.removeprefix(self._keys.layers)), kv
             if count % RECORDS_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()
+
+
+def _check_pool(pool: int) -> None:
+    if not class_of_pool(pool):
+        check_copies(pool)

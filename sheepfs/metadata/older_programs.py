@@ -34,14 +34,14 @@ async def refuse_older_daemons(store: Store, keys: Keys, patience_s: float = 0.0
     """
     older = await _older_daemons(store, keys)
     if older and patience_s:
-        log.info("waiting up to %.0f s for older daemons to stop: %s", patience_s, _some(older))
+        log.info("waiting up to %.0f s for older daemons to stop: %s", patience_s, name_some(older))
     give_up = trio.current_time() + patience_s
     while older and trio.current_time() < give_up:
         await trio.sleep(POLL_S)
         older = await _older_daemons(store, keys)
-    if older:
+    if named := name_some(older):
         raise UsageError(
-            f"this version cannot work with storage daemons older than 64228979 ({_some(older)})."
+            f"this version cannot work with storage daemons older than 64228979 ({named})."
             " Stop all storage daemons, then start them with this version. To keep VMs running,"
             " upgrade all hosts to 64228979 first. See docs/operation/upgrade.md"
         )
@@ -69,14 +69,30 @@ async def refuse_older_mounts(store: Store, keys: Keys) -> None:
             holder = HolderRecord.decode(kv.value)
             if holder.client and is_too_old(holder.features):
                 owners.add(holder.owner)
-    if owners:
+    if named := name_some(sorted(owners)):
         raise UsageError(
-            f"mounts older than 64228979 hold disks ({_some(sorted(owners))}), and their VMs would"
+            f"mounts older than 64228979 hold disks ({named}), and their VMs would"
             " stall. Upgrade and restart these mounts first. If one is dead, free its disks with"
             " sheepctl vdi unlock --force"
         )
 
 
-def _some(names: Sequence[str]) -> str:
+async def programs_without(store: Store, keys: Keys, word: str) -> set[str]:
+    """Name the running daemons, and the holders of disks, whose level lacks a word."""
+    names = set()
+    for kv in (await store.list(keys.alive))[0]:
+        with suppress(ProtocolError):
+            if word not in (daemon := AliveRecord.decode(kv.value)).features.split():
+                names.add(f"node {daemon.id}")
+    for kv in (await store.list(keys.holders))[0]:
+        with suppress(ProtocolError):
+            holder = HolderRecord.decode(kv.value)
+            if holder.client and word not in holder.features.split():
+                names.add(f"the mount {holder.owner}")
+    return names
+
+
+def name_some(names: Sequence[str]) -> str:
+    """Join the first few names, and count the others."""
     more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
     return ", ".join(names[:MOST_NAMED]) + more

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.geometry import copies_of
+from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import snapshot_file
@@ -87,7 +87,7 @@ class FamilyIndex:
     def _count(self, entry: Entry, step: int) -> None:
         self._roots += step * (entry.kind is not Kind.LAYER)
         for layer in (entry.layer, *entry.open):
-            self._pools[copies_of(layer)] += step
+            self._pools[pool_of_layer(layer)] += step
 
 
 class RootIndex:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import copies_of
+from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Unchanged
 from sheepfs.metadata.change_feed import ChangeFeed
@@ -75,15 +75,15 @@ class Roots:
 
     @property
     def pools(self) -> set[int]:
-        """The pools, by number of copies, in which the family may keep objects alive."""
+        """The pools in which the family may keep objects alive."""
         if not (self.maps or self.building):
             return set()
         layers = self.layers | self.open | self.building | {root.map for root in self.maps}
-        return set(map(copies_of, layers))
+        return set(map(pool_of_layer, layers))
 
 
 class EmptyPools(NamedTuple):
-    """Pools, by number of copies, in which nothing is kept, as long as the condition holds."""
+    """Pools in which nothing is kept, as long as the condition holds."""
 
     pools: frozenset[int]
     condition: Unchanged

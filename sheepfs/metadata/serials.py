@@ -1,6 +1,7 @@
 """Issuing the serials of layers.
 
-Always holds: a wide serial is issued only once the cluster refuses programs that would misread it.
+Always holds: a wide serial, or one for a device class, is issued only once the cluster refuses
+programs that would misread it.
 """
 
 from __future__ import annotations
@@ -9,8 +10,11 @@ import trio
 
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import UsageError
+from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.geometry import MAX_SERIAL, next_serial
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.names import check_size_in
+from sheepfs.core.pools import class_of_pool
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft, Records
 
@@ -25,6 +29,7 @@ class Serials:
     def __init__(self, records: Records) -> None:
         self._store, self._keys = records.store, records.keys
         self._may_be_wide = False
+        self._may_have_class = False
 
     async def take(self, copies: int, size: int | None, count: int, draft: Draft) -> list[int]:
         """Allocate serials in a transaction (see `next_serial`).
@@ -32,6 +37,8 @@ class Serials:
         Raises:
             UsageError: all are used up, or all that this cluster's programs can read.
         """
+        if class_of_pool(copies):
+            await self._check_class(copies, size or 0)
         key = self._keys.counter("layer")
         last = await draft.last_number(key)
         serials = [last := next_serial(last, copies, size) for _ in range(count)]
@@ -39,6 +46,13 @@ class Serials:
         if last > MAX_SERIAL and not await self._is_switched():
             await self._ask_leader(copies)
         return serials
+
+    async def _check_class(self, pool: int, size: int) -> None:
+        check_size_in(pool, size)
+        if not self._may_have_class and (stored := await read_map(self._store, self._keys)):
+            self._may_have_class = DISK_CLASSES in stored.map.requires
+        if not self._may_have_class:
+            raise UsageError("no disk can have a class before the leader has made a pool for one")
 
     async def _is_switched(self) -> bool:
         if not self._may_be_wide and (stored := await read_map(self._store, self._keys)):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
-from sheepfs.core.geometry import copies_of
+from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import (
     DELETED,
@@ -25,6 +25,7 @@ from sheepfs.core.names import (
     check_vdi_size,
     snapshot_file,
 )
+from sheepfs.core.pools import make_pool
 from sheepfs.core.records import (
     DisksRecord,
     LockRecord,
@@ -140,7 +141,7 @@ class VdiRecords:
         return {lock.vdi: lock for lock in locks}
 
     async def pools_of(self, vdi: int) -> set[int]:
-        """Return the pools, by number of copies, of all objects that a VDI's map may name.
+        """Return the pools of all objects that a VDI's map may name.
 
         Those are its own and what it shares with its family, also while `copies` changes.
 
@@ -150,7 +151,7 @@ class VdiRecords:
         """
         _, record, _ = await self.find(vdi)
         own = {record.layer, record.next, record.map} - {0}
-        return {copies_of(layer) for layer in own} | await self._layers.pools_of(record.family)
+        return {pool_of_layer(layer) for layer in own} | await self._layers.pools_of(record.family)
 
     async def new_id(self) -> int:
         """Allocate a unique id for a VDI or snapshot that is being created."""
@@ -191,6 +192,7 @@ class VdiRecords:
         reserved: int = 0,
         attributes: Mapping[str, str] | None = None,
         cold: ColdPolicy | None = None,
+        device_class: str = "",
     ) -> VdiRecord:
         """Make an empty VDI of `size` bytes, and request its pool if that is new.
 
@@ -209,13 +211,14 @@ class VdiRecords:
             copies = await self.default_copies()
         check_copies(copies)
         check_attributes(attributes or {})
+        pool = make_pool(copies, device_class)
         now = self._records.clock()
 
         async def decide(draft: Draft) -> VdiRecord:
             if reserved:
                 await self.use_reserved(reserved, draft)
             vdi = reserved or await draft.next_number(self._keys.counter("vdi"))
-            (layer,) = await self._layers.add(vdi, 0, copies, 1, draft, size)
+            (layer,) = await self._layers.add(vdi, 0, pool, 1, draft, size)
             record = VdiRecord(
                 vdi, size, copies, layer, map=layer, family=layer, mode=mode, uid=uid, gid=gid,
                 created=now, modified=now, changed=now, attributes=dict(attributes or {}),

@@ -41,6 +41,7 @@ from sheepfs.core.names import MAX_ATTRIBUTES_BYTES, MAX_NAME_BYTES, folder_of
 from sheepfs.metadata import audit_events
 from sheepfs.monitoring import logs
 from sheepfs.mount.handles import Handle, Handles, code_of
+from sheepfs.mount.protocol import STATFS_BLOCK as STATFS_BLOCK
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,6 @@ into an empty one sees here whether it is sharing (sheep-cp --reflink=always).
 """
 _USER = b"user."
 STAT_BLOCK = 512
-STATFS_BLOCK = 4096
 _ANY, CREATE_MASK = 0o666, 0o600
 """A new file requested with the first mode gets the second: most programs ask for it by default,
 and a VM's disk is not for all users of the host. A stricter request (tar -p) is honoured."""
@@ -330,21 +330,6 @@ class Directory(pyfuse3.Operations):
             await volume.resize(size)
         if old.size not in (0, size):  # Every new file begins empty.
             _audit(audit_events.resized(old.name, old.id, old.size, size), ctx)
-
-    @_replies
-    async def statfs(self, ctx: pyfuse3.RequestContext) -> pyfuse3.StatvfsData:
-        """Space of the cluster, divided by the number of copies.
-
-        As with a reserve, not all that is free is available: writes fail once one node is full.
-        """
-        capacity = await self._namespace.capacity()
-        data = pyfuse3.StatvfsData()
-        data.f_bsize = data.f_frsize = STATFS_BLOCK
-        data.f_blocks = capacity.total // STATFS_BLOCK
-        data.f_bfree = capacity.free // STATFS_BLOCK
-        data.f_bavail = min(capacity.free, capacity.available) // STATFS_BLOCK
-        data.f_namemax = MAX_NAME_BYTES
-        return data
 
     # -- extended attributes --------------------------------------------------------------------
 

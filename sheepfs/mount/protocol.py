@@ -16,7 +16,9 @@ from enum import IntEnum, IntFlag
 from functools import partial
 from typing import NamedTuple
 
+from sheepfs.core.backend import Capacity
 from sheepfs.core.errors import ProtocolError
+from sheepfs.core.names import MAX_NAME_BYTES
 from sheepfs.core.wire import Buffer
 
 MAX_WRITE = 1 << 20
@@ -40,6 +42,7 @@ class Op(IntEnum):
     OPEN = 14
     READ = 15
     WRITE = 16
+    STATFS = 17
     RELEASE = 18
     FSYNC = 20
     FLUSH = 25
@@ -146,6 +149,9 @@ _READDIR_SIZE_AT = IN_HEADER_SIZE + 16
 
 _U64 = struct.Struct("<Q")
 _FILE_LOCK = struct.Struct("<QQII")
+STATFS_BLOCK = 4096
+_STATFS_OUT = struct.Struct("<QQQ16xIII28x")
+"""Blocks in all, free and available; the size of a block, the longest name, the size again."""
 _WRITE_OUT = struct.Struct("<II")
 _INVAL_INODE_OUT = struct.Struct("<Qqq")
 _NOTIFY_INVAL_INODE = 2
@@ -295,6 +301,16 @@ def encode_error(unique: int, code: int) -> bytes:
 _WRITTEN = struct.Struct("<IiQI4x")
 encode_written: Callable[[int, int], bytes] = partial(_WRITTEN.pack, _WRITTEN.size, 0)
 """Returns the reply to a WRITE, for the request's number and the bytes written."""
+
+
+def pack_statfs(capacity: Capacity) -> bytes:
+    """Return the payload of a STATFS reply.
+
+    As with a reserve, not all that is free is available: writes fail once one node is full.
+    """
+    sizes = capacity.total, capacity.free, min(capacity.free, capacity.available)
+    blocks = (max(0, size) // STATFS_BLOCK for size in sizes)
+    return _STATFS_OUT.pack(*blocks, STATFS_BLOCK, MAX_NAME_BYTES, STATFS_BLOCK)
 
 
 def pack_offset(offset: int) -> bytes:

@@ -241,7 +241,7 @@ class Observer:
     def _other_requests(self, node: int) -> list[deque[float]]:
         """Return what a node's requests are compared with: its peers' first, if they are in use."""
         cluster_map = self._router.map
-        own = cluster_map.nodes[node].device_class if cluster_map.class_rules else ""
+        own = cluster_map.nodes[node].device_class if cluster_map.uses_classes else ""
         others = (
             self._peers[n].requests
             for n in dict.fromkeys((*outliers.disk_peers(cluster_map, node), *self._router.watched))

@@ -27,6 +27,7 @@ from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.map_delta import advance
+from sheepfs.core.pools import describe_pool
 from sheepfs.core.wire import FROM_LEADER, Buffer, Op
 from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
@@ -243,7 +244,7 @@ class Router:
                     await self.wait_link()
 
     async def wait_pool(self, copies: int) -> None:
-        """Wait until the map has the pool with this many copies; required before using it.
+        """Wait until the map has the pool of this number; required before using it.
 
         Raises:
             UnreachableError: nobody has made them in time.
@@ -262,7 +263,7 @@ class Router:
                     await self.wait_map()
             return
         raise UnreachableError(
-            f"no storage daemon has made the pool of {copies} copies: are daemons running?"
+            f"no storage daemon has made the pool of {describe_pool(copies)}: are daemons running?"
         )
 
     def _keep_links(self) -> None:

@@ -14,6 +14,7 @@ import trio.lowlevel
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import RetryableError, SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.pools import describe_pool
 from sheepfs.core.wire import USAGE, Op
 from sheepfs.net.object_lists import Listed, list_objects
 from sheepfs.net.router import Router
@@ -81,7 +82,9 @@ async def list_group(router: Router, pool: int, pg: int) -> list[Listed]:
             except RetryableError as error:
                 problem = str(error)
         await trio.sleep(RETRY_S)
-    raise UnreachableError(f"no node lists group {pg} of the pool of {pool} copies: {problem}")
+    raise UnreachableError(
+        f"no node lists group {pg} of the pool of {describe_pool(pool)}: {problem}"
+    )
 
 
 async def take_inventory(router: Router, layers: Collection[int] = (), flags: int = 0) -> Inventory:

@@ -19,7 +19,7 @@ import trio
 
 from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import CorruptError, SheepError, to_errno
-from sheepfs.core.geometry import BLOCK_SIZE, copies_of, data_object, describe_oid, tag_of
+from sheepfs.core.geometry import BLOCK_SIZE, data_object, describe_oid, pool_of_layer, tag_of
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
@@ -170,7 +170,7 @@ class CopyOnWrite:
     async def _copy_over(
         self, state: ObjectState, base: int, op: int, within: int, span: int, data: Buffer
     ) -> None:
-        """The old object lies on other nodes (another number of copies): read and write it."""
+        """The old object lies on other nodes (in another pool): read and write it."""
         replicator = self._replicator
         state.make_anew()
 
@@ -190,7 +190,7 @@ class CopyOnWrite:
 
 def can_copy_in_place(source: int, target: int) -> bool:
     """Return whether the objects of two layers lie in the same groups."""
-    return copies_of(source) == copies_of(target) and tag_of(source) == tag_of(target)
+    return pool_of_layer(source) == pool_of_layer(target) and tag_of(source) == tag_of(target)
 
 
 async def copy_in_place(

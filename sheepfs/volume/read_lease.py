@@ -52,7 +52,7 @@ class ReadLease(Lease):
     """The lease of one attach.
 
     Args:
-        pool: one that the VDI uses.
+        pool: returns the VDI's pool, which changes when the VDI moves.
         generation: returns the VDI's generation in etcd, which decides if a member is silent.
         since: a time before the attach.
 
@@ -64,7 +64,7 @@ class ReadLease(Lease):
         self,
         replicator: Replicator,
         nursery: trio.Nursery,
-        pool: int,
+        pool: Callable[[], int],
         generation: Callable[[], Awaitable[int]],
         since: float,
     ) -> None:
@@ -100,7 +100,7 @@ class ReadLease(Lease):
 
     def why_stalled(self) -> str:
         """Return why the token cannot be checked."""
-        why = why_silent(self._replicator.router, (self._pool, 0))
+        why = why_silent(self._replicator.router, (self._pool(), 0))
         return f"a read waits: {why}, and etcd does not answer"
 
     def _renew_soon(self) -> None:
@@ -123,7 +123,7 @@ class ReadLease(Lease):
         holder = self._replicator
         try:
             return holder.is_over or await is_token_accepted(
-                holder.router, holder.vdi, holder.token, self._pool, attempt
+                holder.router, holder.vdi, holder.token, self._pool(), attempt
             )
         except FencedError as error:
             holder.fence(str(error))

@@ -23,6 +23,7 @@ from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
+    CLASS_BITS,
     MAP_ENTRIES_PER_BLOCK,
     MAX_LAYER,
     MAX_OBJECTS,
@@ -144,7 +145,7 @@ class MapReader:
             ):  # fmt: skip
                 left.append(key)
             elif layer := page[index % MAP_ENTRIES_PER_BLOCK]:
-                is_wide = layer > MAX_LAYER
+                is_wide = layer > MAX_LAYER or layer & CLASS_BITS == CLASS_BITS
                 oid = data_object(layer, index) if is_wide else layer * MAX_OBJECTS + index
                 ranges[key] = oid, within, length
             else:

@@ -224,7 +224,7 @@ class StoredReads:
             record, token, began = self._volume.record, self.reader.objects.token, self._now()
             with trio.move_on_after(TOKEN_CHECK_S), suppress(FencedError):
                 if await is_token_accepted(
-                    self._router, record.id, token, record.copies, self._failed_checks
+                    self._router, record.id, token, record.pool, self._failed_checks
                 ):
                     self._lease.begin(began)
                     return True

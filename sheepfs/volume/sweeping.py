@@ -16,7 +16,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
-from sheepfs.core.geometry import copies_of, index_of, is_map_object, layer_of
+from sheepfs.core.geometry import index_of, is_map_object, layer_of, pool_of_layer
 from sheepfs.net.object_lists import list_objects
 from sheepfs.replication.replicator import SEQUENCE_BITS, Replicator
 from sheepfs.tasks import for_each
@@ -43,9 +43,9 @@ async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> d
     found: dict[int, int] = {}
     pools, splits = replicator.router.map.pools, replicator.router.map.splits
     groups = [
-        (wanted, copies_of(wanted), pg)
+        (wanted, pool_of_layer(wanted), pg)
         for wanted in {layer, vdi_map.layer}
-        for pg in range(len(pools[copies_of(wanted)]))
+        for pg in range(len(pools[pool_of_layer(wanted)]))
     ]
 
     async def list_group(place: tuple[int, int, int]) -> None:

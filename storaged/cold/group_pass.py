@@ -33,15 +33,17 @@ from sheepfs.core.errors import (
     ShortageError,
 )
 from sheepfs.core.geometry import (
-    copies_of,
     describe_oid,
     is_map_object,
     layer_of,
     make_layer,
     place_of,
+    pool_of,
+    pool_of_layer,
     serial_of,
     tag_of,
 )
+from sheepfs.core.pools import copies_in
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Op
@@ -286,9 +288,9 @@ class GroupPass:
         """Return an unused id for a retired base of an object, or 0."""
         layer = layer_of(oid)
         for serial in reversed(range(serial_of(layer))):
-            base = sibling(oid, make_layer(serial, tag_of(layer), copies_of(layer)))
-            if not layer_of(base):
-                continue  # That layer has no id for this index.
+            base = sibling(oid, make_layer(serial, tag_of(layer), pool_of_layer(layer)))
+            if pool_of(base) != pool_of(oid):
+                continue  # That layer has no id for this index in this pool.
             is_used = self._store.has(base) or await self._sharing.has_heirs(base)
             if not is_used and await self._policies.is_gone(layer_of(base)):
                 return base
@@ -333,7 +335,7 @@ class GroupPass:
         cluster_map, (copies, pg) = self._replica.gate.map, self._group
         pool, record = cluster_map.cold.get(number), self._policies.pools.get(number)
         # Headers and tables stay replicated, and must survive as much as the pack.
-        if pool is None or record is None or copies <= pool.code.parity:
+        if pool is None or record is None or copies_in(copies) <= pool.code.parity:
             return None
         if not is_writable(pool.stripes[pg], pool.code, nodes_in(cluster_map)):
             raise RetryableError(f"pool {record.name or number} lacks a node")

@@ -18,9 +18,9 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.checksums import block_digests
-from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import CorruptError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, data_object
+from sheepfs.core.pools import POOLS, class_of_pool
 from sheepfs.core.stripes import (
     AFTER_SPLIT,
     COLD_POOLS,
@@ -28,6 +28,7 @@ from sheepfs.core.stripes import (
     MAX_DATA,
     MAX_PARITY,
     POOL_SHIFT,
+    WITH_CLASS,
     Code,
 )
 from sheepfs.core.stripes import copies_of_pack as copies_of_pack
@@ -67,13 +68,16 @@ MAX_HEADER_SIZE = _header_size(MAX_DATA + MAX_PARITY, OBJECT_SIZE)
 
 
 def pack_id(pool: int, copies: int, random_bits: int, doublings: int = 0) -> int:
-    """Return the id of a pack in a cold pool, of an object with so many copies.
+    """Return the id of a pack in a cold pool, of an object in the replicated pool `copies`.
 
     With the stripe's number it names the object's placement group (C4), as of so many `doublings`.
     """
-    if not (pool in COLD_POOLS and 1 <= copies <= MAX_COPIES and not random_bits >> RANDOM_BITS):
+    if not (pool in COLD_POOLS and copies in POOLS and not random_bits >> RANDOM_BITS):
         raise ValueError(f"no pack has pool {pool}, {copies} copies and number {random_bits:#x}")
-    if doublings:
+    if class_of_pool(copies):
+        random_bits = (copies << 5 | doublings) << RANDOM_BITS - 10 | random_bits >> 10
+        copies = WITH_CLASS
+    elif doublings:
         random_bits = (copies << 4 | doublings - 1) << RANDOM_BITS - 7 | random_bits >> 7
         copies = AFTER_SPLIT
     return pool << POOL_SHIFT | copies << RANDOM_BITS | random_bits & ~_COPIES_OF_AN_OID

@@ -19,6 +19,7 @@ import trio
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
+from sheepfs.core.pools import copies_in
 from sheepfs.core.splitting import doublings
 from sheepfs.core.stripes import Code, is_pack
 from sheepfs.core.wire import Buffer
@@ -100,7 +101,8 @@ class Packer:
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS), doubled)
             origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
             sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)
-            if frees is Frees.COPIES and sum(map(len, files)) >= copies * BLOCK_SIZE * len(have):
+            replicated_bytes = copies_in(copies) * BLOCK_SIZE * len(have)
+            if frees is Frees.COPIES and sum(map(len, files)) >= replicated_bytes:
                 frees = Frees.NOTHING
             await self._client.store_pack(pg, pack, files, frees)
             for oid, blocks in users.items():

@@ -104,7 +104,8 @@ class ShardServer:
         cluster_map = self._gate.map
         me = cluster_map.nodes.get(self._gate.node)
         # A node without replicas would never get the room back, nor one that its groups leave.
-        gains = me is not None and me.is_of(cluster_map.hot_class) and not me.is_full
+        classes = {*map(cluster_map.pool_class, cluster_map.used_pools)} or {cluster_map.hot_class}
+        gains = me is not None and any(map(me.is_of, classes)) and not me.is_full
         return self._space.packing_floor if frees == Frees.COPIES and gains else 0
 
     async def read(self, name: ShardName) -> bytes:

@@ -38,8 +38,10 @@ from typing import Any
 
 from sheepfs.core import group_counts
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness, endpoint
+from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES
 from sheepfs.core.outage import awaited
 from sheepfs.core.placement import candidate, plan_now
+from sheepfs.core.pools import DEVICE_CLASSES, class_of_pool, copies_in
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import ColdPool
@@ -85,7 +87,8 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     ruled = replace(ruled, nodes=nodes, has_grown=current.has_grown or _grows(current.nodes, nodes))
     given_up = _given_up(nodes, live, inputs.overdue)
     view = _view(current, live, nodes, inputs, given_up)
-    view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
+    of_class = {name: ruled.of_class(name) for name in DEVICE_CLASSES}
+    view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class), of_class=of_class)
     words = _words(current, live, view, inputs.accepted)
     chosen = _with_successors(ruled, view, inputs.late, words)
     pools = next_pools(current, view, inputs, chosen, plans)
@@ -99,6 +102,8 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
     after = replace(ruled, nodes=nodes, pools=pools, sick=sick, cold=cold)
     after = replace(after, unwritten=_marks(current, after, view, inputs.joined, chosen))
+    if any(map(class_of_pool, pools)):
+        after = replace(after, requires=after.requires | REQUIRED_BY_CLASSES)
     return None if after == before else after.with_changes()
 
 
@@ -120,6 +125,8 @@ def _grows(known: Mapping[int, Node], nodes: Mapping[int, Node]) -> bool:
 def _new_pools(ruled: ClusterMap, view: View, inputs: Inputs, plans: Plans) -> dict[int, Groups]:
     pools = {}
     for copies in {*inputs.pools_wanted} - ruled.pools.keys() if view.live else ():
+        if class_of_pool(copies) and not _allows_classes(ruled, inputs.alive):
+            continue
         count = inputs.pg_count
         if ruled.level > 0:
             wishes = (inputs.wishes or {}).values()
@@ -127,6 +134,12 @@ def _new_pools(ruled: ClusterMap, view: View, inputs: Inputs, plans: Plans) -> d
         if groups := new_groups(copies, count, view, plans):
             pools[copies] = groups
     return pools
+
+
+def _allows_classes(ruled: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
+    """Return whether a pool with a device class would lock out no daemon that runs."""
+    is_known = all(DISK_CLASSES in record.features.split() for record in alive.values())
+    return is_known or DISK_CLASSES in ruled.requires
 
 
 def _with_successors(ruled: ClusterMap, view: View, late: Collection[int], words: Chosen) -> Chosen:
@@ -188,7 +201,8 @@ def _let_in(
     out = ejected(current, live, sick)
     if not out:
         return live, out
-    aside = out & {node for group in current.used_pools.get(1, ()) for node in group.sync}
+    single = (groups for pool, groups in current.used_pools.items() if copies_in(pool) == 1)
+    aside = out & {node for groups in single for group in groups for node in group.sync}
     return {n: record for n, record in live.items() if n not in out or n in aside}, aside
 
 

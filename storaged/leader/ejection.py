@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.outliers import CUT_S, LAG_S, MIN_SAMPLES, Observation, probers
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import AliveRecord, Patience
 from sheepfs.core.stripe_placement import unreadable
 
@@ -175,7 +176,9 @@ def ejected(
         for n, record in live.items()
         if n in current.nodes and current.nodes[n].incarnation == record.incarnation
     }
-    groups = [(c, group) for c, pool in current.used_pools.items() if c > 1 for group in pool]
+    groups = [
+        (c, group) for c, pool in current.used_pools.items() if copies_in(c) > 1 for group in pool
+    ]
     members = {node for _, group in groups for node in group.members}
     out = set()
     # Those that are out already come first, so that two sick nodes do not take turns.
@@ -189,7 +192,7 @@ def ejected(
                 len(others.intersection(group.sync)) >= current.needed(copies)
                 for copies, group in groups
                 # A group that is short of nodes would take this one, even if it has given it up.
-                if node in (places := group.members + group.away) or len(places) < copies
+                if node in (places := group.members + group.away) or len(places) < copies_in(copies)
             )
         ):
             out.add(node)

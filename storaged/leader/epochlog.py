@@ -7,6 +7,7 @@ from collections import Counter
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.outage import awaited
+from sheepfs.core.pools import class_of_pool, copies_in, describe_pool
 from sheepfs.monitoring.logs import fields
 from storaged.leader.observation import EtcdState
 
@@ -46,20 +47,24 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
         )  # fmt: skip
     for copies in sorted(before.retired ^ after.retired):
         state = "retired: nothing uses it" if copies in after.retired else "in use again"
-        log.info("epoch %d: the pool of %d copies is %s", epoch, copies, state)
+        log.info("epoch %d: the pool of %s is %s", epoch, describe_pool(copies), state)
     for number in sorted(after.deleted_cold - before.deleted_cold):
         log.info("epoch %d: cold pool %d is deleted", epoch, number)
     for copies, groups in after.used_pools.items():
+        about: dict[str, int | str] = {"copies": copies_in(copies)}
+        if device_class := class_of_pool(copies):
+            about["device_class"] = device_class
         if len(before.pools.get(copies, groups)) < len(groups):
             log.info(
-                "epoch %d: the pool of %d copies splits into %d groups", epoch, copies, len(groups),
-                extra=fields(event="split", epoch=epoch, copies=copies, groups=len(groups)),
+                "epoch %d: the pool of %s splits into %d groups",
+                epoch, describe_pool(copies), len(groups),
+                extra=fields(event="split", epoch=epoch, groups=len(groups), **about),
             )  # fmt: skip
         counts = _count_groups(after, copies)
         if copies not in before.pools or counts != _count_groups(before, copies):
             log.info(
-                "epoch %d: groups of %d copies", epoch, copies,
-                extra=fields(event="groups", epoch=epoch, copies=copies, **counts),
+                "epoch %d: groups of %s", epoch, describe_pool(copies),
+                extra=fields(event="groups", epoch=epoch, **about, **counts),
             )  # fmt: skip
 
 
@@ -121,7 +126,7 @@ def _count_groups(cluster_map: ClusterMap, copies: int) -> dict[str, int]:
         len(g.sync) if down.isdisjoint(g.sync) else len(set(g.sync) - down) for g in groups
     )
     stopped = sum(n for count, n in good.items() if count < cluster_map.needed(copies))
-    whole = sum(n for count, n in good.items() if count >= copies)
+    whole = sum(n for count, n in good.items() if count >= copies_in(copies))
     return {
         "whole": whole,
         "degraded": len(groups) - whole - stopped,

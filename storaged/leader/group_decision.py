@@ -11,8 +11,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
-from sheepfs.core.device_classes import with_stand_ins
 from sheepfs.core.placement import Candidate, Plan, Rows
+from sheepfs.core.pools import copies_in
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.planner import Plans
 from storaged.leader.view import Inputs, Joined, View
@@ -43,27 +43,27 @@ def next_pools(
     """Return the next groups of all existing pools."""
     renewed = _renewed(current, view, plans)
     drafts = {}
-    for copies, groups in current.pools.items():
-        if copies not in renewed:
-            own = view.of_pool(copies).in_hot_class(copies)
-            complete = _complete(current, copies, own, inputs.joined)
-            standings = _standings(groups, copies, current.needed(copies), own, complete, chosen)
-            drafts[copies] = _Draft(groups, copies, own, standings, plans(copies))
+    for pool, groups in current.pools.items():
+        if pool not in renewed:
+            own = view.of_pool(pool).in_class(pool)
+            complete = _complete(current, pool, own, inputs.joined)
+            standings = _standings(groups, pool, current.needed(pool), own, complete, chosen)
+            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool))
     pending = [move for draft in drafts.values() for move in draft.pending()]
     under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]
-    for copies, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
-        drafts[copies].begin(pg)
-    return {copies: draft.groups() for copies, draft in drafts.items()} | renewed
+    for pool, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
+        drafts[pool].begin(pg)
+    return {pool: draft.groups() for pool, draft in drafts.items()} | renewed
 
 
-def new_groups(copies: int, pg_count: int, view: View, plans: Plans) -> Groups:
+def new_groups(pool: int, pg_count: int, view: View, plans: Plans) -> Groups:
     """Make a pool, once it has a plan. It has no objects yet, so members start with everything."""
-    view = view.of_pool(copies)
+    view = view.of_pool(pool)
     usable = {n: c for n, c in view.candidates.items() if n in view.live}
-    usable = dict(with_stand_ins(usable, view.hot, copies))
+    usable = dict(replace(view, candidates=usable).in_class(pool).candidates)
     # With nothing but draining nodes a VDI can still be made; it moves when others come.
     usable = usable or {n: Candidate("", 1.0) for n in view.live}
-    rows = plans(("new", copies))(usable, copies, pg_count, lambda: [()] * pg_count)
+    rows = plans(("new", pool))(usable, copies_in(pool), pg_count, lambda: [()] * pg_count)
     return tuple(PlacementGroup(view.epoch, tuple(members)) for members in rows or ())
 
 
@@ -74,21 +74,22 @@ def _renewed(current: ClusterMap, view: View, plans: Plans) -> dict[int, Groups]
         return any(view.live.isdisjoint(g.sync) or view.removed & {*g.sync} for g in groups)
 
     fresh = {
-        copies: new_groups(copies, len(groups), view, plans)
-        for copies, groups in current.pools.items()
-        if copies in current.retired and view.live and is_stuck(groups)
+        pool: new_groups(pool, len(groups), view, plans)
+        for pool, groups in current.pools.items()
+        if pool in current.retired and view.live and is_stuck(groups)
     }
-    return {copies: groups for copies, groups in fresh.items() if groups and not is_stuck(groups)}
+    return {pool: groups for pool, groups in fresh.items() if groups and not is_stuck(groups)}
 
 
 class _Draft:
     """One pool's next groups. Those without a standing stay as they are, unless a move begins."""
 
     def __init__(
-        self, groups: Groups, copies: int, view: View, standings: dict[int, _Standing], plan: Plan
+        self, groups: Groups, pool: int, view: View, standings: dict[int, _Standing], plan: Plan
     ) -> None:
-        self._groups, self._copies, self._view, self._standings = groups, copies, view, standings
-        self._targets = plan(view.candidates, copies, len(groups), self._rows) or ()
+        self._groups, self._pool, self._view, self._standings = groups, pool, view, standings
+        self._copies = copies_in(pool)
+        self._targets = plan(view.candidates, self._copies, len(groups), self._rows) or ()
         self._aims = {pg: self._aims_of(pg, standing) for pg, standing in standings.items()}
         """Each group's targets for this epoch."""
 
@@ -108,10 +109,10 @@ class _Draft:
         for pg, (group, target) in enumerate(zip(self._groups, self._targets, strict=False)):
             if (one := self._standings.get(pg)) is None:
                 if len(nodes := frozenset((*group.sync, *target))) > len(group.sync):
-                    yield Move(self._copies, pg, nodes, empties=False)
+                    yield Move(self._pool, pg, nodes, empties=False)
             elif _is_to_move(one.row, target) and view.live >= set(one.stay) >= set(one.row):
                 empties = not view.candidates.keys() >= set(one.stay)
-                yield Move(self._copies, pg, frozenset((*one.stay, *target)), empties)
+                yield Move(self._pool, pg, frozenset((*one.stay, *target)), empties)
 
     def under_way(self) -> Iterator[set[int]]:
         """Yield the nodes of each group in which one resyncs."""
@@ -140,14 +141,14 @@ def _is_to_move(row: Sequence[int], target: Sequence[int]) -> bool:
 
 
 def _complete(
-    current: ClusterMap, copies: int, view: View, joined: Collection[Joined]
+    current: ClusterMap, pool: int, view: View, joined: Collection[Joined]
 ) -> dict[int, set[int]]:
     """Return pg -> the members whose reports make them `sync`."""
-    groups = current.pools[copies]
+    groups = current.pools[pool]
     complete: dict[int, set[int]] = {}
     for report in joined:
         if (
-            report.pool == copies
+            report.pool == pool
             and 0 <= report.pg < len(groups)
             and report.changed == groups[report.pg].changed
             and report.node in view.same
@@ -159,22 +160,23 @@ def _complete(
 
 def _standings(
     groups: Groups,
-    copies: int,
+    pool: int,
     needed: int,
     view: View,
     complete: Mapping[int, AbstractSet[int]],
     words: Chosen,
 ) -> dict[int, _Standing]:
     """Return the standings of the groups that are not simply whole and well."""
+    copies = copies_in(pool)
     well = (view.candidates.keys() & view.same).difference(view.full)
     return {
-        pg: _standing(g, needed, view, complete.get(pg, ()), words.get((copies, pg)))
+        pg: _standing(g, needed, view, complete.get(pg, ()), words.get((pool, pg)))
         for pg, g in enumerate(groups)
         if g.joining
         or g.away
         or len(g.sync) != copies
         or not well.issuperset(g.sync)
-        or (words and (copies, pg) in words)
+        or (words and (pool, pg) in words)
     }
 
 

@@ -19,6 +19,7 @@ from sheepfs.core.features import REQUIRED
 from sheepfs.core.group_counts import SETTING, GroupsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.pools import POOLS
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, ClassesRecord, NodeWish, Patience
 from sheepfs.core.stripes import COLD_POOLS, Code
@@ -31,7 +32,7 @@ from storaged.leader.reachability import Run
 Complain = Callable[[str, SheepError], None]
 """Called with a log format and the error to fill in."""
 
-_POOLS = frozenset("12345")
+_POOLS = frozenset(map(str, POOLS))
 _NodeRecord = TypeVar("_NodeRecord", AliveRecord, NodeWish, RackRecord)
 _UNREADABLE = {
     AliveRecord: "a daemon of another version wants to join: %s",

@@ -18,6 +18,7 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import SheepError
 from sheepfs.core.outliers import PROBERS
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import AliveRecord
 from sheepfs.core.stripe_placement import unreadable
 from storaged.leader.complaints import MAX_SHOWN
@@ -169,7 +170,7 @@ def _needed(current: ClusterMap, entering: Collection[int], staying: Collection[
         for pg, group in enumerate(groups):
             if len(up.intersection(group.sync)) < enough:
                 places = group.members + group.away
-                if len(places) < copies:
+                if len(places) < copies_in(copies):
                     return set(entering)  # It has given nodes up, and takes any.
                 needed.update(places, current.mark(copies, pg).nodes)
     return needed.union(*(stripe.nodes for _, stripe in unreadable(current, up)))

@@ -11,7 +11,7 @@ Always holds:
   change. The exception is a full node that has had no relief yet.
 - Nothing changes when the disks are nearly full on average: no node is filled beyond the limit to
   relieve another, and no copy is given up if there is no room for its replacement.
-- With a hot class, each device class is judged alone: room on the other is of no use.
+- If device classes are in use, each is judged alone: room on the other is of no use.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.outage import may_resume
+from sheepfs.core.pools import copies_in
 from sheepfs.core.unwritten import Marks, Unwritten
 
 Group = tuple[int, int]
@@ -96,7 +97,7 @@ def next_marks(
                 # The only member must learn that it is a successor, and health that it is behind.
                 is_telling = bool(mark.taken_over or mark.behind) and len(new.sync) == 1
                 may_grow = bool(mark.nodes or new.joining or new.away) or is_any_down
-                is_needed = is_telling or (may_grow and len(new.sync) < pool)
+                is_needed = is_telling or (may_grow and len(new.sync) < copies_in(pool))
             else:
                 is_needed = bool(mark.nodes) and not following.writable(pool, pg)
             if is_needed:

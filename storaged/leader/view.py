@@ -11,6 +11,7 @@ from sheepfs.core.clustermap import Sickness
 from sheepfs.core.device_classes import with_stand_ins
 from sheepfs.core.group_counts import GroupsRecord
 from sheepfs.core.placement import AnyCandidate
+from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripes import Code
@@ -108,6 +109,8 @@ class View:
     overdue: AbstractSet[int] = frozenset()
     hot: AbstractSet[int] = frozenset()
     """Nodes of the hot class; all, if there is none."""
+    of_class: Mapping[str, AbstractSet[int]] = field(default_factory=dict)
+    """Device class -> its nodes."""
     behind: AbstractSet[int] = frozenset()
     """Live nodes whose data directories have less than they acknowledged."""
 
@@ -118,7 +121,7 @@ class View:
 
     def of_pool(self, copies: int) -> View:
         """Return what applies to the groups of one pool."""
-        if copies == 1 or not self.aside:
+        if copies_in(copies) == 1 or not self.aside:
             return self
         out = self.aside
         given_up = out & self.overdue
@@ -126,6 +129,9 @@ class View:
         live, same, intact = self.live - out, self.same - out, self.intact - out
         return replace(self, live=live, same=same, intact=intact, candidates=candidates)
 
-    def in_hot_class(self, copies: int) -> View:
-        """Return the view with only the candidates that the hot class leaves to a pool."""
-        return replace(self, candidates=with_stand_ins(self.candidates, self.hot, copies))
+    def in_class(self, pool: int) -> View:
+        """Return the view with only the candidates of a pool's own class, or of the hot class."""
+        if device_class := class_of_pool(pool):
+            own = self.of_class[device_class]
+            return replace(self, candidates={n: c for n, c in self.candidates.items() if n in own})
+        return replace(self, candidates=with_stand_ins(self.candidates, self.hot, pool))

@@ -36,6 +36,7 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
+from sheepfs.core.pools import copies_in
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
@@ -241,7 +242,7 @@ class Recovery:
     def _urgency(self, join: Join) -> tuple[bool, int, int]:
         """Return a priority: groups that take no writes, then by copies and objects missing."""
         pool, pg, _ = join.group
-        lacking = pool - len(self._replica.gate.map.pools[pool][pg].sync)
+        lacking = copies_in(pool) - len(self._replica.gate.map.pools[pool][pg].sync)
         return self._is_stopped(join), lacking, len(join.missed)
 
     async def _join(self, join: Join) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.pools import copies_in
 from storaged.replica.gate import Gate
 from storaged.replica.pacing import Work
 
@@ -11,7 +12,7 @@ def is_repairing(cluster_map: ClusterMap, node: int) -> bool:
     """Return whether a node joins a group that lacks copies, or fills a slot that nobody has."""
     for copies, pg in cluster_map.groups_of(node):
         group = cluster_map.pools[copies][pg]
-        if node in group.joining and len(group.sync) < copies:
+        if node in group.joining and len(group.sync) < copies_in(copies):
             return True
     holders = (
         cluster_map.nodes.get(slot.holder or 0)

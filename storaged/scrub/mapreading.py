@@ -13,6 +13,7 @@ from sheepfs.core.geometry import (
     map_object,
     pool_of,
 )
+from sheepfs.core.pools import describe_pool
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import entry_holder, is_named, page_runs, read_pages
 from sheepfs.core.wire import Op
@@ -79,7 +80,7 @@ class MapReading:
 
     def _members(self, oid: int) -> tuple[int, ...]:
         if pool_of(oid) not in self._replica.gate.map.pools:
-            raise UnreachableError(f"there is no pool of {pool_of(oid)} copies")
+            raise UnreachableError(f"there is no pool of {describe_pool(pool_of(oid))}")
         return self._replica.gate.group_of(oid).sync
 
 

@@ -17,7 +17,8 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UnreachableError
-from sheepfs.core.geometry import copies_of, pool_of
+from sheepfs.core.geometry import pool_of, pool_of_layer
+from sheepfs.core.pools import copies_in
 from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
 from sheepfs.tasks import for_each
@@ -94,9 +95,9 @@ class Delivery:
                 outcome.failed.update(order.layer for order, _ in own)
 
         await for_each(serve, sorted(up), NODES_AT_ONCE)
-        for pool in set(map(copies_of, holders)):
+        for pool in set(map(pool_of_layer, holders)):
             if len(up) < len(before.nodes) or _was_copied(pool, before, self._router.map):
-                outcome.unsure.update(layer for layer in holders if copies_of(layer) == pool)
+                outcome.unsure.update(layer for layer in holders if pool_of_layer(layer) == pool)
         return outcome
 
     async def _tell(self, node: int, batch: list[_Encoded]) -> list[RemovalCounts]:
@@ -120,7 +121,7 @@ def _holders(cluster_map: ClusterMap, objects: bytes | None, everybody: set[int]
     nodes: set[int] = set()
     for oid in array("Q", objects):
         group = cluster_map.group(oid)
-        if group.joining or group.away or len(group.sync) < pool_of(oid):
+        if group.joining or group.away or len(group.sync) < copies_in(pool_of(oid)):
             return everybody  # Former members keep their copies.
         nodes.update(group.sync)
     return nodes

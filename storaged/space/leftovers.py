@@ -18,6 +18,7 @@ from itertools import islice
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import describe_oid, layer_of, serial_of
+from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
@@ -32,11 +33,12 @@ LOOK_EVERY_S = 5.0
 def is_whole(cluster_map: ClusterMap, copies: int, group: PlacementGroup) -> bool:
     """Return whether a group has all its copies, on nodes that are up."""
     nodes = cluster_map.nodes
-    places = (n for n in nodes.values() if n.state is not NodeState.DOWN and n.weight > 0)
+    of_class = (n for n in nodes.values() if n.is_of(class_of_pool(copies)))
+    places = (n for n in of_class if n.state is not NodeState.DOWN and n.weight > 0)
     return (
         not (group.joining or group.away)
         and all(n in nodes and nodes[n].state is not NodeState.DOWN for n in group.sync)
-        and len(group.sync) >= max(1, len(list(islice(places, copies))))
+        and len(group.sync) >= max(1, len(list(islice(places, copies_in(copies)))))
     )
 
 

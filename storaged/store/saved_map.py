@@ -14,6 +14,7 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
+from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
 from sheepfs.core.map_log import is_logged
 from storaged.store.directory import Directory
@@ -39,7 +40,9 @@ class MapSaver:
 
         Raises ShortageError, DiskError.
         """
-        if cluster_map.level > 0:
+        if DISK_CLASSES in cluster_map.requires:
+            self._directory.raise_format("has_wide_ids", "has_fence_ranges", "has_class_ids")
+        elif cluster_map.level > 0:
             self._directory.raise_format("has_wide_ids")
         deltas = deltas_since(cluster_map, self._base)
         with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.

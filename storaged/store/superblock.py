@@ -49,7 +49,9 @@ WITH_WIDE_IDS = 9
 """The same, and its objects may have ids of format 2 (sheepfs.core.geometry)."""
 WITH_FENCE_RANGES = 10
 """The same, and `tokens.log` may have ranges of ids, which older versions would ignore."""
-_NEWEST = WITH_FENCE_RANGES
+WITH_CLASS_IDS = 11
+"""The same, and its objects may have ids of format 3, which name a device class."""
+_NEWEST = WITH_CLASS_IDS
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -73,6 +75,7 @@ class Superblock:
             them, the node is behind.
         has_wide_ids: its cluster may issue wide layer ids.
         has_fence_ranges: `tokens.log` may have ranges of ids.
+        has_class_ids: disks of its cluster may have a device class.
     """
 
     cluster: str
@@ -88,10 +91,13 @@ class Superblock:
     lost: tuple[str, ...] = ()
     has_wide_ids: bool = False
     has_fence_ranges: bool = False
+    has_class_ids: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.has_segments and self.has_class_ids:
+            return WITH_CLASS_IDS
         if self.has_segments and self.has_fence_ranges:
             return WITH_FENCE_RANGES
         if self.has_segments:
@@ -105,7 +111,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["has_wide_ids"], fields["has_fence_ranges"]
+    del fields["has_wide_ids"], fields["has_fence_ranges"], fields["has_class_ids"]
     if not fields.pop("has_segments"):
         del fields["has_withheld"], fields["has_packs"]
     if not superblock.log:
@@ -212,6 +218,7 @@ def _decode(data: bytes) -> Superblock:
             tuple(map(str, fields.get("lost", ()))),
             found >= WITH_WIDE_IDS,
             found >= WITH_FENCE_RANGES,
+            found >= WITH_CLASS_IDS,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

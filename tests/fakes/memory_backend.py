@@ -630,7 +630,7 @@ class MemoryNamespace:
     def leave(self) -> None:
         self.cluster.journal("leave")
 
-    async def capacity(self) -> Capacity:
+    async def capacity(self, item: int = 1) -> Capacity:
         await self.round_trip()
         return self.cluster.capacity
 

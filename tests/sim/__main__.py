@@ -87,12 +87,15 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
     parser.add_argument("--splitting", action="store_true", help="groups split in every seed")
     parser.add_argument("--neighbours", action="store_true", help="a busy disk in every seed")
+    parser.add_argument("--classes", action="store_true", help="disks move between device classes")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
     arguments = parser.parse_args()
     if arguments.runs < Size.runs:
         parser.error(f"--runs: fewer than {Size.runs} show no trend")
+    if arguments.classes and any(_split(text)[0] for text in arguments.seeds):
+        parser.error("--classes is for ordinary seeds")
     return arguments
 
 
@@ -124,6 +127,7 @@ def main() -> int:
         packs=arguments.packing,
         splits=arguments.splitting,
         has_neighbour=arguments.neighbours,
+        has_classes=arguments.classes,
         runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
@@ -149,6 +153,7 @@ def main() -> int:
     if failed:
         again = f"python -m sim {failed[0]}"
         again += " --splitting" * size.splits + " --neighbours" * size.has_neighbour
+        again += " --classes" * size.has_classes
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only

@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import hangs, neighbour, segment_stores, splits
+from sim import class_moves, hangs, neighbour, segment_stores, splits
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -100,6 +100,8 @@ class Size:
     """Groups split in every seed, not only in half of them."""
     has_neighbour: bool = False
     """Drives are slow, and a further disk is busy (neighbour.py)."""
+    has_classes: bool = False
+    """There are SSDs and hard disks, and the disks move between them (class_moves.py)."""
     watches_scrubs: bool = True
     """Whether it fails if scrubbing finds what it should not."""
     runs: int = 100
@@ -109,9 +111,8 @@ class Size:
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
-        usual = (
-            (5, 20) if self.harsh else (random.Random(f"nodes {seed}").choice((3, 3, 3, 4, 5)), 2)
-        )
+        counts = (3, 4, 4, 4, 5) if self.has_classes else (3, 3, 3, 4, 5)
+        usual = (5, 20) if self.harsh else (random.Random(f"nodes {seed}").choice(counts), 2)
         return replace(self, nodes=self.nodes or usual[0], faults=self.faults or usual[1])
 
 
@@ -129,6 +130,8 @@ def _world_of(seed: int, size: Size) -> World:
         world.knobs[heartbeat, "PEERS"] = size.peers
         world.knobs[router, "IDLE_S"] = 2.0
         world.knobs |= {(map_log, "MAX_WHOLE_ROWS"): 8, (map_log, "PART_BYTES"): 250}
+    if size.has_classes:
+        world.classes = class_moves.classes_of(size.nodes)
     if seed % 3 == 2:
         world.narrow_serials = 1 + seed // 3 % 6
     if size.draws_sizes:
@@ -254,7 +257,10 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
                     client.pause_s = PAUSE_S
                     nursery.start_soon(client.run)
                     watching.start_soon(client.watch)
-                async with splits.beside(faults, size, outcome.seed):
+                async with (
+                    class_moves.beside(faults, shelf, outcome),
+                    splits.beside(faults, size, outcome.seed),
+                ):
                     await faults.run(size.faults)
                 for client in clients:
                     client.stop()
@@ -295,10 +301,13 @@ async def _make_volumes(world: World, count: int) -> dict[str, Model]:
     HOST.set(host)
     models = {}
     async with join(world.etcd_client(host), CLUSTER, "maker", network=host) as cluster:
+        await class_moves.make_pools(world, cluster)
         for number in range(1, count + 1):
             name = f"v{number}.raw"
             sectors = OBJECT_SECTORS * world.rng.randint(1, 3) - world.rng.choice((0, 8, 3))
             copies = world.rng.choice((2, 3, 3))
+            if world.classes and number == 1:
+                copies = 2  # So that the smaller class can take it.
             record = await cluster.catalog.vdis.create(name, sectors * SECTOR, copies)
             models[name] = Model(record.id, sectors)
             world.history.say("-", f"{name}: {sectors} sectors, {copies} copies")
@@ -306,7 +315,8 @@ async def _make_volumes(world: World, count: int) -> dict[str, Model]:
             await cluster.catalog.layers.want_pool(copies)
         if not world.harsh:
             # One whose group is its node's alone: nobody else may wait for that one.
-            single = await cluster.catalog.vdis.create("single.raw", SECTOR, 1)
+            chosen = "hdd" if world.classes else ""
+            single = await cluster.catalog.vdis.create("single.raw", SECTOR, 1, device_class=chosen)
             for vdi in (single.id, *(model.number for model in models.values())):
                 await cluster.set_user_attribute(vdi, "sheepfs.handover", "on")
                 # The first flush of all needs etcd.

@@ -10,6 +10,7 @@ from random import Random
 from fakes.drive import Drive, Spot
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import pool_of
+from sheepfs.core.pools import copies_in
 from sim.directories import lose_content, put_file
 from storaged.store import superblock
 
@@ -62,7 +63,7 @@ def replicated(disk: FaultyDisk) -> dict[tuple[int, int, int], list[Spot]]:
     found = {}
     with Drive(disk).view() as view:
         unconfirmed = view.unconfirmed()
-        for oid in sorted(oid for oid in view.oids() if pool_of(oid) > 1):
+        for oid in sorted(oid for oid in view.oids() if copies_in(pool_of(oid)) > 1):
             sums, logged = view.sums(oid), view.logged(oid)
             for n, place in view.places(oid).items():
                 if logged.get(n) not in unconfirmed:

@@ -17,6 +17,7 @@ SEEDS = {
     "harsh": ("h0", "h0-499"),
     "writethrough": ("100 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0 --packing", "0-499 h0-99 --packing"),
+    "classes": ("1 --classes", "0-199 --classes"),
     "large": (f"0 {LARGE}", f"0-299 h0-49 {LARGE}"),
     "drives": (f"h7 h9 {SHORT}", f"h0-499 {SHORT}"),
 }

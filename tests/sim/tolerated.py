@@ -17,6 +17,7 @@ import trio
 
 from sheepfs.api.damage import accept_outdated
 from sheepfs.cluster.connecting import join
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord
 from sim.clients import SimClient
 from sim.faults import Faults
@@ -98,9 +99,12 @@ class Tolerated(Faults):
         world = self.world
         await trio.sleep(3)  # Until then the map may not know of the restart.
         with trio.fail_after(DEADLINE_S):
-            while any(len(g.sync) < n for n, pool in world.map().pools.items() for g in pool):
+            while any(
+                len(g.sync) < copies_in(n) for n, pool in world.map().pools.items() for g in pool
+            ):
                 await trio.sleep(POLL_S)
-        if any(pool == 1 and mark.behind for (pool, _), mark in world.map().unwritten.items()):
+        marks = world.map().unwritten.items()
+        if any(copies_in(pool) == 1 and mark.behind for (pool, _), mark in marks):
             self.say("the operator accepts the single copies")
             former = HOST.set(host := world.network.host(f"operator{self.brought}"))
             async with join(world.etcd_client(host), CLUSTER, "operator", network=host) as cluster:

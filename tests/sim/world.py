@@ -35,6 +35,7 @@ from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_SERIAL
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import LeaderRecord, Patience, RecoveryRecord, ScrubRecord
 from sheepfs.mount import file_requests
 from sheepfs.net import connection, link, router
@@ -157,7 +158,7 @@ class SimNode:
         self._ended = trio.Event()
         self._options = Options(
             Path("/sim"), "etcd", CLUSTER, f"{self.name}:{PORT}", f"{self.name}:{PORT}",
-            self.name, 1.0, world.pg_count,
+            self.name, 1.0, world.pg_count, device_class=world.classes.get(self.name),
         )  # fmt: skip
 
     def start(self) -> None:
@@ -331,6 +332,8 @@ class World:
         """Told of a node that ends without having flushed."""
         self.packing: Any = None
         """The cold pools, if there are any (packing.py)."""
+        self.classes: dict[str, str] = {}
+        """Host -> the device class that its daemon announces (class_moves.py)."""
         self.restored: set[FaultyDisk] = set()
         """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
@@ -433,7 +436,7 @@ class World:
             f"group {copies}/{number} is {group}"
             for copies, groups in found.pools.items()
             for number, group in enumerate(groups)
-            if len(group.sync) != copies or group.joining
+            if len(group.sync) != copies_in(copies) or group.joining
         ]
         lacks += [f"node {node} is sick" for node in found.sick if node not in self.gone]
         if len(found.nodes.keys() - self.gone) != self._node_count:

@@ -32,7 +32,14 @@ def nodes_answer(monkeypatch):
 def test_groups_are_shown_and_asked_for(sheepctl):
     put_map(sheepctl)
     assert "a split is due" in sheepctl.good("cluster groups").out
-    pool = {"copies": 3, "groups": 64, "per_node": 16.0, "advised": 128, "target": 64}
+    pool = {
+        "copies": 3,
+        "groups": 64,
+        "per_node": 16.0,
+        "advised": 128,
+        "target": 64,
+        "device_class": "any",
+    }
     told = sheepctl.good("cluster groups --auto off --json").json
     assert told == {"auto": False, "pools": [pool]}
     assert sheepctl.good("cluster groups 200 --json").json["pools"][0]["target"] == 256

@@ -219,6 +219,11 @@ my sub copies_of ($scfg) {
     return ('--copies', checked('number of copies', $scfg->{'sheepfs-copies'}, qr/[1-5]/));
 }
 
+my sub class_of ($scfg) {
+    return () if !defined $scfg->{'sheepfs-class'};
+    return ('--class', checked('device class', $scfg->{'sheepfs-class'}, qr/(?:ssd|hdd|any)/));
+}
+
 # -- names -----------------------------------------------------------------------------------------
 
 my sub disk_path ($class, $scfg, $volname, $snap = undef) {
@@ -274,12 +279,19 @@ sub properties (@) {
             minimum => 1,
             maximum => 5,
         },
+        'sheepfs-class' => {
+            description => 'Kind of drives that store new disks, except linked clones.'
+                . " Default: that of the storage's folder.",
+            type => 'string',
+            enum => [qw(ssd hdd any)],
+        },
     };
 }
 
 sub options (@) {
     my @optional = qw(sheepfs-copies content format nodes shared disable bwlimit);
-    return { path => { fixed => 1 }, map { $_ => { optional => 1 } } @optional };
+    my %fixed = (path => { fixed => 1 }, 'sheepfs-class' => { fixed => 1, optional => 1 });
+    return { %fixed, map { $_ => { optional => 1 } } @optional };
 }
 
 sub check_config ($class, @arguments) {
@@ -288,6 +300,13 @@ sub check_config ($class, @arguments) {
         $config->{path} = checked('path', File::Spec->canonpath($path), qr{(?:/\w[\w.-]*)+}a);
     }
     return $config;
+}
+
+sub on_add_hook ($class, $storeid, $scfg, @) {
+    my (undef, $device_class) = class_of($scfg);
+    # `status` asks df, which shows the space of the default class of the storage's folder.
+    sheepctl('vdi', 'default-class', '/' . name_of($scfg->{path}), $device_class) if $device_class;
+    return;
 }
 
 # Calls that come at once queue: clones of one template must take turns to hold it anyway.
@@ -413,7 +432,7 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $size_kib, @) {
     # Asked for as qcow2 on every storage with a path. Proxmox VE goes by the name that it gets.
     $format = 'raw' if $format eq 'qcow2' && $name && $name =~ s/-cloudinit\K\.qcow2\z/.raw/;
     die "sheepfs stores only raw disks, not '$format'\n" if $format ne 'raw';
-    my @how = (bytes_of($size_kib, 1024), copies_of($scfg), '--exact');
+    my @how = (bytes_of($size_kib, 1024), copies_of($scfg), class_of($scfg), '--exact');
     my $create = sub ($path) { attempt(['vdi', 'create', name_of($path), @how]) };
     my ($volname, $made) = with_new_name($class, $storeid, $scfg, $vmid, $name, $create);
     await_shown(disk_path($class, $scfg, $volname), id => $made->{id});
@@ -571,6 +590,7 @@ sub volume_import ($class, @arguments) {
     my $size = PVE::Storage::Plugin::read_common_header($fh);
     my $import = sub ($path) {
         my @words = (qw(vdi import -), name_of($path), qw(--format raw --exact), copies_of($scfg));
+        push @words, class_of($scfg);
         my ($answer, $error) = attempt(\@words, input => '<&' . fileno($fh), timeout => 0);
         fail($error) if $error;    # The stream is used up: no other name can be tried.
         return $answer;

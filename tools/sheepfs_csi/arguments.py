@@ -11,7 +11,7 @@ from pathlib import Path
 
 from grpc import StatusCode
 
-from sheepfs.api import disks
+from sheepfs.api import disk_classes, disks
 from sheepfs.api.platform_volumes import Order
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE
@@ -89,12 +89,15 @@ def check_parameters(parameters: Mapping[str, str], *known: str) -> None:
 
 def order_of(parameters: Mapping[str, str]) -> Order:
     """Read the parameters of a StorageClass."""
-    check_parameters(parameters, "copies", "iops", "bandwidth")
+    check_parameters(parameters, "copies", "iops", "bandwidth", "class")
     copies = parse_count(parameters["copies"], "copies") if "copies" in parameters else None
     if copies is not None:
         check_copies(copies)
     iops = disks.read_iops(parameters.get("iops", "unlimited"))
-    return Order(copies, iops, disks.read_bandwidth(parameters.get("bandwidth", "unlimited")))
+    bandwidth = disks.read_bandwidth(parameters.get("bandwidth", "unlimited"))
+    if (device_class := parameters.get("class")) is not None:
+        disk_classes.parse_class(device_class)
+    return Order(copies, iops, bandwidth, device_class=device_class)
 
 
 def size_range(capacity: Message, floor: int = BLOCK_BYTES) -> tuple[int, int]:

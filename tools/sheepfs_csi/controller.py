@@ -94,7 +94,8 @@ class Controller:
         if request.parameters:
             order = order_of(request.parameters)
             wanted = (order.copies or vdi.copies, order.iops, order.bandwidth)
-            if wanted != (vdi.copies, vdi.iops, vdi.bandwidth):
+            has_class = order.device_class in (None, vdi.device_class)
+            if not has_class or wanted != (vdi.copies, vdi.iops, vdi.bandwidth):
                 return {"message": "the volume has other parameters"}
             confirmed["parameters"] = dict(request.parameters)
         return {"confirmed": confirmed}
@@ -106,7 +107,7 @@ class Controller:
 
     def get_capacity(self, request: Message) -> Reply:
         """Return how much can still be written to such volumes, which are thin."""
-        copies = order_of(request.parameters).copies
+        order = order_of(request.parameters)
         try:
             for capability in request.volume_capabilities:
                 # The provisioner asks with an access mode that is left open.
@@ -114,7 +115,8 @@ class Controller:
                     access_of(capability)
         except UsageError:
             return {"available_capacity": 0}
-        return {"available_capacity": self._run(platform_volumes.writable_bytes, copies)}
+        terms = order.copies, order.device_class, self._folder
+        return {"available_capacity": self._run(platform_volumes.writable_bytes, *terms)}
 
     def controller_expand_volume(self, request: Message) -> Reply:
         """Grow a volume, also one in use."""

@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.device_classes import candidates, hot_shortfall
+from sheepfs.core.device_classes import candidates, class_shortfall, hot_shortfall
 from sheepfs.core.features import CLASSES
+from sheepfs.core.pools import class_of_pool
 from sheepfs.core.stripe_layouts import capacity, shortfall
 
 _STAND_IN = "nodes of another class stand in for the hot class"
@@ -20,18 +21,39 @@ def changed(cluster_map: ClusterMap, nodes: Collection[int], **changes: Any) -> 
     return replace(cluster_map, nodes=entries)
 
 
+def _hot_pools(cluster_map: ClusterMap) -> list[int]:
+    """Return the pools in use that follow the hot class, in order."""
+    return sorted(pool for pool in cluster_map.used_pools if not class_of_pool(pool))
+
+
+def _loses_nodes(before: ClusterMap, after: ClusterMap, pool: int) -> bool:
+    had, left = (candidates(each, class_of_pool(pool)) for each in (before, after))
+    return len(left) < len(had)
+
+
+def chosen_problem(before: ClusterMap, after: ClusterMap) -> str:
+    """Return what a class that disks have chosen would lack after a change; or nothing."""
+    for pool in sorted(before.used_pools, reverse=True):
+        if (why := class_shortfall(after, pool)) and _loses_nodes(before, after, pool):
+            return f"the class {class_of_pool(pool)} would be too small for its disks: {why}"
+    return ""
+
+
 def hot_problem(before: ClusterMap, after: ClusterMap) -> str:
     """Return what the hot class would lack after a change, for pools that it holds alone now."""
     hot = before.hot_class
-    for copies in sorted(before.used_pools, reverse=True) if hot else ():
+    for copies in reversed(_hot_pools(before)) if hot else ():
         if not hot_shortfall(before, hot, copies) and (why := hot_shortfall(after, hot, copies)):
             return f"the hot class would be too small: {why}"
     return ""
 
 
 def leaving_problem(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
-    """Return why copies would have to leave the hot class without these nodes; or nothing."""
-    why = hot_problem(cluster_map, changed(cluster_map, leaving, weight=0.0))
+    """Return why copies would have to leave their class without these nodes; or nothing."""
+    after = changed(cluster_map, leaving, weight=0.0)
+    if why := chosen_problem(cluster_map, after):
+        return f"{why}. Add such a drive first, or move the disks with sheepctl vdi class"
+    why = hot_problem(cluster_map, after)
     return why and (
         f"{why}. Add such a node first; or stop the daemon and remove the node, if another class"
         " may stand in"
@@ -40,10 +62,10 @@ def leaving_problem(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
 
 def class_without(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return a warning if nodes of the hot class leave it too small, even if it is so already."""
-    hot = cluster_map.hot_class
-    if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not cluster_map.used_pools:
+    hot, pools = cluster_map.hot_class, _hot_pools(cluster_map)
+    if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not pools:
         return ""
-    why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(cluster_map.used_pools))
+    why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(pools))
     return why and f"{_STAND_IN}: {why}"
 
 
@@ -58,8 +80,9 @@ def cold_problem(before: ClusterMap, after: ClusterMap) -> str:
 
 
 def class_reasons(cluster_map: ClusterMap) -> list[str]:
-    """Name the nodes that were started with an older version after a class rule was set."""
-    return [
+    """Name the classes that are too small for their disks, and nodes that would ignore classes."""
+    too_small = (class_shortfall(cluster_map, pool) for pool in sorted(cluster_map.used_pools))
+    return [f"{why}: add drives, or see sheepctl vdi class" for why in too_small if why] + [
         f"node {node.id} runs a version without device classes, and would ignore them as the"
         " leader: upgrade it"
         for node in cluster_map.nodes.values()
@@ -75,6 +98,7 @@ def class_advice(cluster_map: ClusterMap) -> list[str]:
     return [
         f"{_STAND_IN}: {why}"
         for copies, groups in sorted(cluster_map.used_pools.items())
+        if not class_of_pool(copies)
         if others and any(not others.isdisjoint(group.members) for group in groups)
         if (why := hot_shortfall(cluster_map, hot, copies))
     ]

@@ -31,6 +31,14 @@ from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_sho
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.outage import awaited
+from sheepfs.core.pools import (
+    ANY,
+    DEVICE_CLASSES,
+    class_of_pool,
+    copies_in,
+    describe_pool,
+    make_pool,
+)
 from sheepfs.core.room import (
     FULL,
     NEARLY_FULL,
@@ -39,6 +47,7 @@ from sheepfs.core.room import (
     hot_rooms,
     portions,
     room_of,
+    rooms_of_class,
     together,
     writable,
 )
@@ -69,6 +78,24 @@ class PoolHealth:
     """Groups in which a member is resyncing."""
     writable: int
     """Bytes that can still be written to VDIs in this pool."""
+    device_class: str = ANY
+    """The class that its disks have chosen."""
+
+    @property
+    def name(self) -> str:
+        """The pool as people read it: `3 copies on ssd`."""
+        chosen = "" if self.device_class == ANY else self.device_class
+        return describe_pool(make_pool(self.copies, chosen))
+
+
+@dataclass(frozen=True, slots=True)
+class ClassSpace:
+    """The drives of one device class that answer. Bytes count all copies."""
+
+    device_class: str
+    drives: int
+    total_bytes: int
+    free_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,29 +115,31 @@ class Health:
     advice: tuple[str, ...] = ()
     """What to do about absent nodes, unfinished operations, and a single zone."""
     hot_class: str = "any"
-    """The device class of all replicated pools."""
+    """The device class of the disks that have chosen none."""
     hot_free_bytes: int = 0
     """The part of `free_bytes` that replicated data can use."""
     activity: tuple[str, ...] = ()
     """Work in the background that makes no data less safe."""
+    classes: tuple[ClassSpace, ...] = ()
 
 
 def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> PoolHealth:
     """Count one pool's placement groups; members that vanished all at once are still in `sync`."""
     groups = cluster_map.pools[copies]
-    wanted = min(copies, len(cluster_map.nodes))
+    wanted = min(copies_in(copies), len(cluster_map.nodes))
     down = {n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN}
     up = [sum(node not in down for node in group.sync) for group in groups]
     stopped = sum(count < cluster_map.needed(copies) for count in up)
     whole = sum(count >= wanted for count in up)
     return PoolHealth(
-        copies,
+        copies_in(copies),
         len(groups),
         whole,
         len(groups) - whole - stopped,
         stopped,
         sum(bool(group.joining) for group in groups),
         writable(cluster_map, copies, rooms),
+        class_of_pool(copies) or ANY,
     )
 
 
@@ -169,6 +198,15 @@ def assess(
         cluster_map.hot_class or "any",
         sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
         _rebalancing(pools) if is_whole else (),
+        _class_spaces(cluster_map, rooms),
+    )
+
+
+def _class_spaces(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> tuple[ClassSpace, ...]:
+    return tuple(
+        ClassSpace(name, len(own), *together(own.values()))
+        for name in DEVICE_CLASSES
+        if (own := rooms_of_class(cluster_map, name, rooms))
     )
 
 
@@ -277,7 +315,7 @@ def _sick_reasons(
     if not (reason := sickness(cluster_map, node, status)):
         return []
     pools = {
-        copies
+        copies_in(copies)
         for copies, groups in cluster_map.used_pools.items()
         if any(node.id in group.members for group in groups)
     }
@@ -305,7 +343,7 @@ def _what_stops(
     cluster_map: ClusterMap, pools: tuple[PoolHealth, ...], is_answered: bool
 ) -> list[str]:
     stopped = [
-        f"{pool.stopped} of {pool.groups} groups of the pool of {pool.copies} copies"
+        f"{pool.stopped} of {pool.groups} groups of the pool of {pool.name}"
         " take no writes: too few of their nodes are up"
         for pool in pools
         if pool.stopped
@@ -333,7 +371,7 @@ def _waiting_reasons(cluster_map: ClusterMap) -> list[str]:
 
 
 def _pool_reasons(pool: PoolHealth, nodes: int, is_whole: bool) -> list[str]:
-    of_all = f"of {pool.groups} groups of the pool of {pool.copies} copies"
+    of_all = f"of {pool.groups} groups of the pool of {pool.name}"
     reasons = []
     if pool.degraded:
         reasons.append(f"{pool.degraded} {of_all} have fewer good copies than they should")

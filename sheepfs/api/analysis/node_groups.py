@@ -11,6 +11,7 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.outage import awaited
+from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.stripe_layouts import shortfall
 from sheepfs.core.stripe_placement import unreadable
 from sheepfs.core.stripes import Stripe
@@ -119,7 +120,7 @@ def without(
             and cluster_map.nodes[node].state is not NodeState.DOWN
             for node in group.sync
         )
-        single += left == 1 < copies
+        single += left == 1 < copies_in(copies)
         if left < cluster_map.needed(copies):
             stopped[copies] += 1
             late = {*group.joining, *group.away, *(set(group.sync) & set(silent))}
@@ -199,6 +200,7 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     stuck = [
         f"{count} groups of {copies}"
         for copies, groups in sorted(cluster_map.used_pools.items())
+        if not class_of_pool(copies)
         if places < copies and (count := sum(not nodes.isdisjoint(g.sync) for g in groups))
     ]
     if not stuck:

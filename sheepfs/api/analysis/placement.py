@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.group_counts import ON_LIGHTEST, advised
+from sheepfs.core.pools import copies_in, describe_pool
 from sheepfs.core.racks import racks_of_zones
 
 OVERLOADED = 1.25
@@ -20,9 +21,10 @@ NAMED = 5
 def placement_advice(cluster_map: ClusterMap) -> list[str]:
     """Return what would spread data more safely or more evenly."""
     lines = [
-        f"the pool of {copies} copies has too few placement groups ({len(groups)}) to fill its"
-        f" nodes evenly: sheepctl cluster groups {advised(cluster_map, copies, len(groups))}"
-        f" --copies {copies}"
+        f"the pool of {describe_pool(copies)} has too few placement groups ({len(groups)})"
+        " to fill its nodes evenly:"
+        f" sheepctl cluster groups {advised(cluster_map, copies, len(groups))}"
+        f" --copies {copies_in(copies)}"
         for copies, groups in cluster_map.used_pools.items()
         if advised(cluster_map, copies, len(groups), ON_LIGHTEST) > len(groups)
     ]
@@ -49,11 +51,11 @@ def vital_racks(rows: Iterable[Collection[int]], racks: Mapping[int, str], neede
 def _losses(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[str]:
     """Groups and stripes that lack a member are left out: they are reported as such."""
     for copies, groups in cluster_map.used_pools.items():
-        whole = (group.sync for group in groups if len(group.sync) >= copies > 1)
+        whole = (group.sync for group in groups if len(group.sync) >= copies_in(copies) > 1)
         if vital := vital_racks(whole, racks, cluster_map.needed(copies)):
             yield (
-                f"losing one rack ({_some(vital)}) would stop writes to the pool of {copies}"
-                f" copies: it needs hosts in {2 + copies % 2} racks"
+                f"losing one rack ({_some(vital)}) would stop writes to the pool of"
+                f" {describe_pool(copies)}: it needs hosts in {2 + copies_in(copies) % 2} racks"
             )
     for pool in cluster_map.cold.values():
         code = pool.code
@@ -66,11 +68,11 @@ def _losses(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[str]:
 
 
 def _overloads(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[str]:
-    weights: dict[str, float] = {}
-    for n, node in candidates(cluster_map, cluster_map.hot_class).items():
-        weights[racks.get(n, "")] = weights.get(racks.get(n, ""), 0.0) + node.weight
     small: set[str] = set()
-    for groups in cluster_map.used_pools.values():
+    for pool, groups in cluster_map.used_pools.items():
+        weights: dict[str, float] = {}
+        for n, node in candidates(cluster_map, cluster_map.pool_class(pool)).items():
+            weights[racks.get(n, "")] = weights.get(racks.get(n, ""), 0.0) + node.weight
         # While copies move or nodes are away, the counts say nothing about the racks' sizes.
         if weights and not any(group.joining or group.away for group in groups):
             held = Counter(racks.get(n, "") for group in groups for n in group.sync)

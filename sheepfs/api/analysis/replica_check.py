@@ -32,11 +32,11 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import (
     OBJECT_SIZE,
-    copies_of,
     data_object,
     describe_oid,
     map_object,
     pool_of,
+    pool_of_layer,
 )
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
@@ -122,7 +122,7 @@ class Checker:
                 except SheepError as error:
                     if any(node.id in g.sync for pool in self._map.pools.values() for g in pool):
                         self.report.unanswered[node.id] = str(error)
-            if self._record.copies in self._map.pools:
+            if self._record.pool in self._map.pools:
                 await self._check_all()
         return self.report
 
@@ -184,7 +184,7 @@ class Checker:
 
         async def ask(node: int) -> None:
             for layer in {self._record.layer, self._record.map} - {0}:
-                for pg, group in enumerate(self._map.pools[copies_of(layer)]):
+                for pg, group in enumerate(self._map.pools[pool_of_layer(layer)]):
                     if node in group.sync:
                         present.update(await self._list(self._links[node], layer, pg))
 
@@ -193,7 +193,7 @@ class Checker:
 
     async def _list(self, link: Link, layer: int, pg: int) -> list[int]:
         try:
-            rows = await list_objects(link, copies_of(layer), pg, self._map.epoch, layer=layer)
+            rows = await list_objects(link, pool_of_layer(layer), pg, self._map.epoch, layer=layer)
             return [row.oid for row in rows]
         except RetryableError:
             # The group changed meanwhile. Objects that the map names are still compared.

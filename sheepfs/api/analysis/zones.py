@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.pools import copies_in, describe_pool
 
 
 def zone_reasons(cluster_map: ClusterMap) -> list[str]:
@@ -19,14 +20,14 @@ def zone_reasons(cluster_map: ClusterMap) -> list[str]:
         needed = cluster_map.needed(copies)
         stops: Counter[str] = Counter()
         for group in groups:
-            if copies > 1 and len(group.sync) >= copies and not group.joining:
+            if len(group.sync) >= copies_in(copies) > 1 and not group.joining:
                 zones = Counter(cluster_map.nodes[node].zone for node in group.sync)
                 stops.update(z for z, held in zones.items() if len(group.sync) - held < needed)
         if stops:
             reasons.append(
                 f"losing zone {' or '.join(sorted(stops))} would stop writes, as it has most copies"
-                f" of some groups of the pool of {copies} copies: add a node in another zone, or"
-                " use 2 or 4 copies"
+                f" of some groups of the pool of {describe_pool(copies)}: add a node in another"
+                " zone, or use 2 or 4 copies"
             )
     return reasons
 

@@ -111,12 +111,14 @@ async def restore(
     name: str | None = None,
     *,
     copies: int | None = None,
+    device_class: str | None = None,
     skip_damaged: bool = False,
 ) -> Restored:
     """Create a disk with a point's data and settings, and a snapshot of it.
 
     Args:
         name: exact; None: the name that it had.
+        device_class: `ssd`, `hdd` or `any`; None: the default of its folder.
         skip_damaged: go on past damage. If there is any, the disk gets no snapshot.
 
     Raises:
@@ -135,7 +137,9 @@ async def restore(
                     raise _conflict(f"{name} exists, and is damaged", repository, disk, point)
                 if await is_same(access, disk, each):
                     return Restored(point, name, 0, is_current=True)
-        return await _create(access, repository, point, name, copies, {}, skip_damaged)
+        return await _create(
+            access, repository, point, name, copies, {}, skip_damaged, device_class
+        )
 
 
 async def update(
@@ -209,6 +213,7 @@ async def _create(
     copies: int | None,
     marks: dict[str, str],
     skip_damaged: bool = False,
+    device_class: str | None = None,
 ) -> Restored:
     check_vdi_name(name)
     check_tag(point.tag)
@@ -216,8 +221,10 @@ async def _create(
     temporary = incoming_name(name, hashlib.sha256(name.encode()).hexdigest()[:8])
     await partial_disks.wait_until_free(access, temporary)
     await check_new(access, name, frees_name=True)
-    find = partial(Checkpoint.find, point=point, terms=str(copies))
-    make = partial(access.create, temporary, point.size, copies, as_temporary(temporary))
+    find = partial(Checkpoint.find, point=point, terms=f"{copies}{device_class or ''}")
+    make = partial(
+        access.create, temporary, point.size, copies, as_temporary(temporary), device_class
+    )
     marks = marks | {COPY_OF: point.disk if name == point.name else ""}
     # Attached until it has its name, so that no other restore takes it for abandoned.
     async with partial_disks.building(access, temporary, make, _fits(find)) as built:
@@ -299,7 +306,7 @@ async def _switch(
 def _terms(disk: ImageInfo, base: _Base | None) -> str:
     """Return what must be the same for an update to resume."""
     start = (base.snapshot.snapshot, sorted(base.damaged)) if base else None
-    return f"{disk.copies}/{disk.family}/{hashlib.sha256(repr(start).encode()).hexdigest()[:16]}"
+    return f"{disk.pool}/{disk.family}/{hashlib.sha256(repr(start).encode()).hexdigest()[:16]}"
 
 
 async def _find_base(
@@ -311,8 +318,8 @@ async def _find_base(
     """
     listing = await repository.recent_listing()
     local = sorted(await access.snapshots(disk), key=lambda each: -each.snapshot)
-    # The disk gets the copies of what it is rolled to.
-    local = [each for each in local if (each.family, each.copies) == (disk.family, disk.copies)]
+    # The disk gets the copies and the class of what it is rolled to.
+    local = [each for each in local if (each.family, each.pool) == (disk.family, disk.pool)]
     for snapshot in local:
         since = await _point_of(access, repository, listing, snapshot, point)
         is_comparable = point.digests is not None and point.follows(access.identity(snapshot))

@@ -12,7 +12,7 @@ from sheepfs.api.session import NODE_TIMEOUT_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import OBJECT_SIZE, copies_of, data_object
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, pool_of_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link
@@ -57,7 +57,7 @@ def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
 def is_writable(cluster_map: ClusterMap, stopped: set[tuple[int, int]], vdi: VdiRecord) -> bool:
     """Return whether all of a VDI's placement groups accept writes."""
     layer, size = vdi.layer, vdi.size
-    if all(pool != copies_of(layer) for pool, _ in stopped):
+    if all(pool != pool_of_layer(layer) for pool, _ in stopped):
         return True
     objects = range(min(-(-size // OBJECT_SIZE), OBJECTS))
     return all(cluster_map.place(data_object(layer, index)) not in stopped for index in objects)

@@ -90,6 +90,7 @@ class ImageInfo:
     family: int = 0
     parent: int = 0
     """The snapshot that a VDI last took, or was rolled to; for a snapshot, at its time."""
+    pool: int = 0
 
     @property
     def is_restored(self) -> bool:
@@ -268,10 +269,17 @@ class Access:
         await self._cluster.rollback(found.vdi, record, keep_as)
 
     async def create(
-        self, name: str, size: int, copies: int | None, birth: Birth = AS_USUAL
+        self,
+        name: str,
+        size: int,
+        copies: int | None,
+        birth: Birth = AS_USUAL,
+        device_class: str | None = None,
     ) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
-        await vdis.create(self._client, name, size, copies=copies, birth=birth)
+        await vdis.create(
+            self._client, name, size, copies=copies, device_class=device_class, birth=birth
+        )
 
     async def rename(self, old: str, new: str) -> None:
         """Rename. Raises VdiExistsError."""
@@ -360,7 +368,7 @@ def image_info(info: VdiInfo | SnapshotInfo) -> ImageInfo:
     record = info.record
     return ImageInfo(
         *which, record.size, record.copies, record.allocated, record.created, record.attributes,
-        record.family, record.parent,
+        record.family, record.parent, record.pool,
     )  # fmt: skip
 
 

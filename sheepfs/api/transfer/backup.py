@@ -270,7 +270,14 @@ class Restored:
 
 
 @with_access
-async def restore(access: Access, file: str, name: str, *, copies: int | None = None) -> Restored:
+async def restore(
+    access: Access,
+    file: str,
+    name: str,
+    *,
+    copies: int | None = None,
+    device_class: str | None = None,
+) -> Restored:
     """Create a VDI from a full backup, or apply an increment to an existing one.
 
     The result has a snapshot with the backup's tag: the base for the next increment.
@@ -278,6 +285,7 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
     Args:
         file: path, or `-` for standard input.
         copies: of a new VDI; None: as many as the original had.
+        device_class: of a new VDI; None: the default of its folder.
 
     Raises:
         BackupError: the stream is damaged or incomplete; nothing was touched.
@@ -296,8 +304,12 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
                     raise UsageError(
                         "an increment changes an existing disk: --copies cannot be chosen"
                     )
+                if device_class is not None:
+                    raise UsageError(
+                        "an increment changes an existing disk: --class cannot be chosen"
+                    )
                 return await _restore_increment(access, stream, name)
-            return await _restore_full(access, stream, name, copies)
+            return await _restore_full(access, stream, name, copies, device_class)
 
 
 @dataclass(frozen=True, slots=True)
@@ -404,12 +416,12 @@ async def _spool_and_verify(
 
 
 async def _restore_full(
-    access: Access, stream: _Verified, name: str, copies: int | None
+    access: Access, stream: _Verified, name: str, copies: int | None, device_class: str | None
 ) -> Restored:
     header = stream.header
     name = await check_new(access, name)
     copies = header.copies if copies is None else copies
-    async with incoming(access, name, header.size, copies) as temporary:
+    async with incoming(access, name, header.size, copies, device_class) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
             digest = await stream.apply(volume, name)
         if header.settings is not None:
@@ -450,8 +462,8 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
                 f"{found.name} was written to since {base}, on which this backup builds. To go"
                 f" back to that and lose what was written: {rollback}"
             )
-        # A clone has its snapshot's copies. Only an empty VDI gets others and stays unchanged.
-        start = None if base.copies != found.copies and await _is_empty(access, base) else base
+        # A clone has its snapshot's pool. Only an empty VDI gets another and stays unchanged.
+        start = None if base.pool != found.pool and await _is_empty(access, base) else base
         new = NewState(header.tag, header.identity, header.settings, stays=True)
         check = partial(digests.check, access, header.digest, start)
         async with replacement(access, found, start, new, check=check) as clone:

@@ -125,7 +125,9 @@ class Differences:
 
 
 @asynccontextmanager
-async def incoming(access: Access, name: str, size: int, copies: int | None) -> AsyncIterator[str]:
+async def incoming(
+    access: Access, name: str, size: int, copies: int | None, device_class: str | None = None
+) -> AsyncIterator[str]:
     """Create a VDI that gets its name if the block succeeds, and is deleted otherwise.
 
     Yields:
@@ -136,7 +138,7 @@ async def incoming(access: Access, name: str, size: int, copies: int | None) -> 
     check_vdi_size(size)
     temporary = incoming_name(name)
     try:
-        await access.create(temporary, size, copies, as_temporary(temporary))
+        await access.create(temporary, size, copies, as_temporary(temporary), device_class)
         yield temporary
         with trio.CancelScope(shield=True):
             await access.rename(temporary, name)
@@ -159,6 +161,7 @@ async def import_image(
     image_format: str | None = None,
     copies: int | None = None,
     member: str | None = None,
+    device_class: str | None = None,
 ) -> Imported:
     """Create a VDI from a disk image, which may be compressed or in an archive.
 
@@ -167,6 +170,7 @@ async def import_image(
         image_format: one of `FORMATS`; None: by the contents. `raw`, like a name that ends with
             `.raw`, takes the bytes as they are.
         member: the disk to take from an archive that has several.
+        device_class: `ssd`, `hdd` or `any`; None: the default of its folder.
 
     Raises:
         VdiExistsError, UsageError, ImageError, SheepError: nothing was made.
@@ -174,7 +178,8 @@ async def import_image(
     image_format = check_format(image_format)
     name = await check_new(access, name)
     async with open_image_file(file, image_format) as given:
-        return await _import(access, ImageReader(given, name, image_format, member), name, copies)
+        reader = ImageReader(given, name, image_format, member)
+        return await _import(access, reader, name, copies, device_class)
 
 
 @with_access
@@ -187,6 +192,7 @@ async def import_stream(
     image_format: str | None = None,
     copies: int | None = None,
     member: str | None = None,
+    device_class: str | None = None,
 ) -> Imported:
     """Like `import_image`, for bytes that come from elsewhere; no file of this host is read.
 
@@ -197,7 +203,7 @@ async def import_stream(
     image_format = check_format(image_format)
     name = await check_new(access, name)
     reader = ImageReader(Input(shown(file, 255), receive), name, image_format, member)
-    return await _import(access, reader, name, copies)
+    return await _import(access, reader, name, copies, device_class)
 
 
 def check_format(image_format: str | None) -> str | None:
@@ -209,7 +215,9 @@ def check_format(image_format: str | None) -> str | None:
     return known
 
 
-async def _import(access: Access, reader: ImageReader, name: str, copies: int | None) -> Imported:
+async def _import(
+    access: Access, reader: ImageReader, name: str, copies: int | None, device_class: str | None
+) -> Imported:
     if copies is not None:
         check_copies(copies)
     async with aclosing(reader.pieces()) as pieces:
@@ -222,7 +230,7 @@ async def _import(access: Access, reader: ImageReader, name: str, copies: int | 
                 yield piece
 
         async with aclosing(all_pieces()) as again:
-            done = await import_pieces(access, again, name, 0, copies, lambda _count: None)
+            done = await import_pieces(access, again, name, 0, copies, lambda _: None, device_class)
     return replace(done, format=reader.format)
 
 
@@ -234,6 +242,7 @@ async def import_pieces(
     size: int,
     copies: int | None,
     moved: Moved,
+    device_class: str | None = None,
 ) -> Imported:
     """Create a VDI from pieces that do not overlap; holes may be left out.
 
@@ -244,7 +253,7 @@ async def import_pieces(
         VdiExistsError, UsageError, SheepError: nothing was made.
     """
     async with (
-        incoming(access, name, size, copies) as temporary,
+        incoming(access, name, size, copies, device_class) as temporary,
         access.open(temporary) as volume,
         access.unlinked(temporary, volume),
     ):

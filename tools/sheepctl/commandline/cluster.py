@@ -175,10 +175,10 @@ AREA = Area(
     Command(
         "hot-class",
         """
-        Show or set the class of nodes that hold replicated data.
+        Show or set the class of nodes that hold disks without a class of their own.
 
           sheepctl cluster hot-class
-          sheepctl cluster hot-class ssd     move all replicas to SSDs
+          sheepctl cluster hot-class ssd     move those disks to SSDs
           sheepctl cluster hot-class any     use all nodes (the initial state)
 
         Check the classes in `sheepctl node list` first. Refused if the class has too

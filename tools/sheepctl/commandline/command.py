@@ -12,6 +12,7 @@ from textwrap import dedent
 from typing import Any, TypeAlias
 
 from sheepfs.core.errors import UsageError
+from sheepfs.core.pools import ANY, DEVICE_CLASSES
 from sheepfs.service import (
     add_cluster_options,
     added_in,
@@ -84,6 +85,17 @@ class Argument:
 def flag(name: str, help: str, generation: int = 0) -> Argument:
     """Return a boolean option."""
     return Argument(name, action="store_true", help=help, generation=generation)
+
+
+def class_option(default: str = "that of its folder") -> Argument:
+    """Return the option that chooses the device class of a new disk."""
+    return Argument(
+        "--class",
+        dest="device_class",
+        choices=(*DEVICE_CLASSES, ANY),
+        help=f"the kind of drives that store the new disk (default: {default})",
+        generation=4,
+    )
 
 
 def vdi(help: str | None = None, **options: Any) -> Argument:

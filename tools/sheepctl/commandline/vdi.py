@@ -8,12 +8,14 @@ from sheepctl.commandline.command import (
     Area,
     Argument,
     Command,
+    class_option,
     files,
     flag,
     vdi,
     vdi_or_snapshot,
 )
 from sheepctl.commandline.vdi_transfer import COMMANDS, COPIES
+from sheepfs.core.pools import ANY, DEVICE_CLASSES
 from sheepfs.service import argument_type, parse_mode
 
 EXACT = flag("--exact", "names are exact: never add .raw", generation=1)
@@ -82,6 +84,7 @@ AREA = Area(
 
           sheepctl vdi create vm1 20G             the mount shows vm1.raw
           sheepctl vdi create scratch 1.5TiB --copies 1
+          sheepctl vdi create db 100G --class ssd
           sheepctl vdi create images/100/disk 8G  makes missing folders, too
 
         It uses no space until something is written to it.
@@ -89,6 +92,7 @@ AREA = Area(
         Argument("name", metavar="NAME"),
         Argument("size", metavar="SIZE", help="like 20G or 10TiB; a plain number is bytes"),
         COPIES,
+        class_option(),
         Argument(
             "--cold", metavar="POOL", help="as in sheepctl vdi cold", completer=POOLS, generation=1
         ),
@@ -248,6 +252,7 @@ AREA = Area(
         vdi_or_snapshot("source"),
         Argument("new", metavar="NEW", help="the name of the clone"),
         Argument("--size", metavar="SIZE", help="make it larger than its source"),
+        class_option("that of its source; another class copies all data"),
         MODE,
         _attribute("a user attribute, instead of those of the source"),
         EXIST_OK,
@@ -307,6 +312,40 @@ AREA = Area(
         vdi(),
         Argument("copies", metavar="N", type=int, help="1 to 5"),
         *NAMING,
+    ),
+    Command(
+        "class",
+        """
+        Move a disk to SSDs or hard disks, or show its class.
+
+          sheepctl vdi class vm1 hdd
+
+        Copies all its data once, while its VM keeps running. If the move is
+        interrupted, the disk still works, and the same command copies the rest.
+        Snapshots and clones stay where they are.
+        """,
+        vdi(),
+        Argument("device_class", nargs="?", choices=(*DEVICE_CLASSES, ANY), help="the new class"),
+        *NAMING,
+    ),
+    Command(
+        "default-class",
+        """
+        Show or set the class of new disks in a folder.
+
+          sheepctl vdi default-class archive hdd
+          sheepctl vdi default-class / ssd        for all other folders
+
+        The default also applies to subfolders, and df shows the space of that
+        class there. Existing disks stay where they are.
+        """,
+        Argument("folder", metavar="FOLDER", help="a folder in the mount; it is made if missing"),
+        Argument(
+            "device_class",
+            nargs="?",
+            choices=(*DEVICE_CLASSES, ANY, "inherit"),
+            help="with inherit, the parent folder decides again",
+        ),
     ),
     Command(
         "cold",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from sheepctl.commandline.command import (
     Argument,
     Command,
+    class_option,
     files,
     flag,
     snapshot,
@@ -56,6 +57,7 @@ COMMANDS = (
         FORMAT,
         Argument("--member", metavar="NAME", help="which disk, if an archive has several"),
         COPIES,
+        class_option(),
         EXACT,
         module="vdi_transfer",
     ),
@@ -120,6 +122,7 @@ COMMANDS = (
             type=int,
             help="copies of a new disk (default: as in the backup)",
         ),
+        class_option(),
         EXACT,
         module="vdi_transfer",
     ),

@@ -205,6 +205,8 @@ def _check_restore(arguments: Namespace) -> None:
         raise UsageError("--name and --file are for one disk")
     if arguments.file and (changes or arguments.name or arguments.copies is not None):
         raise UsageError("--file makes no disk: leave out --name, --copies, --update, --overwrite")
+    if (changes or arguments.file) and getattr(arguments, "device_class", None):
+        raise UsageError("--class is for new disks")
     if changes and arguments.copies is not None:
         raise UsageError("--copies is for new disks")
     if changes and getattr(arguments, "skip_damaged", False):
@@ -228,8 +230,9 @@ async def _restore(
         )
     try:
         return await restoring.restore(
-            client, repository, point, name, copies=arguments.copies, skip_damaged=skip
-        )
+            client, repository, point, name, copies=arguments.copies, skip_damaged=skip,
+            device_class=getattr(arguments, "device_class", None),
+        )  # fmt: skip
     except VdiExistsError as error:
         raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
 

@@ -167,6 +167,14 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
                 f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
                 " (all copies counted)",
             ),
+            *(
+                (
+                    f"on {c.device_class}",
+                    f"{format_size(c.free_bytes)} free of {format_size(c.total_bytes)}",
+                )
+                for c in health.classes
+                if len(health.classes) > 1
+            ),
             *_provisioning(found),
             *([("hot class", hot)] if health.hot_class != "any" else []),
             (
@@ -187,7 +195,7 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
             ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">RESYNCING", ">WRITABLE"),
             (
                 (
-                    *(f"{p.copies} copies", p.groups, p.whole, p.degraded, p.stopped, p.joining),
+                    *(p.name, p.groups, p.whole, p.degraded, p.stopped, p.joining),
                     format_size(p.writable),
                 )
                 for p in health.pools

@@ -18,6 +18,7 @@ from sheepfs.core.geometry import (
     object_path,
     pool_of,
 )
+from sheepfs.core.pools import describe_pool
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.splitting import first_count
 from sheepfs.core.wire import Op
@@ -62,7 +63,8 @@ def _locate(cluster_map: ClusterMap, offset: int, layer: int) -> dict[str, Any]:
         return {**place, "oid": None, "pool": 0, "pg": 0, "changed": 0, "path": None}
     oid = data_object(layer, index)
     if pool_of(oid) not in cluster_map.pools:
-        raise UsageError(f"{describe_oid(oid)}: the cluster has no pool of {pool_of(oid)} copies")
+        missing = describe_pool(pool_of(oid))
+        raise UsageError(f"{describe_oid(oid)}: the cluster has no pool of {missing}")
     pool, pg = cluster_map.place(oid)
     return {
         **place,
@@ -108,7 +110,7 @@ def _print(found: dict[str, Any]) -> None:
             *facts,
             ("object", found["oid"]),
             ("layer", f"{found['layer']:#x}"),
-            ("pool", f"{found['pool']} copies"),
+            ("pool", describe_pool(found["pool"])),
             ("group", f"{found['pg']}, members as of epoch {found['changed']}"),
             ("file", f"{found['path']} on each member without a segment store"),
         ]

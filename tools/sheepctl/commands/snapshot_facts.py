@@ -10,6 +10,7 @@ from sheepfs.api import snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.text import moment
+from sheepfs.core.pools import ANY
 from sheepfs.units import format_size
 
 
@@ -17,6 +18,7 @@ def snapshot_facts(snapshot: SnapshotInfo) -> dict[str, Any]:
     """Return it as JSON."""
     facts = snapshot.record.content()
     del facts["maps"]
+    facts["device_class"] = snapshot.device_class
     vdi = facts.pop("vdi")
     names = {"name": snapshot.name, "vdi": snapshot.vdi_name, "tag": snapshot.tag, "vdi_id": vdi}
     return {**names, **facts, "vdi_deleted": snapshot.vdi_deleted}
@@ -44,6 +46,7 @@ async def show_snapshot(client: Client, snapshot: SnapshotInfo, as_json: bool) -
             ("size", f"{format_size(record.size)} ({record.size} bytes)"),
             ("allocated", f"{format_size(record.allocated)} in each copy, shared parts included"),
             ("copies", record.copies),
+            ("class", record.device_class or ANY),
             ("map", f"{record.map:#x} of family {record.family:#x}"),
             ("made after", parent or "-"),
             ("created", moment(record.created)),

@@ -22,7 +22,7 @@ from sheepctl.commands.addressing import (
 )
 from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import disk_classes, snapshots, vdis
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.disks import (
     read_bandwidth,
@@ -38,6 +38,7 @@ from sheepfs.api.text import command, moment, printable
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_tag, check_vdi_name, full_name
+from sheepfs.core.pools import ANY, describe_pool
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.units import format_size, is_relative, parse_new_size
@@ -56,10 +57,11 @@ async def vdi_create(arguments: Namespace) -> int:
         made = await vdis.create(
             client, name, size, copies=given_copies(arguments.copies), mode=arguments.mode,
             attributes=attributes, exist_ok=arguments.exist_ok, cold=arguments.cold,
+            device_class=getattr(arguments, "device_class", None),
         )  # fmt: skip
         await vdis.note_missing_nodes(client, made)
         await vdis.note_similar_name(client, name)
-    created = f"Created {name}: {format_size(size)}, {made.copies} copies"
+    created = f"Created {name}: {format_size(size)}, {describe_pool(made.record.pool)}"
     created += f", cold pool {arguments.cold}" if arguments.cold else ""
     return answer(arguments, _facts(made), created)
 
@@ -68,16 +70,18 @@ async def vdi_list(arguments: Namespace) -> int:
     folder, wanted = arguments.folder.strip("/"), wanted_attributes(arguments)
     async with open_client(arguments) as client:
         found = await vdis.list_all(client, folder, wanted)
+    has_class = any(vdi.device_class != ANY for vdi in found)
     first = command("sheepctl vdi create", f"{folder}/vm1" if folder else "vm1", "20G")
     return print_list(
         arguments,
         [_facts(vdi) for vdi in found],
         "name" if arguments.names else None,
         "No disk has these attributes" if wanted else f"No disks yet. Create one: {first}",
-        ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", "MODIFIED", "HELD BY"),
+        ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", *["CLASS"] * has_class, "MODIFIED", "HELD BY"),
         lambda vdi: (
             *(vdi["name"], format_size(vdi["size"]), format_size(vdi["allocated"])),
-            *(vdi["copies"], moment(vdi["modified"]), vdi["held_by"] or ""),
+            *(vdi["copies"], *[_say_class(vdi)] * has_class),
+            *(moment(vdi["modified"]), vdi["held_by"] or ""),
         ),
     )
 
@@ -112,6 +116,7 @@ async def vdi_info(arguments: Namespace) -> int:
             ("size", f"{format_size(vdi.size)} ({vdi.size} bytes)"),
             *_space_facts(record, space, found.cold),
             ("copies", vdi.copies),
+            ("class", _say_class(_facts(vdi))),
             *(_cold_facts(found.cold) if found.cold else ()),
             ("limits", say_limits(record) or "none"),
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
@@ -368,15 +373,18 @@ async def vdi_snapshot(arguments: Namespace) -> int:
 async def vdi_clone(arguments: Namespace) -> int:
     new, attributes = new_name(arguments, arguments.new), given_attributes(arguments)
     check_vdi_name(new)
+    chosen = getattr(arguments, "device_class", None)
     size = None if arguments.size is None else vdi_size(arguments.size)
     async with open_client(arguments) as opened, opened.connected() as client:
         source = await find_any(client, arguments, arguments.source)
         start = time.monotonic()
         made = await snapshots.clone(
             client, source.id, new, size=size, mode=arguments.mode, attributes=attributes,
-            exist_ok=arguments.exist_ok,
+            exist_ok=arguments.exist_ok, device_class=chosen,
         )  # fmt: skip
         took_s = time.monotonic() - start
+        if chosen is None:
+            await disk_classes.note_other_default(client, made)
         await vdis.note_similar_name(client, new)
         from sheepfs.api.cold_policies import note_clone  # Late: completion lists disks.
 
@@ -418,3 +426,29 @@ async def vdi_copies(arguments: Namespace) -> int:
         await vdis.set_copies(client, vdi.id, copies)
     facts = {"name": vdi.name, "copies": copies}
     return answer(arguments, facts, f"{vdi.name} has {copies} copies now")
+
+
+def _say_class(facts: dict[str, Any]) -> str:
+    return f"{'moving to ' * facts['is_moving']}{facts['device_class']}"
+
+
+async def vdi_class(arguments: Namespace) -> int:
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        if arguments.device_class is not None:
+            vdi = await vdis.set_class(client, vdi.id, arguments.device_class)
+    facts = {"name": vdi.name, "device_class": vdi.device_class, "is_moving": vdi.is_moving}
+    if vdi.is_moving:
+        return answer(arguments, facts, disk_classes.say_move(vdi.name, vdi.record))
+    return answer(arguments, facts, f"{vdi.name} has the class {vdi.device_class}")
+
+
+async def vdi_default_class(arguments: Namespace) -> int:
+    folder = arguments.folder.strip("/")
+    async with open_client(arguments) as client:
+        if arguments.device_class is None:
+            found = await disk_classes.get_default_class(client, folder)
+        else:
+            found = await disk_classes.set_default_class(client, folder, arguments.device_class)
+    facts = {"folder": folder, "device_class": found}
+    return answer(arguments, facts, f"New disks in {folder}/ get the class {found}")

@@ -34,6 +34,7 @@ Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 async def vdi_import(arguments: Namespace) -> int:
     how: dict[str, Any] = {
         "copies": given_copies(arguments.copies),
+        "device_class": getattr(arguments, "device_class", None),
         "member": getattr(arguments, "member", None),
     }
     work = partial(import_image, image_format=arguments.format, **how)
@@ -53,7 +54,9 @@ async def vdi_backup(arguments: Namespace) -> int:
 
 
 async def vdi_restore(arguments: Namespace) -> int:
-    work = partial(restore, copies=arguments.copies)
+    work = partial(
+        restore, copies=arguments.copies, device_class=getattr(arguments, "device_class", None)
+    )
     return await _run(arguments, work, arguments.file, arguments.name)
 
 

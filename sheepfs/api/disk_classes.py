@@ -1,0 +1,156 @@
+"""The device class of a disk: the default of each folder, and what a class needs to take a disk.
+
+Always holds: the first use of a class is refused while a program runs that does not know classes,
+because the cluster map locks such programs out from then on.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+from sheepfs.api.client import Client
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.session import Session
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.device_classes import check_class, class_shortfall
+from sheepfs.core.errors import NoSpaceError, NotAFolderError, TerminalError, UsageError
+from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
+from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
+from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, make_pool
+from sheepfs.core.quoting import command, excerpt
+from sheepfs.core.records import EntryRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.room import portions, writable
+from sheepfs.feedback import note
+from sheepfs.metadata.older_programs import name_some, programs_without
+from sheepfs.units import format_size
+
+INHERIT = "inherit"
+
+
+def parse_class(text: str, none: str = ANY) -> str:
+    """Return a class as records have it: empty for the word `none`. Raises UsageError."""
+    if text not in (*DEVICE_CLASSES, none):
+        raise UsageError(f"class {excerpt(text)}: use {', '.join(DEVICE_CLASSES)} or {none}")
+    return "" if text == none else text
+
+
+async def get_default_class(client: Client, folder: str = "") -> str:
+    """Return the class of new disks in a folder: `ssd`, `hdd` or `any`."""
+    return await client.catalog.entries.default_class(_folder_name(folder)) or ANY
+
+
+async def set_default_class(client: Client, folder: str, device_class: str) -> str:
+    """Set and return the class of new disks in a folder and below it. A missing folder is made.
+
+    Args:
+        device_class: `ssd`, `hdd` or `any`; `inherit` lets the parent folder decide again.
+
+    Raises: as `prepare`.
+    """
+    folder, entries = _folder_name(folder), client.catalog.entries
+    if device_class != INHERIT:
+        # A disk may ask for fewer copies than the default, so one drive is enough here.
+        pool = make_pool(await client.catalog.vdis.default_copies(), parse_class(device_class))
+        found = await client.session.cluster_map()
+        check_class(found, make_pool(1, class_of_pool(pool)))
+        await _enable(client, found, pool)
+        if why := class_shortfall(found, pool):
+            note(f"new disks with the default number of copies will be refused there: {why}")
+
+    def edit(record: EntryRecord) -> EntryRecord:
+        if record.target:
+            raise NotAFolderError(f"{folder!r} is a link, not a folder")
+        return replace(record, device_class="" if device_class == INHERIT else device_class)
+
+    await entries.create_missing(folder, os.getuid(), os.getgid())
+    await entries.update(folder, edit)
+    client.on_change()
+    return await get_default_class(client, folder)
+
+
+def _folder_name(text: str) -> str:
+    if not isinstance(text, str):
+        raise UsageError(f"folder: give a string, not a {type(text).__name__}")
+    if folder := text.strip("/"):
+        check_vdi_name(folder)
+    return folder
+
+
+async def class_for(client: Client, name: str, device_class: str | None) -> str:
+    """Return the class of a new disk as records have it; for None, that of its folder."""
+    if device_class is None:
+        device_class = await get_default_class(client, folder_of(name))
+    return parse_class(device_class)
+
+
+async def prepare(client: Client, pool: int, size: int) -> None:
+    """Make sure that a pool can take a disk of `size` bytes.
+
+    Raises:
+        UsageError: its class has too few hosts, or the disk is too large for a class.
+        TerminalError: programs of an older version run.
+    """
+    if class_of_pool(pool):
+        check_size_in(pool, size)
+        found = await client.session.cluster_map()
+        check_class(found, pool)
+        await _enable(client, found, pool)
+
+
+async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chosen: str) -> None:
+    """Like `prepare`, for data that exists. Raises NoSpaceError if it clearly does not fit."""
+    pool = make_pool(record.copies, chosen)
+    # After an interruption, an unknown part of the data is there already.
+    if record.allocated and record.pool != pool and not record.is_moving:
+        found = await client.session.cluster_map()
+        check_class(found, pool)
+        statuses = await client.session.statuses(found)
+        rooms = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
+        if (room := writable(found, pool, rooms)) < record.allocated:
+            raise NoSpaceError(
+                f"the disk has {format_size(record.allocated)} of data, but the class"
+                f" {chosen or ANY} has room for {format_size(room)}: add drives, or free space"
+            )
+    await prepare(client, pool, record.size)
+
+
+async def _enable(client: Client, found: ClusterMap, pool: int) -> None:
+    """Have the leader make the cluster's first pool with a class, which raises the map's level."""
+    if class_of_pool(pool) and DISK_CLASSES not in found.requires:
+        await _refuse_older_programs(client.session, found)
+        async with client.connect() as cluster:
+            await cluster.prepare_pool(pool)
+
+
+async def _refuse_older_programs(session: Session, found: ClusterMap) -> None:
+    older = await programs_without(session.store, session.keys, DISK_CLASSES)
+    # Only the daemons know of a mount or service that holds no disk.
+    older = older or {
+        f"a mount or service on {host or found.nodes[node].zone}"
+        for node, status in (await session.statuses(found)).items()
+        if not isinstance(status, str)
+        for host, level in status.get("older_clients", ())
+        if level < level_of(REQUIRED_BY_CLASSES)
+    }
+    if older:
+        raise TerminalError(
+            "disks cannot have a class while programs of an older version run"
+            f" ({name_some(sorted(older))}). Upgrade and restart them first. If a mount is dead,"
+            " free its disks with sheepctl vdi unlock --force"
+        )
+
+
+async def note_other_default(client: Client, clone: VdiInfo) -> None:
+    """Tell the user if a clone does not have the class of its folder."""
+    default = await get_default_class(client, folder_of(clone.name))
+    if default not in (ANY, clone.device_class):
+        move = command("sheepctl vdi class", clone.name, default)
+        note(f"a clone has the class of its source, not of its folder. To move it: {move}")
+
+
+def say_move(name: str, record: VdiRecord) -> str:
+    """Describe a move that has not finished, and how to finish it."""
+    target = record.device_class or ANY
+    again = command("sheepctl vdi class", name, target)
+    return f"{name} has not finished its move to {target}. If that was interrupted, run: {again}"
