@@ -58,7 +58,8 @@ def test_every_way_to_get_a_commit_gives_its_version(tree, tmp_path, fetch):
 
 def test_later_commits_sort_higher_here_and_for_pip(tree):
     times = ("2027-01-01T09:00:00+08:00", "2027-01-01T01:00:01Z", "2027-10-01T00:00:00Z")
-    versions = ["0.1.0", "0.2.0", version_of(tree), *(commit(tree, when) for when in times)]
+    released = ["0.1.0", "0.2.0", "0.3.20261231003934+g64228979"]
+    versions = [*released, version_of(tree), *(commit(tree, when) for when in times)]
     for key in (age_key, Version):
         assert sorted(reversed(versions), key=key) == versions
     assert [str(Version(each)) for each in versions] == versions
