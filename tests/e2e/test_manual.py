@@ -30,7 +30,7 @@ def documented_commands():
         for page in PAGES
         for section in re.split(r"^#+ ", (DOCS / page).read_text(), flags=re.MULTILINE)
         if not section.startswith(NEED_A_GUEST_OR_A_DRIVE)
-        for line in re.findall(r"^    (.+)", section, re.MULTILINE)
+        for line in re.findall(r"^(?:    (?=\w)|\$ )(.+)", section, re.MULTILINE)
     ]
 
 

@@ -278,6 +278,8 @@ def test_the_programs_of_the_packages_run_a_cluster(tmp_path):
     for deb in debian_hosts.packages(suite, tmp_path / "build").glob("*.deb"):
         run("dpkg-deb", "-x", deb, root)
     assert (root / PLUGIN).exists()
+    for page in ("README.md", "guide/how-it-works.md", "pictures/failures.svg"):
+        assert (root / "usr/share/doc/sheepctl/docs" / page).exists()
     assert {unit.stem for unit in root.glob("usr/lib/systemd/system/*.service")} == set(JOBS)
     programs = list(root.glob("usr/bin/*"))
     (root / "usr/bin/python3").symlink_to("/usr/bin/python3")

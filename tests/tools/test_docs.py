@@ -1,11 +1,17 @@
-"""What the documentation names is there: files, links, headings, invariants."""
+"""What the manual names is there: files, links, headings, invariants, commands, messages."""
 
 from __future__ import annotations
 
 import re
+import runpy
+import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+
+from sheepctl.commandline.parser import build_parser, parse
 
 REPOSITORY = Path(__file__).parents[2]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
@@ -87,3 +93,54 @@ def test_every_invariant_that_is_cited_is_told() -> None:
     sources = [path for top in PRODUCT for path in (REPOSITORY / top).rglob("*.py")]
     cited = {name for p in (*sources, *PAGES) for name in re.findall(r"\bI\d+\b", p.read_text())}
     assert cited <= told
+
+
+def test_the_index_lists_every_page_for_administrators() -> None:
+    docs = REPOSITORY / "docs"
+    listed = set(re.findall(r"\]\(([^)#]+)", (docs / "README.md").read_text()))
+    pages = {str(page.relative_to(docs)) for page in docs.glob("*/**/*.md")}
+    assert not [page for page in pages - listed if not page.startswith("internals/")]
+
+
+@pytest.mark.slow
+def test_the_reference_matches_the_code() -> None:
+    reference = runpy.run_path(str(REPOSITORY / "tools/docs/reference.py"))
+    is_current = reference["PAGE"].read_text() == reference["page"]()
+    assert is_current, "a command or a setting has changed: run `tools/manual reference`"
+
+
+@pytest.mark.slow
+def test_the_manual_builds_without_a_warning(tmp_path: Path) -> None:
+    build = ["mkdocs", "build", "--config-file=tools/docs/mkdocs.yml", f"--site-dir={tmp_path}"]
+    subprocess.run([sys.executable, "-m", *build], cwd=REPOSITORY, check=True)
+
+
+def test_sheepctl_accepts_the_commands_of_the_examples() -> None:
+    parser, refused = build_parser(), []
+    for page in (*REPOSITORY.glob("docs/guide/*.md"), *REPOSITORY.glob("docs/operation/**/*.md")):
+        text = page.read_text().replace("\\\n", "")
+        for line in re.findall(r"^(?: {4,}|\$ )sheepctl (.+?)(?:;| [&|<>]|$)", text, re.MULTILINE):
+            try:
+                parse(parser, shlex.split(line, comments=True))
+            except SystemExit as end:
+                if end.code:
+                    refused.append(f"{page.name}: {line}")
+    assert not refused
+
+
+def quoted_messages() -> list[str]:
+    """Return the messages that the troubleshooting tables and the tutorial quote."""
+    tables = (REPOSITORY / "docs/operation/troubleshooting.md").read_text()
+    rows = "".join(re.findall(r"^\| message \|.*\n((?:\|.*\n)+)", tables, re.MULTILINE))
+    first_cells = "".join(row.split("|")[1] for row in rows.splitlines())
+    tutorial = (REPOSITORY / "docs/guide/tutorial.md").read_text()
+    return re.findall(r"`(.+?)`", first_cells) + re.findall(r"(?s)```text\n(.+?)```", tutorial)
+
+
+def test_quoted_messages_are_in_the_code() -> None:
+    """A reader searches the manual for the words on the screen, so they must be the same."""
+    code = "".join(path.read_text() for top in PRODUCT for path in (REPOSITORY / top).rglob("*.py"))
+    code = re.sub(r'"\n +f?"', "", code)  # Join strings that continue on the next line.
+    # Messages are put together at run time, so look for the phrases between their variable parts.
+    phrases = re.split(r"\S*\d\S*|[…,;\n]", "\n".join(quoted_messages()))
+    assert not [phrase for phrase in phrases if phrase.strip() not in code]
