@@ -294,8 +294,7 @@ class Daemon:
         node: int,
         ready: Callable[[str], None],
     ) -> None:
-        options = self._options
-        network = self._machine.network
+        options, network = self._options, self._machine.network
         pings = partial(ping, cluster=config.cluster, network=network)
         alone = partial(refuse_twin, store, keys, node, pings)
         await alone()
@@ -317,6 +316,7 @@ class Daemon:
             ended=directory.ended,
             is_behind=directory.is_behind,
             device_class=self._device_class(),
+            is_weight_set=options.weight is not None,
         )
         announcer.claim = lambda: self._claim(alone(announcer.incarnation))
         async with trio.open_nursery() as nursery:

@@ -14,6 +14,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.group_counts import SETTING, GroupsRecord, advised, doubled, wanted, weights_of
 from sheepfs.core.pools import ANY, class_of_pool, copies_in
 from sheepfs.core.racks import AUTO, check_rack
+from sheepfs.core.records import AliveRecord
 from sheepfs.core.splitting import MAX_GROUPS
 from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.transactions import Draft
@@ -72,12 +73,13 @@ async def get_groups(session: Session) -> GroupCounts:
     """Return how many placement groups the pools have, and should have."""
     found, _ = await session.known_map()
     setting = await session.setting(SETTING, GroupsRecord())
-    wishes = await all_wishes(session)
+    wishes, records = await all_wishes(session), session.catalog.records
+    alive = await records.read_all(session.keys.alive, lambda kv: AliveRecord.decode(kv.value))
     pools = (
         PoolGroups(
             *(copies_in(copies), len(groups), round(_per_node(found, copies, len(groups)), 1)),
             advised(found, copies, len(groups)),
-            wanted(found, setting, copies, len(groups), wishes),
+            wanted(found, setting, copies, len(groups), wishes, alive),
             class_of_pool(copies) or ANY,
         )
         for copies, groups in found.used_pools.items()

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.pools import copies_in
 from sheepfs.core.record_format import Record
-from sheepfs.core.records import NodeWish
+from sheepfs.core.records import AliveRecord, NodeWish
 from sheepfs.core.splitting import MAX_GROUPS
 
 SETTING = "groups"
@@ -95,23 +95,28 @@ def wanted(
     pool: int,
     count: int,
     wishes: Iterable[NodeWish] = (),
+    alive: Iterable[AliveRecord] = (),
 ) -> int:
     """Return the count that a pool of `count` groups is to get."""
     count = doubled(count, int(setting.at_least.get(str(pool), 0)))
     if not (setting.auto and cluster_map.has_grown):
         return count
     ignored = {wish.id for wish in wishes if wish.has_weight}
+    ignored |= {record.id for record in alive if record.is_weight_set}
     # A node that is down keeps an operator's weight in the map even after that was withdrawn.
     ignored |= {n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN}
     return advised(cluster_map, pool, count, ignored=ignored)
 
 
 def due_splits(
-    cluster_map: ClusterMap, setting: GroupsRecord, wishes: Collection[NodeWish] = ()
+    cluster_map: ClusterMap,
+    setting: GroupsRecord,
+    wishes: Collection[NodeWish] = (),
+    alive: Collection[AliveRecord] = (),
 ) -> dict[int, int]:
     """Return pool -> its new count, for those that are to split."""
     return {
         pool: target
         for pool, groups in cluster_map.used_pools.items()
-        if (target := wanted(cluster_map, setting, pool, len(groups), wishes)) > len(groups)
+        if (target := wanted(cluster_map, setting, pool, len(groups), wishes, alive)) > len(groups)
     }

@@ -69,6 +69,8 @@ class AliveRecord(Record):
     """The daemon's protocol level, as sheepfs.core.features spells it."""
     is_behind: bool = field(default=False, metadata=LATER)
     """Its data directory has less than it acknowledged (sheepfs.core.outage)."""
+    is_weight_set: bool = field(default=False, metadata=LATER)
+    """The weight is from the daemon's --weight, not from the size of its drive."""
 
 
 MAX_WEIGHT = 1e9

@@ -69,7 +69,8 @@ class Decider:
         if self.promotions.expects_any:
             # A split restarts resyncs, and multiplies the moves that are still to come.
             setting = replace(setting, auto=False)
-        for pool, count in due_splits(current, setting, (inputs.wishes or {}).values()).items():
+        wishes = (inputs.wishes or {}).values()
+        for pool, count in due_splits(current, setting, wishes, inputs.alive.values()).items():
             if can_split(current, pool):
                 return split_pool(current, pool, count)
         return None

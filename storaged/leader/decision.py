@@ -130,7 +130,9 @@ def _new_pools(ruled: ClusterMap, view: View, inputs: Inputs, plans: Plans) -> d
         count = inputs.pg_count
         if ruled.level > 0:
             wishes = (inputs.wishes or {}).values()
-            count = group_counts.wanted(ruled, inputs.groups, copies, count, wishes)
+            count = group_counts.wanted(
+                ruled, inputs.groups, copies, count, wishes, inputs.alive.values()
+            )
         if groups := new_groups(copies, count, view, plans):
             pools[copies] = groups
     return pools

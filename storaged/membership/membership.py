@@ -158,6 +158,7 @@ class Announcer:
         ended: former runs of the node that lost nothing, and all of whose changes it has.
         device_class: of its drive.
         is_behind: its data directory has less than it acknowledged.
+        is_weight_set: an operator has chosen the weight.
     """
 
     def __init__(
@@ -173,6 +174,7 @@ class Announcer:
         ended: Iterable[int] = (),
         device_class: str = "",
         is_behind: bool = False,
+        is_weight_set: bool = False,
     ) -> None:
         self.node = node
         self.incarnation = 0
@@ -191,6 +193,7 @@ class Announcer:
         self._device_class = device_class
         self._is_behind = is_behind
         self._weight = weight
+        self._is_weight_set = is_weight_set
         self._ttl_s = ttl_s
         self._keeper: LeaseKeeper | None = None
         self._again = trio.Event()
@@ -212,6 +215,7 @@ class Announcer:
             device_class=self._device_class,
             features=FEATURES,
             is_behind=self._is_behind,
+            is_weight_set=self._is_weight_set,
         )
 
     def change_weight(self, weight: float) -> None:

@@ -102,6 +102,10 @@ async def test_a_weight_that_is_set_for_a_while_splits_nothing(cluster, weight):
     del cluster.alive[4]
     await cluster.settle(wishes={})
     await cluster.settle(4)
+    cluster.alive[4] = replace(cluster.alive[4], weight=weight, is_weight_set=True)
+    await cluster.settle()
+    assert cluster.map.nodes[4].weight == weight
+    await cluster.settle(4)
     assert len(cluster.map.pools[3]) == 128
 
 
