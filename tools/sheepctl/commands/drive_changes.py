@@ -19,6 +19,7 @@ from pathlib import Path
 
 import trio
 
+from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.drive_content import content_of, erase, erasure_warning, node_on
 from sheepctl.setup.known_cluster import removed_nodes
@@ -30,7 +31,7 @@ from sheepfs.api.drives import drives_with
 from sheepfs.api.nodes import POLL_S, NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import NodeRecord
@@ -56,8 +57,9 @@ async def drive_replace(arguments: Namespace) -> int:
         is_member = old.id in (await session.cluster_map()).nodes
         if is_member and node_on(arguments.disk, session.config.cluster) == old.id:
             raise UsageError(f"{arguments.disk} is the drive of node {old.id}: name the new drive")
-        await _add(session, arguments, await _removal_warning(session, old))
-        if not arguments.dry_run:
+        new = await _add(session, arguments, await _removal_warning(session, old))
+        if new is not None:
+            _compare_classes(await session.cluster_map(), old.id, new)
             await _check_room(session, old.id)
         await _retire(session, old, dry_run=arguments.dry_run)
     return 0
@@ -83,8 +85,11 @@ def _check_host(arguments: Namespace) -> None:
     host_disks.refuse_other_cluster(arguments.etcd, arguments.cluster)
 
 
-async def _add(session: Session, arguments: Namespace, warning: str = "") -> None:
-    """Bring the drive `arguments.disk` into the cluster, after one question about all losses."""
+async def _add(session: Session, arguments: Namespace, warning: str = "") -> int | None:
+    """Bring the drive `arguments.disk` into the cluster, after one question about all losses.
+
+    Returns its node; None in a dry run.
+    """
     drive, device_class = arguments.disk, arguments.device_class or ""
     with exclusively():
         place = host_disks.place_for(drive)
@@ -95,14 +100,26 @@ async def _add(session: Session, arguments: Namespace, warning: str = "") -> Non
         ask_first(arguments, warning, erases)
         await perform([*prepare, start], dry_run=arguments.dry_run)
     if arguments.dry_run:
-        return
+        return None
     node = await _wait_admitted(session, place)
     found = (await session.cluster_map()).nodes[node].device_class
-    if device_class not in ("", found):
-        # The daemon ran already, or `sheepctl node class` overrides its option.
+    if device_class:
+        # The daemon's option counts from its first moment, but only this outlasts a reinstall.
         found = await set_node_class(session, node, device_class)
     data = "keeps the data that it has" if node == former else "gets its share of the data"
     print(f"{drive} is in the cluster as node {node}, of class {found}. It {data}.")
+    return node
+
+
+def _compare_classes(found: ClusterMap, old: int, new: int) -> None:
+    """Warn if a new drive cannot take the old one's data, because disks keep to their class."""
+    if old not in found.nodes or not (found.hot_class or found.chosen_classes):
+        return
+    if (needed := found.nodes[old].device_class) != found.nodes[new].device_class:
+        say(
+            f"the old drive had the class {needed}, and disks of that class will not use the new"
+            f" one. If its class is wrong: sheepctl node class {new} {needed}"
+        )
 
 
 async def _wait_admitted(session: Session, place: Path) -> int:
@@ -149,7 +166,9 @@ def _is_at(node: NodeRecord, path: Path) -> bool:
     place = host_disks.place_of(node)
     if path.absolute() in (place, Path(node.directory)):
         return True
-    return place is not None and host_plan.is_used(path, place)
+    if place is None:
+        return False
+    return host_plan.is_used(path, place) or host_plan.listed_places(path).get(place, False)
 
 
 async def _check_room(session: Session, node: int) -> None:
@@ -170,7 +189,7 @@ async def _removal_warning(session: Session, old: NodeRecord) -> str:
             raise TerminalError(problem)
         label = (await drives_with(session, found, {}))[old.id].label
         sentences = [
-            f"Node {old.id} will leave the cluster for good. Its drive is {label}.",
+            f"Node {old.id} will leave the cluster for good, with {label}.",
             "The node is down, so its data has one copy fewer until other drives have rebuilt it."
             if is_down
             else "Its data moves to other drives first, which can take hours.",

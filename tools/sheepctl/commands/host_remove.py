@@ -1,7 +1,8 @@
 """`sheepctl host remove`: the cluster gives up a host that is dead.
 
 Always holds:
-- Nothing is changed if any part of the host still answers, or if it has data that others lack.
+- Nothing is changed while the host serves data, runs etcd or holds a disk, or if it has data that
+  other hosts lack.
 - The host's member of etcd goes last. Until then the cluster knows the host's address, so the
   command can resume, and print the line for the host's successor.
 """

@@ -113,7 +113,7 @@ def _report(plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:
         if drive.node == node:
             print(f"Node {node} is back, with the data on its drive.")
         else:
-            print(printable(f"Node {drive.node} is still down. Its drive was {drive.label}."))
+            print(printable(f"Node {drive.node} is still down. It used {drive.label}."))
             print("  If that drive is intact: sheepctl drive add DEVICE")
             print(f"  If it is gone: sheepctl drive remove {drive.node}")
 

@@ -17,8 +17,8 @@ from sheepctl.setup import host_plan
 from sheepctl.setup.steps import run, sync
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import quoted
+from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
-from storaged.store.directory import superblock_of
 from storaged.store.superblock import Superblock
 
 
@@ -29,10 +29,10 @@ def content_of(drive: Path) -> Superblock | None:
     """
     try:
         if os.path.isdir(drive):
-            return superblock_of(drive)
+            return superblock.read(ReadOnlyDisk(drive))
         return _on_device(drive) if host_plan.is_formatted(drive) else None
-    except SheepError as error:
-        raise UsageError(f"cannot read {drive}: {error}. {_how_to_erase(drive)}") from error
+    except (SheepError, OSError) as error:
+        raise UsageError(f"cannot read {drive}: {error}") from error
 
 
 def _on_device(device: Path) -> Superblock | None:
@@ -44,7 +44,7 @@ def _on_device(device: Path) -> Superblock | None:
         except TerminalError:
             # Linux refuses a read-only mount of a file system that is mounted for writing.
             run("mount", device, directory)
-        return superblock_of(directory)
+        return superblock.read(ReadOnlyDisk(directory))
     finally:
         host_plan.unmount(directory)
         directory.rmdir()

@@ -362,7 +362,8 @@ def check_disk(disk: Path, place: Path) -> None:
     if place.exists() and any(place.iterdir()):
         raise UsageError(
             f"{place} has data: this host joined without --drive. To move that data:"
-            f" sheepctl drive replace {quoted(place)} {quoted(disk)}"
+            f" sheepctl drive replace {quoted(place)} {quoted(disk)}. If the host is in no cluster"
+            " any more, `sheepctl host reset` erases it"
         )
     signatures = _signatures(disk)
     if signatures and not _is_ours(signatures):

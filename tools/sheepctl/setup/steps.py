@@ -13,8 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-import trio
-
 from sheepctl.output import confirm
 from sheepfs import durable
 from sheepfs.api.text import printable
@@ -52,7 +50,6 @@ async def perform(steps: Sequence[Step], *, dry_run: bool) -> None:
     for do in _pending(steps, dry_run):
         if inspect.isawaitable(result := do()):
             await result
-        await trio.lowlevel.checkpoint()  # Ctrl-C takes effect here.
 
 
 def ask_first(arguments: Namespace, *warnings: str) -> None:
