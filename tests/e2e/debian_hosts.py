@@ -188,14 +188,14 @@ class System:
     Args:
         root: its tree.
         network: file of its network namespace.
-        disk: a directory that it finds mounted at `/var/lib/sheepfs/disk1`.
+        disk: a directory that it finds mounted at `/var/lib/sheepfs/disk1`; None: it has none.
     """
 
-    def __init__(self, name: str, root: Path, network: Path, disk: Path) -> None:
+    def __init__(self, name: str, root: Path, network: Path, disk: Path | None) -> None:
         self.name = name
         self.root = root
         self._network = network
-        self._log = disk.with_suffix(".console")
+        self._log = (disk or root).with_suffix(".console")
         machine = f"sheepfs-{os.getpid()}-{name}"
         # systemd-nspawn puts a system's own control groups below those in which it runs itself: in
         # common ones, systems would take each other's services away.
@@ -207,12 +207,13 @@ class System:
             *("systemd-nspawn", "--boot", "--quiet", "--register=no", "--keep-unit"),
             *(f"--directory={root}", f"--machine={machine}", "--console=pipe"),
             *(f"--network-namespace-path={network}", "--bind=/dev/fuse"),
-            f"--bind={disk}:/var/lib/sheepfs/disk1",
         ]
         self._process: subprocess.Popen[bytes] | None = None
         self._first = 0
         """Its process 1, as this machine counts."""
-        disk.mkdir(exist_ok=True)
+        if disk is not None:
+            disk.mkdir(exist_ok=True)
+            self._argv.append(f"--bind={disk}:/var/lib/sheepfs/disk1")
         (root / "etc/hostname").write_text(f"{name}\n")
         (root / "etc/machine-id").write_text("")
 
