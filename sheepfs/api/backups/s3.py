@@ -10,6 +10,7 @@ Always holds, beside what `store.py` promises:
 from __future__ import annotations
 
 import base64
+import codecs
 import gzip
 import hashlib
 import json
@@ -30,7 +31,7 @@ from typing import Any, TypeVar
 
 import botocore.session
 import outcome
-from botocore import credentials, exceptions
+from botocore import configloader, credentials, exceptions
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.loaders import JSONFileLoader
@@ -75,13 +76,47 @@ def resolve_access(access: S3Access) -> S3Access:
         UsageError: they are temporary, or a setting is invalid.
     """
     with _settings_checked():
-        access, token = _resolve(botocore.session.Session(), access)
+        access, token = _resolve(_new_session(), access)
     if token:
         raise UsageError(
             "the S3 credentials are temporary (they have a session token), so backups would fail"
             " once they expire: give a permanent access key"
         )
     return access
+
+
+def _new_session() -> Any:
+    """Return a botocore session. It reads copies of AWS files that begin with a byte order mark.
+
+    Editors on Windows write that mark, and botocore cannot parse it.
+    """
+    session = botocore.session.Session()
+    for setting in ("config_file", "credentials_file"):
+        try:
+            path = Path(os.path.expandvars(session.get_config_variable(setting))).expanduser()
+            data = path.read_bytes() if path.is_file() else b""
+        except (OSError, RuntimeError):  # botocore also skips a file that it cannot open.
+            continue
+        if data.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            text = data.decode("utf-8-sig" if data.startswith(codecs.BOM_UTF8) else "utf-16")
+            copy = _memory_file(session, text)
+            try:
+                configloader.raw_config_parse(copy)
+            except exceptions.ConfigParseError:  # Name the user's file, not the copy.
+                raise exceptions.ConfigParseError(path=path) from None
+            session.set_config_variable(setting, copy)
+    return session
+
+
+def _memory_file(owner: object, text: str) -> str:
+    """Return the path of a file with `text`, which exists for as long as `owner` does.
+
+    botocore takes only paths. A file in memory leaves nothing behind if the process is killed.
+    """
+    descriptor = syscalls.memfd_create("s3-settings")
+    weakref.finalize(owner, os.close, descriptor)
+    os.write(descriptor, text.encode())
+    return f"/proc/self/fd/{descriptor}"
 
 
 @contextmanager
@@ -198,7 +233,7 @@ class S3Store(Bucket):
             self._client = self._make_client(access, timeout_s)
 
     def _make_client(self, access: S3Access, timeout_s: float) -> Any:
-        session = botocore.session.Session()
+        session = _new_session()
         session.get_component("data_loader").file_loader = _ModelFiles()
         access, token = _resolve(session, access)
         self._secrets = [text for text in (access.secret_key, access.access_key, token) if text]
@@ -238,11 +273,7 @@ class S3Store(Bucket):
         if not ca:
             # The host's, to which its operator adds, rather than the copy that botocore brings.
             return ssl.get_default_verify_paths().cafile or True
-        # botocore takes only a path. This one leaves nothing behind if the process is killed.
-        descriptor = syscalls.memfd_create("ca")
-        weakref.finalize(self, os.close, descriptor)
-        os.write(descriptor, ca.encode())
-        return f"/proc/self/fd/{descriptor}"
+        return _memory_file(self, ca)
 
     def put(self, name: str, data: bytes) -> None:
         """Write an object."""
