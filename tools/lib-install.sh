@@ -186,7 +186,7 @@ install_for_tests() {
     want_test_tools
     if [ "$1" = all ]; then
         want_slow_test_tools
-        steps+=(fetch_kubernetes)
+        steps+=(fetch_kubernetes fetch_nfs_server)
     fi
     if [ "$(id -u)" = 0 ] || has_command sudo; then
         (install_missing) || say "Going on without: ${missing[*]}"
@@ -270,6 +270,16 @@ fetch_guest_agent() {
     [ -x "$cache_dir/qemu-guest-agent/usr/sbin/qemu-ga" ] && return 0
     apt_update
     unpack_package qemu-guest-agent "$cache_dir/qemu-guest-agent"
+}
+
+# A guest exports a mount by NFS. Installed, the server would start on this machine.
+fetch_nfs_server() {
+    local package
+    for package in nfs-kernel-server libwrap0; do
+        [ -d "$cache_dir/$package" ] && continue
+        apt_update
+        unpack_package "$package" "$cache_dir/$package"
+    done
 }
 
 # A test has a real Prometheus look at a cluster. Installed, it would start a service.

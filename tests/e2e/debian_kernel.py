@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -53,7 +54,13 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy2(source, target)
 
 
-def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Path:
+def build_initramfs(
+    directory: Path,
+    script: str,
+    tests: tuple[str, ...],
+    files: Sequence[Path] = (),
+    modules: Sequence[str] = (),
+) -> Path:
     root, python = directory / "root", Path(sys.executable).resolve()
     for name in ("proc", "sys", "dev", "tmp", "modules"):
         (root / name).mkdir(parents=True)
@@ -67,6 +74,7 @@ def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Pat
     busybox = shutil.which("busybox") or "/bin/busybox"
     copy(Path(busybox), root / "bin" / "busybox")
     programs = [Path(shutil.which(name, path=guest.PATH) or name) for name in PROGRAMS]
+    programs += files
     for program in programs:
         copy(program, root / "bin" / program.name)
     linked = [python, *programs, *root.rglob("*.so")]
@@ -74,7 +82,9 @@ def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Pat
     for file in {python, *needed}:
         if file.is_file() and not file.is_relative_to(root):
             copy(file, root / file.relative_to("/"))
-    for number, module in enumerate(guest.module_closure(["fuse", "loop", *guest.MODULES])):
+    for number, module in enumerate(
+        guest.module_closure(["fuse", "loop", *guest.MODULES, *modules])
+    ):
         (root / "modules" / f"{number:02}.ko").write_bytes(guest.read_module(module))
     (root / "run_tests.py").write_text(script)
     (root / "init").write_text(INIT.format(python=python, tests=" ".join(tests)))
@@ -88,10 +98,18 @@ def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Pat
     return initramfs
 
 
-def run_in_guest(directory: Path, script: str, tests: tuple[str, ...], *options: str) -> None:
+def run_in_guest(
+    directory: Path,
+    script: str,
+    tests: tuple[str, ...],
+    *options: str,
+    files: Sequence[Path] = (),
+    modules: Sequence[str] = (),
+) -> None:
+    """Run a script; the guest also gets `files` in its /bin, and loads the kernel's `modules`."""
     if reason := guest.missing_for_guest() or missing_for_mount():
         pytest.skip(reason)
-    initramfs = build_initramfs(directory, script, tests)
+    initramfs = build_initramfs(directory, script, tests, files, modules)
     argv = [
         *(guest.EMULATOR, *(guest.BOARD or ("-cpu", "Nehalem"))),
         *("-accel", "tcg", "-icount", "shift=0,sleep=off"),
