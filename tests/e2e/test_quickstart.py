@@ -132,7 +132,8 @@ run()"""
         assert "there is no mount" in done.stderr
         assert "qemu" not in done.stdout
         cluster = LocalCluster(tmp_path / ".sheepfs")
-        assert cluster.running() == ["etcd", "node1", "node2", "node3", "ebs", "console"]
+        services = ["ebs", "scheduler", "alerts", "console"]
+        assert cluster.running() == ["etcd", "node1", "node2", "node3", *services]
         assert "vm1" in cluster.sheepctl("vdi", "list").stdout
     finally:
         LocalCluster(tmp_path / ".sheepfs").destroy()

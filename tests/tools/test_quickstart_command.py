@@ -9,6 +9,7 @@ import pytest
 from sheepctl.commands import quickstart
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import ManagedProcess, StartError
+from sheepfs.core.errors import TerminalError
 
 
 @pytest.fixture
@@ -54,7 +55,7 @@ def test_a_stop_signals_each_process_once(cluster, monkeypatch):
     told, send = [], ManagedProcess.signal
     monkeypatch.setattr(ManagedProcess, "signal", lambda p, n: (told.append(p.name), send(p, n)))
     cluster.stop()
-    assert told == ["ebs", "console", "node1", "node2", "node3", "etcd"]
+    assert told == ["ebs", "scheduler", "alerts", "console", "node1", "node2", "node3", "etcd"]
     assert not cluster.running()
 
 
@@ -63,3 +64,9 @@ def test_a_mount_of_others_is_not_taken_for_its_own(cluster, monkeypatch, tmp_pa
     monkeypatch.setattr(quickstart, "is_mounted", lambda path: path == tmp_path / "mnt")
     with pytest.raises(StartError, match="something else is mounted"):
         quickstart._mount_point(cluster, str(tmp_path / "mnt"))
+
+
+def test_a_missing_package_is_named_with_the_option_that_needs_it(monkeypatch):
+    monkeypatch.setattr(quickstart, "find_spec", lambda module: module != "jinja2")
+    with pytest.raises(TerminalError, match=r"--console needs .*\(jinja2\).*sheepfs\[console\]"):
+        quickstart._check_installed(ebs=False, console=True, mounts=False)

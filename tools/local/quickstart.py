@@ -9,7 +9,7 @@ Runs until Ctrl-C. Data stays in --dir: the next run finds it again.
   --mount DIR  where the disks are shown as files (default: ./mnt)
   --secure     use certificates and encrypt all traffic (choose on the first run)
   --ebs        also serve the Amazon EBS API
-  --console    also serve the web console, and print how to log in
+  --console    also run the web console, the scheduler and alerts; print how to log in
   --detach     start, then return; everything keeps running
   --stop       stop all processes and mounts of --dir; the data is kept
 """

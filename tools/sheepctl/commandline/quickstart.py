@@ -33,7 +33,7 @@ AREA = Command(
     ),
     flag("--secure", "use certificates and encrypt all traffic (choose on the first run)"),
     flag("--ebs", "also serve the Amazon EBS API"),
-    flag("--console", "also serve the web console, and print how to log in"),
+    flag("--console", "also run the web console, the scheduler and alerts; print how to log in"),
     flag("--detach", "start, then return; everything keeps running"),
     flag("--stop", "stop all processes and mounts of --dir; the data is kept"),
     asks_cluster=False,

@@ -95,11 +95,15 @@ def start(cluster: LocalCluster, mount: Path | None, ebs: bool, console: bool) -
         cluster.sheepctl("vdi", "create", *FIRST_VDI)
     if ebs:
         cluster.serve_ebs(mount)
+    started = [*cluster.nodes.values()]
     if console:
+        # Without them, the console's schedules would never run, and it would show no alerts.
+        cluster.start_scheduler_and_alerts()
+        started += cluster.scheduler, cluster.alerts
         cluster.serve_console()
-    for node in cluster.nodes.values():
-        if node.pid is None:  # It seemed ready if another program took its port.
-            raise StartError(f"{node.name} ended while starting{node.last_words()}")
+    for process in started:
+        if process.pid is None:  # A node seemed ready if another program took its port.
+            raise StartError(f"{process.name} ended while starting{process.last_words()}")
 
 
 def stop_on(signal_number: int, _frame: FrameType | None) -> None:
@@ -186,16 +190,22 @@ def _check_installed(ebs: bool, console: bool, mounts: bool) -> None:
     wanted = {program: packages[program] for program in missing_programs(*packages)}
     if find_spec("pyfuse3") is None:
         wanted["sheepfs"] = "sheepfs"  # The package sheepctl comes without the mount.
-    remedies = []
-    if wanted and missing_programs("apt-get"):
-        remedies.append(f"install {' and '.join(wanted)}")
-    elif wanted:
-        remedies.append(f"run apt-get install {' '.join(wanted.values())}")
-    if (ebs and not find_spec("botocore")) or ((ebs or console) and not find_spec("hypercorn")):
+    problems = []
+    if wanted:
+        problem = f"{' and '.join(wanted)} must be installed first"
+        if not missing_programs("apt-get"):
+            problem += f": run apt-get install {' '.join(wanted.values())}"
+        problems.append(problem)
+    modules = ["hypercorn", "starlette"] if ebs or console else []
+    modules += ["botocore"] * ebs + ["jinja2"] * console
+    if absent := [module for module in modules if not find_spec(module)]:
         extra = "ebs" if ebs else "console"
-        remedies.append(f"run {shlex.quote(sys.executable)} -m pip install 'sheepfs[{extra}]'")
-    if remedies:
-        raise TerminalError(f"something is not installed: {'; '.join(remedies)}")
+        problems.append(
+            f"--{extra} needs Python packages that are not installed ({', '.join(absent)}):"
+            f" run {shlex.quote(sys.executable)} -m pip install 'sheepfs[{extra}]'"
+        )
+    if problems:
+        raise TerminalError("; ".join(problems))
 
 
 def _stop(cluster: LocalCluster) -> int:

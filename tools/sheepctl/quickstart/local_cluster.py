@@ -69,7 +69,7 @@ class LocalCluster:
     """Args are only needed the first time; `DIR/cluster.json` remembers the ports.
 
     Attributes:
-        etcd, nodes, mounts, ebs, console: the processes; nodes are numbered from 1.
+        etcd, nodes, mounts, ebs, console, scheduler, alerts: the processes; nodes count from 1.
         monitors: directory of the QMP sockets through which `ebs` changes the disks of VMs.
         node_options: extra options for every storage daemon.
         secure: its programs use certificates; clients without one are refused.
@@ -99,6 +99,8 @@ class LocalCluster:
         self.mounts: dict[Path, ManagedProcess] = {}
         self.ebs = ManagedProcess("ebs", self.run, [])
         self.console = ManagedProcess("console", self.run, [])
+        self.scheduler = ManagedProcess("scheduler", self.run, [])
+        self.alerts = ManagedProcess("alerts", self.run, [])
         self.monitors = self.directory / "qmp"
         self._restore()
         self._describe()
@@ -427,6 +429,13 @@ class LocalCluster:
         """Start the web console, unless it is running."""
         self._serve(self.console, CONSOLE_PORT)
 
+    def start_scheduler_and_alerts(self) -> None:
+        """Start the services that run schedules and send alerts, unless they are running."""
+        for service, area in ((self.scheduler, "schedule"), (self.alerts, "alert")):
+            if service.pid is None:
+                service.argv, service.env = self._sheepctl(area, "serve"), self.env
+                service.start()
+
     def _serve(self, service: ManagedProcess, preferred_port: int, *arguments: str) -> None:
         name = service.name
         if service.pid is None:
@@ -461,7 +470,7 @@ class LocalCluster:
             for process in ending:
                 process.wait_stopped()
 
-        end(self.ebs, self.console)
+        end(*self._services)
         for path, mount in self.mounts.items():
             if mount.name not in spared:
                 self.unmount(path)
@@ -471,8 +480,8 @@ class LocalCluster:
 
     def destroy(self) -> None:
         """Kill everything, unmount and remove the data: for tests."""
-        self.ebs.kill()
-        self.console.kill()
+        for service in self._services:
+            service.kill()
         for path, process in self.mounts.items():
             process.kill()
             if is_mounted(path):
@@ -482,9 +491,13 @@ class LocalCluster:
         self._release_ports()
         shutil.rmtree(self.directory, ignore_errors=True)
 
+    @property
+    def _services(self) -> tuple[ManagedProcess, ...]:
+        return self.ebs, self.scheduler, self.alerts, self.console
+
     def processes(self) -> list[ManagedProcess]:
         """All processes of the cluster, in start order."""
-        services = [one for one in (self.ebs, self.console) if one.pid_file.exists()]
+        services = [one for one in self._services if one.pid_file.exists()]
         return [self.etcd, *self.nodes.values(), *self.mounts.values(), *services]
 
     def running(self) -> list[str]:
