@@ -38,7 +38,8 @@ TOLD_S = 5.0
 class Visitor:
     """Somebody at a browser, who reads, clicks and types."""
 
-    def __init__(self, chrome: Chrome, url: str) -> None:
+    def __init__(self, chrome: Chrome, url: str, pictures: Path) -> None:
+        self._pictures = pictures
         self.chrome = chrome
         self._url = url
 
@@ -74,6 +75,17 @@ class Visitor:
                 return
         pytest.fail(f"the keyboard does not lead to {what!r}")
 
+    def click(self, text: str) -> None:
+        """Click a link, a button, or the title of a folded part."""
+        path = f"//*[self::a or self::button or self::summary][text()='{text}']"
+        self.waits(lambda: not self.chrome.find_element(By.XPATH, path).click(), f"{text!r}")
+
+    def inspect(self, name: str) -> None:
+        """Check the page's accessibility, and leave a screenshot among the test's files."""
+        self.chrome.set_window_size(1200, 1100)
+        self.chrome.save_screenshot(self._pictures / f"{name}.png")
+        assert not Axe().run(self.chrome)["violations"]
+
     def fill(self, what: str, button: str, **fields: str) -> None:
         """Open the form that is called so, fill it in, and send it."""
         form = self.chrome.find_element(By.XPATH, f"//details[summary[text()='{what}']]")
@@ -88,7 +100,7 @@ class Visitor:
 
 
 @pytest.fixture
-def visitor(mounted: Mounted) -> Iterator[Visitor]:
+def visitor(mounted: Mounted, tmp_path: Path) -> Iterator[Visitor]:
     """Somebody who has logged in."""
     cluster = mounted.cluster
     cluster.serve_console()
@@ -103,7 +115,7 @@ def visitor(mounted: Mounted) -> Iterator[Visitor]:
     chrome = Chrome(options, Service(shutil.which("chromedriver")))
     try:
         chrome.implicitly_wait(60)  # What the console learns late comes with a refresh.
-        found = Visitor(chrome, f"http://{cluster.address('console')}")
+        found = Visitor(chrome, f"http://{cluster.address('console')}", tmp_path)
         found.open("/")
         chrome.find_element(By.NAME, "name").send_keys("ann")
         chrome.find_element(By.NAME, "password").send_keys(user["password"], Keys.ENTER)
@@ -265,6 +277,10 @@ def test_a_backup_is_restored_and_axe_finds_no_fault(
             "/backups",
             "/hosts",
             "/hosts/127.0.0.1",
+            "/schedules/nightly",
+            "/targets/offsite",
+            "/alerts",
+            "/jobs",
             "/trash",
             *questions,
         ):
@@ -333,3 +349,87 @@ def test_the_page_tells_of_a_dead_node_and_of_a_dead_host(
     finally:
         os.kill(console, signal.SIGCONT)
     visitor.waits(lambda: "does not answer" not in visitor.text(), "answer")
+
+
+@in_soak
+def test_a_schedule_is_managed_and_its_oldest_backup_is_restored(
+    visitor: Visitor, mounted: Mounted, tmp_path: Path
+) -> None:
+    sheepctl, disk = mounted.cluster.sheepctl, mounted.create("mail", "8M")
+
+    def schedules() -> list[dict]:
+        return json.loads(sheepctl("schedule", "list", "--json").stdout)
+
+    sheepctl("backup", "target", "add", "nas", f"{tmp_path}/nas", "--key-file", f"{tmp_path}/key")
+    sheepctl("schedule", "add", "daily", "mail", "--at=2:00", "--backup=nas", "--keep-last=7")
+    visitor.open("/backups")
+    visitor.click("daily")
+    visitor.fill("Edit", "Save the schedule", at="3:30", last="5")
+    visitor.sees("the next run may delete snapshots and backups")
+    visitor.inspect("schedule")
+    visitor.chrome.find_element(By.NAME, "fewer").click()
+    visitor.click("Save the schedule")
+    visitor.sees("daily at 03:30")
+    visitor.click("Pause")
+    visitor.sees("You paused the schedule daily.")
+    (found,) = schedules()
+    assert (found["state"], found["keep"], found["backup"]) == ("paused", {"last": 5}, "nas")
+    for content in (b"old", b"new"):
+        with disk.open("r+b", buffering=0) as file:
+            file.write(content)
+            os.fsync(file)
+        visitor.click("Run now")
+        visitor.sees("ann ran the schedule daily for 1 disk.")
+        visitor.click("Dismiss")
+        visitor.waits(lambda: "ann ran" not in visitor.text(), "dismissal")
+    visitor.click("Resume")
+    visitor.sees("You resumed the schedule daily.")
+    assert schedules()[0]["state"] == "active"
+    visitor.fill("Delete", "Delete the schedule")
+    visitor.sees("No schedules yet.")
+    assert not schedules()
+
+    sheepctl("vdi", "rename", "mail", "post")
+    visitor.click("nas")
+    visitor.sees("mail.raw now post.raw")
+    sheepctl("vdi", "delete", "post")
+    visitor.sees("mail.raw deleted")
+    _, oldest = visitor.chrome.find_elements(By.LINK_TEXT, "Restore…")
+    oldest.click()
+    visitor.sees("becomes a new disk")
+    visitor.inspect("target")
+    visitor.fill("Restore a backup", "Restore", name="found")
+    visitor.sees("from nas as found.raw.")
+    visitor.waits((mounted.path / "found.raw").exists, "restored disk")
+    assert (mounted.path / "found.raw").read_bytes().rstrip(b"\0") == b"old"
+    sheepctl("backup", "target", "remove", "nas")
+
+
+@in_soak
+def test_the_hosts_page_names_each_drive_and_says_what_to_do(
+    visitor: Visitor, mounted: Mounted
+) -> None:
+    cluster = mounted.cluster
+    visitor.click("Hosts")
+    visitor.click("Add a drive")
+    visitor.click("Add a host")
+    visitor.sees("sheepctl drive add")
+    visitor.sees("sheepctl join TOKEN")
+    cluster.nodes[3].kill()
+    visitor.sees("(node 3) down")
+    for node in cluster.nodes:
+        visitor.sees(f"Directory: {cluster.node_directory(node)}")
+    assert visitor.text().count("What to do:") == 1
+    visitor.inspect("hosts")
+    visitor.click(os.uname().nodename)
+    visitor.sees("Do not switch this host off now")
+    assert "sheepctl drive replace" not in visitor.text()
+    visitor.chrome.find_element(By.CSS_SELECTOR, "#retire3 summary").click()
+    visitor.sees("Remove node 3")
+    visitor.inspect("host")
+    mounted.start()
+    visitor.sees("(node 3) ok")
+    assert "sheepctl drive replace 3" in visitor.text(), "what was unfolded stays open"
+    visitor.click("Start maintenance (up to 2 hours)")
+    visitor.click("End maintenance")
+    visitor.sees("You ended maintenance")

@@ -29,6 +29,7 @@ from sheepfs.metadata.event_log import EventRecords
 GIB = 1 << 30
 HOSTILE = """<script>alert("1")</script>'"""
 VIEWS = ("/", "/disks", "/disks/2", "/backups", "/hosts", "/hosts/10.0.0.2", "/trash")
+VIEWS += ("/alerts", "/jobs")
 
 
 @pytest.fixture(autouse=True)
@@ -85,7 +86,7 @@ async def test_who_guesses_passwords_has_to_wait_and_keeps_nobody_out(
     for name in ("alice", "nobody", "alice"):
         page = await guesser.log_in(name, "guess")
         assert page.status == 403
-        assert "not the name and password" in page.text
+        assert "Wrong name or password" in page.text
     with trio.fail_after(1000):
         while "Too many wrong passwords" not in page.text:
             page = await guesser.log_in("alice", "guess")
@@ -130,7 +131,7 @@ async def test_a_reader_sees_all_and_changes_nothing(console: MemoryConsole) -> 
     ):
         page = await wall.send(url, **fields)
         assert page.status == 422
-        assert "Wall may only look" in page.text
+        assert "Error: wall is a read-only user" in page.text
     assert [name for name, _, _ in await console.catalog.vdis.all()] == ["vm1.raw"]
 
 
@@ -158,7 +159,7 @@ async def test_forms_that_no_page_sends_do_no_harm(console: MemoryConsole) -> No
         ("/disks", b"\xff\xfe", "cannot be read"),
         ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "write a whole number"),
         ("/disks", {**token, "name": "../a", "size": "1G", "copies": "3"}, "../a"),
-        ("/disks", token, "give the disk a name".capitalize()),
+        ("/disks", token, "Error: give the disk a name"),
         ("/disks/77", {**token, "what": "delete"}, "no disk with id 77"),
         ("/trash", {**token, "item": "5"}, "no '5' in the trash"),
     ):
@@ -199,7 +200,7 @@ async def test_the_overview_draws_the_last_hour_day_and_month(console: MemoryCon
     page = await (await console.user()).get("/")
     assert "The last hour" in page.text
     assert "Requests read 0/s written 0/s" in page.text
-    assert "at most 30/s" in page.text
+    assert "peak 30/s" in page.text
     assert "of 4 GiB" in page.text
     assert (
         f"{time.strftime('%H:%M', time.localtime(now - 60))}: read 0/s, written 10/s" in page.text
@@ -209,7 +210,7 @@ async def test_the_overview_draws_the_last_hour_day_and_month(console: MemoryCon
     assert line[1] == "M56.5 4M58.5 68L59.5 100", "nothing is drawn where nothing is known"
     page = await (await console.user()).get("/?last=day")
     assert "The last day" in page.text
-    assert "It is not known yet." in page.text
+    assert "There is no data for this period yet." in page.text
 
 
 async def test_disks_are_found_by_folder_name_and_host(console: MemoryConsole) -> None:
@@ -227,7 +228,7 @@ async def test_disks_are_found_by_folder_name_and_host(console: MemoryConsole) -
     page = await alice.get("/disks?q=IMAGES+b")
     assert "images/100/b.raw" in page.text
     assert "c.raw" not in page.text
-    assert "No disk has such a name" in (await alice.get("/disks?q=zzz")).text
+    assert "No disk matches this search" in (await alice.get("/disks?q=zzz")).text
 
 
 async def test_a_disk_is_shown_with_its_snapshots_and_family(console: MemoryConsole) -> None:
@@ -248,12 +249,13 @@ async def test_hosts_are_shown_with_their_nodes_and_scrubbing(console: MemoryCon
     del console.statuses[2]
     console.statuses[1]["scrub"]["unrepairable"] = 1
     text = (await (await console.user()).get("/hosts")).text
-    assert "host1 10.0.0.1, keeps metadata Node 1 active" in text
+    assert "host1 up 10.0.0.1, runs etcd Drive (node 1) ok" in text
     assert "600 MiB free of 1000 MiB, 1,234 objects" in text
-    assert "Class: ssd" in text
-    assert "3 found, 2 repaired" in text
-    assert "1 replicas cannot be repaired" in text
-    assert "Node 2 no answer refused" in text
+    assert "(node 1) ok SSD" in text
+    assert "3 errors found, 2 repaired" in text
+    assert "cannot be repaired: 1" in text
+    assert "(node 2) down" in text
+    assert "does not answer (refused)" in text
 
 
 async def test_a_host_says_what_is_safe_and_leads_through_a_new_disk(
@@ -261,11 +263,11 @@ async def test_a_host_says_what_is_safe_and_leads_through_a_new_disk(
 ) -> None:
     alice = await console.user()
     page = await alice.get("/hosts/10.0.0.1")
-    assert "Do not switch it off now" in page.text
+    assert "Do not switch this host off now" in page.text
     assert "etcd would have 0 of 1 members" in page.text
     page = await alice.get("/hosts/10.0.0.2")
-    assert "It may be switched off All goes on without it" in page.text
-    assert "This cannot be done now: 4 groups of 3 copies have nowhere to go" in page.text
+    assert "You can switch this host off All disks keep working without it" in page.text
+    assert "cannot be drained now: 4 groups of 3 copies have nowhere to go" in page.text
     page = await alice.send("/hosts/10.0.0.2", what="drain", node="2")
     assert page.status == 422
     assert "have nowhere to go" in page.text
@@ -275,19 +277,19 @@ async def test_a_host_says_what_is_safe_and_leads_through_a_new_disk(
     console.statuses[4] = status(4)
     await put(console.etcd, KEYS.map, replace(MAP, epoch=8, nodes=nodes).encoded)
     page = await alice.send("/hosts/10.0.0.2", what="drain", node="2")
-    assert "You began to empty node 2." in page.text
+    assert "You started to drain node 2." in page.text
     wish = await console.catalog.records.get(KEYS.wish(2), NodeWish)
     assert wish == NodeWish(2, draining=True)
-    assert "4 groups are on it yet, and move" in page.text
+    assert "Placement groups left to move: 4" in page.text
     assert (
-        "You let node 2 keep its data."
+        "You stopped draining node 2."
         in (await alice.send("/hosts/10.0.0.2", what="keep", node="2")).text
     )
     page = await alice.send("/hosts/10.0.0.2", what="expect")
-    assert "You said that 10.0.0.2 comes back." in page.text
-    assert "until it has been away for 2 h" in page.text
+    assert "You started maintenance of host2." in page.text
+    assert "the cluster waits 2 h for this host" in page.text
     page = await alice.send("/hosts/10.0.0.2", what="end-maintenance")
-    assert "It will be away for up to 2 hours" in page.text
+    assert "Start maintenance (up to 2 hours)" in page.text
     assert (await alice.get("/hosts/10.0.0.9")).status == 404
 
 
@@ -315,12 +317,12 @@ async def test_while_etcd_is_away_pages_show_what_was_seen_last(
     began = trio.current_time()
     page = await alice.get("/")
     assert trio.current_time() - began < 1.5, "the browser would take the host for dead"
-    assert "How the cluster is now cannot be told." in page.text
-    assert "last seen: All is well." in page.text
+    assert "The cluster's present state is unknown." in page.text
+    assert "last known state: All is well." in page.text
     assert "What you see is from" in page.text
     await trio.sleep(10)
     began = trio.current_time()
-    assert "The cluster gives no answer" in (await alice.get("/")).text
+    assert "The cluster does not answer" in (await alice.get("/")).text
     assert trio.current_time() == began, "who looks again does not wait at all"
     console.etcd.heal()
     await trio.sleep(10)
@@ -397,14 +399,14 @@ async def test_the_pause_does_not_overflow_after_days_of_guessing() -> None:
     times = itertools.count(0.0, LONGEST_PAUSE_S)
     logins = Logins(Mock(find=lambda _: None), lambda: next(times))
     for _ in range(1100):
-        with pytest.raises(RefusedError, match="not the name and password"):
+        with pytest.raises(RefusedError, match="Wrong name or password"):
             await logins.log_in("alice", "wrong", "10.0.0.9")
 
 
 async def test_ipv4_senders_on_an_ipv6_socket_are_limited_separately() -> None:
     logins = Logins(Mock(find=lambda _: None), lambda: 0.0)
     for sender in ["::ffff:10.0.0.8"] * (FREE_GUESSES + 1) + ["::ffff:10.0.0.9"]:
-        with pytest.raises(RefusedError, match="not the name and password"):
+        with pytest.raises(RefusedError, match="Wrong name or password"):
             await logins.log_in("alice", "wrong", sender)
     with pytest.raises(RefusedError, match="Too many wrong"):
         await logins.log_in("alice", "wrong", "10.0.0.8")

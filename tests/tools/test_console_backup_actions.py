@@ -32,7 +32,7 @@ async def test_both_need_a_writer_its_token_and_a_target_by_name(console, tmp_pa
     for path, form, title in (("/disks/2", BACK_UP, "Back up"), ("/backups", NIGHTLY, "New sch")):
         assert title in (await alice.get(path)).text
         assert title not in (await wall.get(path)).text
-        assert "may only look" in (await wall.send(path, **form)).text
+        assert "is a read-only user" in (await wall.send(path, **form)).text
         assert "too old" in (await alice.post(path, form)).text
         for place in (f"{tmp_path}/nas", f"{tmp_path}/new", "../nas"):
             assert "no backup target" in (await alice.send(path, **form | {"target": place})).text
@@ -54,7 +54,7 @@ async def test_a_backup_shows_progress_and_failure_and_few_run_at_once(console, 
     monkeypatch.setattr(jobs, "MOST_BACKUPS", 1)
     alice = await console.user()
     await alice.send("/disks/2", **BACK_UP)
-    assert "under way already" in (await alice.send("/disks/2", **BACK_UP)).text
+    assert "already backing up" in (await alice.send("/disks/2", **BACK_UP)).text
     assert "wait, or create a schedule" in (await alice.send("/disks/3", **BACK_UP)).text
     (job,) = console.jobs.shown()
     await wait_until(lambda: job.done)
@@ -107,5 +107,5 @@ async def test_a_schedule_is_created_and_a_refused_form_keeps_its_values(console
 async def test_no_schedule_takes_over_the_backups_of_a_removed_one(console):
     client, alice = console.outlook._client, await console.user()
     await members.enrol(client, [members.Member("nightly", 2, "nas")])
-    assert "A removed schedule" in (await alice.send("/backups", **NIGHTLY)).text
+    assert "a removed schedule" in (await alice.send("/backups", **NIGHTLY)).text
     assert not await status.list_all(client)

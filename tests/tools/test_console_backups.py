@@ -48,7 +48,7 @@ async def test_disks_show_their_last_good_backup_and_a_failure_since(console):
     assert f"offsite {moment(TAKEN)} daily" in page.text
     assert f"failed at {moment(FAILED)}: <b>no</b> space" in page.text
     assert "Restore a backup" not in page.text
-    assert "may only look" in (await wall.send("/disks/2", **RESTORE, name="new")).text
+    assert "is a read-only user" in (await wall.send("/disks/2", **RESTORE, name="new")).text
     assert "Last backup none" in (await wall.get("/disks/3")).text
 
 
@@ -64,7 +64,7 @@ async def test_a_new_backup_and_a_removed_target_are_noticed(console):
     assert await points() == []
 
 
-async def test_the_backups_page_has_targets_schedules_and_alerts_but_no_secret(console):
+async def test_pages_have_targets_schedules_and_alerts_but_no_secret(console):
     keys, now = ScheduleKeys(KEYS), time.time()
     alert = Alert("health", "health is down", "node 1 is down", "start node 1", "", 1, TAKEN)
     for key, value in {
@@ -76,18 +76,21 @@ async def test_the_backups_page_has_targets_schedules_and_alerts_but_no_secret(c
         status.state_key(KEYS): Ledger(1, {"health": alert}),
     }.items():
         await put(console.etcd, key, value.encode())
-    page = await (await console.user(is_read_only=True)).get("/backups")
+    wall = await console.user(is_read_only=True)
+    page = await wall.get("/backups")
     for shown in (
         f"offsite s3://bucket/site 1 {moment(TAKEN)} vm1.raw",
         f"backup to offsite {moment(FAILED)} failed",
         "nightly, vm1.raw: no space",
         "standby from offsite 3 d behind",
-        "Remedy: start node 1",
         "No host runs the schedules",
-        "No host runs the alert service",
     ):
         assert shown in page.text
-    assert SECRET not in page.html
+    alerts = await wall.get("/alerts")
+    for shown in ("What to do: start node 1", "No host runs the alert service", "hook"):
+        assert shown in alerts.text
+    assert "1 open alert" in (await wall.get("/")).text
+    assert SECRET not in page.html + alerts.html
 
 
 async def test_the_overview_is_not_well_over_an_old_backup(console):
@@ -100,7 +103,7 @@ async def test_the_overview_is_not_well_over_an_old_backup(console):
         await put(console.etcd, key, value.encode())
     text = (await (await console.user()).get("/")).text
     assert "All is well" not in text
-    for shown in ("backups need a look", "1 of 2 disks", f"last good backup {moment(TAKEN)}"):
+    for shown in ("backups need attention", "1 of 2 disks", f"last good backup {moment(TAKEN)}"):
         assert shown in text
 
 

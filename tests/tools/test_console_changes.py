@@ -60,12 +60,12 @@ def test_a_disk_in_use_on_another_host_grows_and_is_snapshot_and_cloned() -> Non
         for refused in ({"what": "delete"}, {"what": "rollback", "source": str(taken.record.id)}):
             with pytest.raises(HeldElsewhereError):
                 await do(**refused)
-        told = "let v1.raw have 500 reads and writes/s and 50 MiB/s"
+        told = "limited v1.raw to 500 reads and writes/s and 50 MiB/s"
         assert await do("limit", iops="500", bandwidth="50M") == told
         assert two.volume.throttle is not None
-        assert await do("limit") == "let v1.raw have no limits"
+        assert await do("limit") == "removed the limits of v1.raw"
         assert two.volume.throttle is None
-        assert await do("copies", copies="2") == "gave v1.raw 2 copies"
+        assert await do("copies", copies="2") == "changed v1.raw to 2 copies"
         assert (await catalog.vdis.get("v1.raw"))[0].copies == 2
         await do("snapshot", tag="b")
         disks = Disks(await all_vdis(catalog), await catalog.snapshots.all(), ())

@@ -51,7 +51,7 @@ async def test_a_finished_job_is_dismissed_by_a_writer(console, caplog, do, show
     job = await start(console, do)
     assert f"{shown} Dismiss" in (await alice.get("/trash")).text
     assert "Dismiss" not in (await wall.get("/trash")).text
-    assert "may only look" in (await wall.send("/jobs/dismiss", job=job)).text
+    assert "is a read-only user" in (await wall.send("/jobs/dismiss", job=job)).text
     refused = await alice.post("/jobs/dismiss", {"job": job})
     assert "too old" in refused.text
     assert shown in refused.text
@@ -65,8 +65,8 @@ async def test_a_running_job_is_not_dismissed(console):
     alice = await console.user()
     job = await start(console, lambda _: trio.sleep_forever())
     page = await alice.send("/jobs/dismiss", job=job)
-    assert "Copying a.raw is still under way" in page.text
-    assert "Give up" in page.text
+    assert "the console is still copying a.raw" in page.text
+    assert "Cancel" in page.text
 
 
 async def test_dismissing_leads_back_to_the_page_and_never_elsewhere(console):
@@ -84,15 +84,24 @@ async def test_dismissing_leads_back_to_the_page_and_never_elsewhere(console):
         assert page.headers["location"] == path
 
 
-async def test_failures_stay_and_successes_go_by_themselves(console, autojump_clock):
-    for do in (succeed, fail):
+async def test_results_stay_on_their_own_page_and_do_not_pile_up_on_others(console, autojump_clock):
+    alice = await console.user()
+    for do in (fail, succeed, fail):
         await start(console, do)
+    page = await alice.get("/trash")
+    assert page.text.count("a.raw") == 1
     await trio.sleep(2 * SHOWN_S)
-    assert [job.is_failed for job in console.jobs.shown()] == [True]
+    page = await alice.get("/trash", if_none_match=page.headers["etag"])
+    assert "a.raw" not in page.text
+    assert "Jobs 2 failed" in page.text
+    assert (await alice.get("/jobs")).text.count("a.raw") == 3
     for _ in range(MOST):
         await trio.sleep(1)
         await start(console, fail)
-    assert [job.number for job in console.jobs.shown()] == [*range(MOST + 2, 2, -1)]
+    assert [job.number for job in console.jobs.shown()] == [*range(MOST + 3, 3, -1), 2]
+    running = await start(console, lambda _: trio.sleep_forever())
+    await alice.send("/jobs/dismiss", job="all")
+    assert [str(job.number) for job in console.jobs.shown()] == [running]
 
 
 async def test_successes_do_not_push_a_failure_out(console, autojump_clock):

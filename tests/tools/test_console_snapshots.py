@@ -106,7 +106,7 @@ async def test_a_change_needs_a_writer_the_token_and_a_snapshot_of_that_disk(con
     before = await console.catalog.snapshots.all()
     alice, wall = await console.user(), await console.user(is_read_only=True)
     form = {"what": what, "source": str(snapshot.id)}
-    assert "may only look" in (await wall.send(disk, **form)).text
+    assert "is a read-only user" in (await wall.send(disk, **form)).text
     assert "too old" in (await alice.post(disk, form)).text
     assert "not there any more" in (await alice.send(other, **form)).text
     assert await console.catalog.snapshots.all() == before
@@ -119,7 +119,7 @@ async def test_only_a_writer_is_asked_and_only_about_what_is_there(console):
     assert (await console.browser().get(url)).status == 303
     assert "<script>" not in (await alice.get(url)).html
     for user, asked, status, answer in (
-        (wall, url, 422, "Wall may only look"),
+        (wall, url, 422, "Error: wall is a read-only user"),
         (alice, url + "0", 422, "not there any more"),
         (alice, url + "0" * 5000, 422, "far too long"),
         (alice, url.replace("rollback", "delete"), 422, "does not know how"),

@@ -82,10 +82,10 @@ async def test_who_comes_back_is_asked_for_the_rest_and_silence_ends_it(
     number = (await begin(alice, IMAGE))["upload"]
     await send(alice, number, 0, IMAGE[:MIB])
     await trio.sleep(10)
-    assert "waits for the rest of old.img: 1 MiB of 9.0 MiB came" in (await alice.get("/")).text
-    assert "waits for the rest" not in (await wall.get("/")).text
+    assert "stopped after 1 MiB of 9.0 MiB. Choose old.img again" in (await alice.get("/")).text
+    assert "again to resume" not in (await wall.get("/")).text
     await trio.sleep(SILENT_S)
-    while "nothing more came for 10 minutes" not in (await alice.get("/")).text:
+    while "sent no data for 10 minutes" not in (await alice.get("/jobs")).text:
         await trio.sleep(10)  # The clock does not wait for the thread that unpacks.
     assert access.names == []
 
@@ -95,7 +95,7 @@ async def test_what_is_given_up_leaves_nothing(console: MemoryConsole, access: S
     number = (await begin(alice, IMAGE))["upload"]
     await send(alice, number, 0, IMAGE[: 5 * MIB])
     await wait_until(lambda: access.names)
-    assert "You gave up importing vm1.raw" in (await alice.send("/works", work="1")).text
+    assert "You cancelled importing vm1.raw" in (await alice.send("/works", work="1")).text
     await wait_until(lambda: not access.names)
     assert await send(alice, number, 5 * MIB, IMAGE[5 * MIB :]) is None
 
@@ -130,7 +130,7 @@ async def test_the_form_chooses_a_member_or_raw_and_a_refusal_names_the_cause(
         number = (await begin(alice, data, "vm.tgz", name=name, **more))["upload"]
         await send(alice, number, 0, data)
     with trio.fail_after(30):
-        while "vm.tgz: has 2 disks" not in (await alice.get("/")).text:
+        while "vm.tgz: has 2 disks" not in (await alice.get("/jobs")).text:
             await trio.sleep(0.01)
     await wait_until(lambda: access.names == ["b.raw", "raw.raw"])
     assert (await access.contents("b"), await access.contents("raw")) == (IMAGE, data)
@@ -150,8 +150,8 @@ async def test_a_disk_is_fetched_whole_by_who_may_change_it(
     assert page.headers["content-disposition"] == "attachment; filename*=UTF-8''vm1.raw"
     assert page.html == bytes(3 * MIB).decode() + "data" + bytes(2 * MIB - 4).decode()
     wall = await console.user(is_read_only=True)
-    assert "wall may only look" in (await wall.get(f"/disks/{record.id}/raw")).text
-    assert "may only look" in (await begin(wall, IMAGE))["error"]
+    assert "wall is a read-only user" in (await wall.get(f"/disks/{record.id}/raw")).text
+    assert "is a read-only user" in (await begin(wall, IMAGE))["error"]
     assert "too old" in (await begin(await console.user(), IMAGE, token="guessed"))["error"]
 
 
@@ -160,6 +160,6 @@ async def test_an_image_that_is_refused_is_not_waited_for(
 ) -> None:
     monkeypatch.setattr("console.jobs.MOST", 0)
     alice = await console.user()
-    assert "too much is under way" in (await begin(alice, IMAGE))["error"]
+    assert "jobs are running" in (await begin(alice, IMAGE))["error"]
     await trio.sleep(60)
-    assert "waits for the rest" not in (await alice.get("/")).text
+    assert "again to resume" not in (await alice.get("/")).text

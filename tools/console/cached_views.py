@@ -42,6 +42,7 @@ class CachedView(Generic[Seen]):
         fetch: polls once.
         every_s: the poll interval.
         is_calm: whether a result allows the longer interval `CALM_S`.
+        patience_s: how long one poll may take.
 
     Attributes:
         problem: why the last poll failed; empty if it succeeded.
@@ -52,8 +53,10 @@ class CachedView(Generic[Seen]):
         fetch: Callable[[], Awaitable[Seen]],
         every_s: float,
         is_calm: Callable[[Seen], bool] = lambda _: False,
+        patience_s: float = PATIENCE_S,
     ) -> None:
         self._fetch = fetch
+        self._patience_s = patience_s
         self._usual_s = self._every_s = every_s
         self._is_calm = is_calm
         self._news_count = 0
@@ -80,7 +83,7 @@ class CachedView(Generic[Seen]):
 
     async def _poll(self, began_at: float) -> None:
         try:
-            with trio.fail_after(PATIENCE_S):
+            with trio.fail_after(self._patience_s):
                 seen = await self._fetch()
             if seen != self._seen:
                 self._seen = seen
@@ -90,7 +93,7 @@ class CachedView(Generic[Seen]):
             self._every_s = CALM_S if self._is_calm(seen) else self._usual_s
             return
         except trio.TooSlowError:
-            self.problem = f"there was no answer within {PATIENCE_S:g} s"
+            self.problem = f"there was no answer within {self._patience_s:g} s"
         except Exception as raised:
             error = first_error(raised)
             if not isinstance(error, SheepError):

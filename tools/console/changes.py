@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import trio
 
@@ -54,6 +54,7 @@ log = logging.getLogger(__name__)
 MAINTENANCE_S = 7200.0
 
 Form = Mapping[str, str]
+_Change = TypeVar("_Change")
 
 
 class Done(NamedTuple):
@@ -62,10 +63,12 @@ class Done(NamedTuple):
     Attributes:
         text: a sentence without its subject: `created vm1.raw, 20 GiB`.
         vdi: id of the disk to be shown; 0: none.
+        path: the page to be shown instead, if the form's own page is gone.
     """
 
     text: str
     vdi: int = 0
+    path: str = ""
 
 
 class Later(NamedTuple):
@@ -76,12 +79,14 @@ class Later(NamedTuple):
         do: runs it and reports progress; raises the same errors as any other change.
         vdi: id of the disk to be shown; 0: none.
         is_backup: few of these run at once, and none twice.
+        is_alone: a backup of several disks at once, which leaves no memory for another backup.
     """
 
     what: str
     do: Callable[[OnProgress], Awaitable[Done]]
     vdi: int = 0
     is_backup: bool = False
+    is_alone: bool = False
 
 
 class Desk(NamedTuple):
@@ -111,11 +116,11 @@ def explain(raised: Exception) -> str:
     """Return an error message for the user, without a final period."""
     error = first_error(raised)
     if isinstance(error, trio.TooSlowError):
-        return "there was no answer in time. Check whether it was done"
+        return "the cluster did not answer in time. Check whether the change was made"
     if isinstance(error, SheepError):
         return message(error)
     log.error("a change failed", exc_info=raised)
-    return "this is a bug: the console's log tells more"
+    return "this is a bug: see the console's log for details"
 
 
 class NamedDisk(NamedTuple):
@@ -123,6 +128,13 @@ class NamedDisk(NamedTuple):
 
     name: str
     record: VdiRecord
+
+
+def chosen_change(changes: Mapping[str, _Change], form: Form) -> _Change:
+    """Return the change that a form asks for (UsageError)."""
+    if (what := form.get("what", "")) not in changes:
+        raise UsageError("the console does not know how to do that")
+    return changes[what]
 
 
 def number_in(form: Form, field: str) -> int:
@@ -178,7 +190,7 @@ async def grow(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Make a disk larger."""
     size = parse_new_size(form.get("size", ""), disk.record.size)
     await vdis.resize(
-        desk.client, disk.record.id, size, otherwise="the console only lets disks grow"
+        desk.client, disk.record.id, size, otherwise="the console cannot shrink a disk"
     )
     return Done(f"resized {disk.name} to {format_size(size)}", disk.record.id)
 
@@ -253,12 +265,13 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     """Change a disk's number of copies."""
     copies = number_in(form, "copies")
     check_copies(copies)
+    change = f"{disk.name} to {copies} {'copy' if copies == 1 else 'copies'}"
 
     async def do(on_progress: OnProgress) -> Done:
         await vdis.set_copies(desk.client, disk.record.id, copies, on_progress)
-        return Done(f"gave {disk.name} {copies} {'copy' if copies == 1 else 'copies'}")
+        return Done(f"changed {change}")
 
-    return Later(f"giving {disk.name} {copies} copies", do, disk.record.id)
+    return Later(f"changing {change}", do, disk.record.id)
 
 
 async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
@@ -285,7 +298,7 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
 async def add_schedule(desk: Desk, form: Form) -> Done:
     """Create a schedule; the scheduler service runs it."""
     name = form.get("name", "").strip()
-    # Its retention would delete the other's backups, which nothing in the console may do.
+    # Under a removed schedule's name, its retention would delete that schedule's backups unasked.
     used = {each.schedule for each in await members.list_all(desk.client)}
     is_removed = name not in {each.name for each in await status.list_all(desk.client)}
     if is_removed and (name in used or await taking.made_by(desk.client, name)):
@@ -301,12 +314,18 @@ async def add_schedule(desk: Desk, form: Form) -> Done:
 
 async def restore_backup(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     """Restore a backup as a new disk. The form names the point, so it is the one that was shown."""
-    new = name_in(form)
     target, _, point_id = form.get("backup", "").partition("/")
+    later = await restore_point(desk, target, point_id, form)
+    return later._replace(what=f"restoring {disk.name} as {name_in(form)}", vdi=disk.record.id)
+
+
+async def restore_point(desk: Desk, target: str, point_id: str, form: Form) -> Later:
+    """Restore any backup in a target as a new disk, which the form names."""
+    new = name_in(form)
     await targets.get(desk.client, target)
     with suppress(VdiNotFoundError):
         await desk.session.catalog.vdis.find(new)
-        raise VdiExistsError(f"{new} exists: a backup is restored as a new disk")
+        raise VdiExistsError(f"{new} exists already: choose another name for the restored disk")
 
     async def do(on_progress: OnProgress) -> Done:
         # The job has a task of its own, so this ends with it.
@@ -316,7 +335,7 @@ async def restore_backup(desk: Desk, disk: NamedDisk, form: Form) -> Later:
             await restoring.restore(desk.client, repository, point, new)
         return Done(f"restored {point} from {target} as {new}")
 
-    return Later(f"restoring {disk.name} as {new}", do, disk.record.id)
+    return Later(f"restoring a backup from {target} as {new}", do)
 
 
 @contextmanager
@@ -339,8 +358,9 @@ async def limit(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     iops = read_iops(form.get("iops", "").strip() or "unlimited")
     bandwidth = read_bandwidth(form.get("bandwidth", "").strip() or "unlimited")
     limited = await vdis.limit(desk.client, disk.record.id, iops=iops, bandwidth=bandwidth)
-    limits = say_limits(limited.record)
-    return Done(f"let {disk.name} have {limits or 'no limits'}", disk.record.id)
+    if limits := say_limits(limited.record):
+        return Done(f"limited {disk.name} to {limits}", disk.record.id)
+    return Done(f"removed the limits of {disk.name}", disk.record.id)
 
 
 async def set_cold(desk: Desk, disk: NamedDisk, form: Form) -> Done:
@@ -366,25 +386,27 @@ async def drain(desk: Desk, node: int) -> Done:
     if problem := nowhere_to_go(found, [node]):
         raise UsageError(problem)
     await nodes.drain(desk.session, [node])
-    return Done(f"began to empty node {node}")
+    return Done(f"started to drain node {node}")
 
 
 async def keep(desk: Desk, node: int) -> Done:
     """Stop draining a node."""
     await nodes.undrain(desk.session, [node])
-    return Done(f"let node {node} keep its data")
+    return Done(f"stopped draining node {node}")
 
 
 async def expect(desk: Desk, host: str) -> Done:
     """Put a host into maintenance: it will be switched off, and is expected back."""
-    await maintain(desk.session, await known_host(desk.session, host), MAINTENANCE_S)
-    return Done(f"said that {host} comes back")
+    found = await known_host(desk.session, host)
+    await maintain(desk.session, found, MAINTENANCE_S)
+    return Done(f"started maintenance of {found.name}")
 
 
 async def end_maintenance(desk: Desk, host: str) -> Done:
     """End a host's maintenance."""
-    await maintain(desk.session, await known_host(desk.session, host), 0.0)
-    return Done(f"ended the maintenance of {host}")
+    found = await known_host(desk.session, host)
+    await maintain(desk.session, found, 0.0)
+    return Done(f"ended maintenance of {found.name}")
 
 
 async def remove_node(desk: Desk, node: int) -> Done:

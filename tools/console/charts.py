@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from sheepfs.api.analysis.history import FIGURES, Figure, columns
 from sheepfs.api.text import moment
-from sheepfs.core.curves import MONTH, CurvePoint, Curves, Span
+from sheepfs.core.curves import HOUR, MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100
 HEADROOM = 4
@@ -56,6 +56,12 @@ def draw(curves: Curves, span: Span) -> list[Chart]:
     return [_chart(figure, points, span) for figure in FIGURES] if points else []
 
 
+def draw_load(points: Sequence[CurvePoint]) -> list[Chart]:
+    """Return the charts of one disk's last hour; empty without data."""
+    figures = [figure for figure in FIGURES if figure.name in ("Requests", "Traffic", "Latency")]
+    return [_chart(figure, points, HOUR) for figure in figures] if points else []
+
+
 def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
     end = points[-1].at
     found = [(line.name, columns(points, span, end, line.value)) for line in figure.lines]
@@ -65,7 +71,7 @@ def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
     else:
         known = [value for _, values in found for value in values if value is not None]
         highest = max(known, default=0.0)
-        top = f"at most {figure.say(highest)}" if highest else ""
+        top = f"peak {figure.say(highest)}" if highest else ""
     lines = [
         Drawn(name, _last(figure, values), *_paths(values, highest or 1.0))
         for name, values in found

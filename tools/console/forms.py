@@ -33,14 +33,14 @@ def demand_right(token: str, login: Login) -> None:
 def demand_writer(login: Login) -> None:
     """Require a user who may write (UsageError)."""
     if not login.may_write:
-        raise UsageError(f"{login.name} may only look")
+        raise UsageError(f"{login.name} is a read-only user")
 
 
 def demand_own_site(request: Request) -> None:
     """Refuse cross-origin requests (UsageError)."""
     origin = request.headers.get("origin")
     if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
-        raise UsageError("this came from another site's page, and nothing was done")
+        raise UsageError("this form came from another site, so nothing was changed")
 
 
 async def read_form(request: Request) -> Mapping[str, str]:
@@ -54,7 +54,7 @@ async def read_form(request: Request) -> Mapping[str, str]:
                 if len(body) > MOST_BYTES:
                     raise UsageError("the form is too large")
     if limit.cancelled_caught:
-        raise UsageError("the form did not come in time")
+        raise UsageError("the form took too long to arrive: try again")
     try:
         found = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=20)
     except ValueError as error:

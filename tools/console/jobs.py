@@ -1,4 +1,4 @@
-"""Background jobs: they outlive the request that started them, and show on all pages.
+"""Background jobs: they outlive the request that started them.
 
 Always holds:
 - Jobs end with the console; an interrupted one leaves nothing half done that looks complete.
@@ -17,12 +17,11 @@ from sheepfs.core.errors import UsageError
 from sheepfs.feedback import SHOW_NOTE
 
 MOST = 20
-"""Jobs running at a time; also the failures that are shown, and the successes."""
+"""Jobs running at a time; also the failures that are kept, and the successes."""
 MOST_BACKUPS = 3
-"""Each takes up to 200 MiB, and the service may have 1 GiB."""
+"""Each takes up to 200 MiB, and systemd limits the memory of the service."""
 SHOWN_S = 60.0
-"""How long a job that did not fail is still shown. A failure stays until it is dismissed: whoever
-started a long job may be away."""
+"""How long the newest result is shown on every page. The page Jobs keeps it for longer."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,6 +46,7 @@ class Job:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     notes: list[str] = field(default_factory=list)
     is_backup: bool = False
+    is_alone: bool = False
 
     @property
     def percent(self) -> int:
@@ -69,6 +69,7 @@ class Jobs:
         self._on_end = on_end
         self._numbers = count(1)
         self._jobs: dict[int, Job] = {}
+        self._last_ended = 0
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -81,13 +82,16 @@ class Jobs:
         """Start a job. Raises UsageError if too many are running."""
         assert self._nursery is not None
         if sum(not one.outcome for one in self._jobs.values()) >= MOST:
-            raise UsageError("too much is under way: try again when something is done")
-        backups = [one.what for one in self._jobs.values() if one.is_backup and not one.outcome]
-        if later.what in backups:
-            raise UsageError(f"{later.what} is under way already")
+            raise UsageError(f"{MOST} jobs are running: try again when one has finished")
+        backups = [one for one in self._jobs.values() if one.is_backup and not one.outcome]
+        if any(one.what == later.what for one in backups):
+            raise UsageError(f"the console is already {later.what}")
+        if later.is_backup and backups and (later.is_alone or backups[0].is_alone):
+            raise UsageError(f"the console is still {backups[0].what}: try again afterwards")
         if later.is_backup and len(backups) >= MOST_BACKUPS:
-            raise UsageError(f"{len(backups)} backups are under way: wait, or create a schedule")
-        job = Job(next(self._numbers), user, later.what, is_backup=later.is_backup)
+            raise UsageError(f"{len(backups)} backups are running: wait, or create a schedule")
+        number = next(self._numbers)
+        job = Job(number, user, later.what, is_backup=later.is_backup, is_alone=later.is_alone)
         self._jobs[job.number] = job
         self._nursery.start_soon(self._do, job, later)
         return job
@@ -96,9 +100,9 @@ class Jobs:
         """Cancel a job. Raises UsageError if it is not running."""
         job = self._jobs.get(number)
         if job is None or job.outcome:
-            raise UsageError("that is not under way any more")
+            raise UsageError("that job has already ended")
         job.scope.cancel()
-        return Done(f"gave up {job.what}")
+        return Done(f"cancelled {job.what}")
 
     def dismiss(self, number: int) -> Done | None:
         """Stop showing a finished job; None if it is gone already. Raises UsageError: it runs."""
@@ -106,9 +110,14 @@ class Jobs:
         if job is None:
             return None
         if not job.outcome:
-            raise UsageError(f"{job.what} is still under way")
+            raise UsageError(f"the console is still {job.what}")
         del self._jobs[number]
         return Done(f"dismissed the result of {job.what}")
+
+    def dismiss_all(self) -> Done:
+        """Stop showing all finished jobs."""
+        self._jobs = {number: job for number, job in self._jobs.items() if not job.outcome}
+        return Done("dismissed the results of all jobs")
 
     async def _do(self, job: Job, later: Later) -> None:
         SHOW_NOTE.set(job.notes.append)
@@ -124,24 +133,33 @@ class Jobs:
                 tell(job.user, done)
                 job.outcome = f"{job.user} {done.text}"
             else:
-                job.outcome = f"{later.what} was given up"
+                job.outcome = f"{later.what} was cancelled"
         job.ended_at = trio.current_time()
+        self._last_ended = job.number
         self._on_end()
 
     def shown(self) -> list[Job]:
         """Return running and recently finished jobs, newest first."""
-        now = trio.current_time()
         finished = sorted(
             (one for one in self._jobs.values() if one.outcome), key=lambda one: -one.ended_at
         )
         newer = {False: count(), True: count()}  # Successes must not push a failure out.
         for one in finished:
-            is_old = not one.is_failed and now - one.ended_at >= SHOWN_S
-            if next(newer[one.is_failed]) >= MOST or is_old:
+            if next(newer[one.is_failed]) >= MOST:
                 del self._jobs[one.number]
         return [*reversed(self._jobs.values())]
+
+    def on_every_page(self) -> list[Job]:
+        """Return the running jobs and, for a while, the one that ended last."""
+        since = trio.current_time() - SHOWN_S
+        return [
+            one
+            for one in self.shown()
+            if not one.outcome or (one.number == self._last_ended and one.ended_at > since)
+        ]
 
     @property
     def mark(self) -> Hashable:
         """A value that changes whenever pages need redrawing."""
-        return tuple((one.number, one.percent, one.outcome) for one in self.shown())
+        jobs = *self.shown(), *self.on_every_page()
+        return tuple((one.number, one.percent, one.outcome) for one in jobs)

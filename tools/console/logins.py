@@ -76,7 +76,7 @@ class Logins:
         self._remember(sender, wrong + 1)
         user = self._users.find(name)
         if not await trio.to_thread.run_sync(is_password_of, user, password, limiter=self._checks):
-            raise RefusedError("That is not the name and password of a user.")
+            raise RefusedError("Wrong name or password.")
         assert user is not None
         self._guesses.pop(sender, None)
         ident = secrets.token_urlsafe(32)

@@ -6,14 +6,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import trio
 
 from console.cached_views import CALM_S, CachedView
 from console.cold_views import ColdViews
+from console.disk_history import DiskHistory
+from console.target_views import TargetViews
 from sheepfs.api.alerts import status as alerts
 from sheepfs.api.alerts.ledger import Alert
+from sheepfs.api.alerts.receivers import Receiver
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
@@ -21,7 +25,7 @@ from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
-from sheepfs.api.drives import drives_with
+from sheepfs.api.drives import Drive, drives_with
 from sheepfs.api.events import Event, list_events
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
@@ -53,10 +57,11 @@ LONG_AGO_S = 2 * CALM_S
 
 
 class ClusterState(NamedTuple):
-    """The cluster's nodes and health."""
+    """The cluster's nodes and health, and each node's drive."""
 
     nodes: Sequence[Mapping[str, Any]]
     health: Health
+    drives: Mapping[int, Drive] = MappingProxyType({})
 
 
 class Disks(NamedTuple):
@@ -112,6 +117,7 @@ class Backups(NamedTuple):
     has_receivers: bool
     ages: str = ""
     problems: Sequence[schedules.Problem] = ()
+    receivers: Sequence[Receiver] = ()
 
 
 class Outlook:
@@ -144,6 +150,8 @@ class Outlook:
         self.backups = CachedView(self._look_at_backups, CALM_S)
         self._client = Client(self.session, connect or _no_connection)
         self.cold = ColdViews(self._client, lambda: bool(self.told[0].cold))
+        self.targets = TargetViews(self._client)
+        self.disk_history = DiskHistory(self.session)
         self._cold_settings = CachedView(lambda: read_settings(self.session, self.told[0]), CALM_S)
         self._last_backups: LastBackups = {}
         self._backups_read = (0, 0)
@@ -179,6 +187,8 @@ class Outlook:
             ):
                 nursery.start_soon(view.run)
             nursery.start_soon(self._watch_disks)
+            nursery.start_soon(self.targets.run)
+            nursery.start_soon(self.disk_history.run)
 
     def changed(self) -> None:
         """Invalidate the views after a change made in this console."""
@@ -216,7 +226,7 @@ class Outlook:
         drives = await drives_with(self.session, *self.told)
         lost = await find_lost_mounts(self.session, *self.told)
         health = assess(*self.told, members or (), cold, drives, lost)
-        return ClusterState(rows_of(*self.told, drives), health)
+        return ClusterState(rows_of(*self.told, drives), health, drives)
 
     async def _measure(self) -> Mapping[str, Any]:
         if trio.current_time() - self._measured_at > LONG_AGO_S:
@@ -279,13 +289,15 @@ class Outlook:
     async def _look_at_backups(self) -> Backups:
         client, now = self._client, time.time()
         report = await schedules.report(client, now)
+        receivers = await alerts.list_receivers(client) or ()
         return Backups(
             await targets.list_all(client),
             [status.content(now) for status in await schedules.list_all(client)],
             await alerts.open_alerts(client),
             has_scheduler=bool(await schedules.services(client)),
             has_sender=bool(await alerts.service_hosts(client)),
-            has_receivers=bool(await alerts.list_receivers(client)),
+            has_receivers=bool(receivers),
+            receivers=receivers,
             ages=str(report) if report.ages else "",
             problems=report.problems,
         )

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from console.outlook import ClusterState, Disks, Hosts, LastBackups
+from console.target_views import Backup
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
@@ -16,18 +18,20 @@ from sheepfs.api.hosts import what_needs
 from sheepfs.api.nodes import without_now
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
+from sheepfs.core.errors import UsageError
 from sheepfs.core.records import VdiRecord
+from sheepfs.units import parse_count
 
 if TYPE_CHECKING:
     from sheepfs.metadata.snapshot_records import Snapshot
 
 SENTENCES = {
     "ok": "All is well.",
-    "degraded": "Disks work, but something needs a look.",
-    "down": "Disks stand still, or soon will.",
+    "degraded": "Disks work, but the cluster needs attention.",
+    "down": "Disks have stopped working, or are about to.",
 }
 PAGE = 100
-"""Disks on one page."""
+"""Disks or backups on one page."""
 
 
 class Load(NamedTuple):
@@ -80,6 +84,13 @@ def whole_load(each: Sequence[Load]) -> Load:
 def recovery_of(state: ClusterState) -> Recovery | None:
     """Return the progress of recovery; None if there is nothing to recover."""
     return whole_recovery(node_recoveries({row["node"]: row for row in state.nodes}))
+
+
+def page_number(query: Mapping[str, str]) -> int:
+    """Return the page of a list that a URL asks for; the first if it names none."""
+    with suppress(UsageError):
+        return parse_count(query.get("page", "1"))
+    return 1
 
 
 def host_of(holder: str | None) -> str:
@@ -225,6 +236,34 @@ def target_uses(targets: Sequence[Target], disks: Disks, last: LastBackups) -> l
         failed = [vdi for vdi, backup in here if backup.error]
         uses.append(TargetUse(target, len(times), max(times, default=0.0), failed))
     return uses
+
+
+class BackupListing(NamedTuple):
+    """One page of the `found` backups."""
+
+    backups: Sequence[Backup]
+    found: int
+    page: int
+    pages: int
+
+
+def backup_listing(
+    backups: Sequence[Backup], names: Mapping[str, str], search: str, page: int
+) -> BackupListing:
+    """Return the backups that match all words of a search.
+
+    Args:
+        names: today's names by `Backup.disk`, so that a renamed disk's backups are found too.
+    """
+    for word in search.casefold().split():
+        backups = [
+            one
+            for one in backups
+            if word in f"{one.name} {names.get(one.disk, '')} {one.tag}".casefold()
+        ]
+    pages = max(1, -(-len(backups) // PAGE))
+    page = min(max(page, 1), pages)
+    return BackupListing(backups[(page - 1) * PAGE : page * PAGE], len(backups), page, pages)
 
 
 # -- hosts ------------------------------------------------------------------------------------

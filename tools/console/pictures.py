@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from importlib.resources import files
 from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
 
 from console.pages import address_of, host_of
 from sheepfs.api.analysis.history import format_count
@@ -22,6 +24,11 @@ class File(NamedTuple):
 
     content: bytes
     media_type: str
+
+
+def _with_commands(text: str) -> Markup:
+    """Escape a message, and set the commands that it has in backticks as code."""
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(printable(text)))))
 
 
 class Pictures:
@@ -45,6 +52,7 @@ class Pictures:
             moment=moment,
             time_of_day=time_of_day,
             name=printable,
+            advice=_with_commands,
             count=format_count,
             host=host_of,
             folder=folder_of,

@@ -14,7 +14,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from console.changes import Desk, Done, find_disk, number_in, tell
-from console.forms import demand_own_site, demand_right, read_form
+from console.forms import demand_own_site, demand_right, demand_writer, read_form
 from console.jobs import Jobs
 from console.logins import Login
 from console.uploads import Uploads
@@ -66,8 +66,7 @@ class Transfers:
 
     async def download(self, request: Request, login: Login) -> Response:
         """Send a disk that nobody uses, or a snapshot."""
-        if not login.may_write:
-            raise UsageError(f"{login.name} may only look")
+        demand_writer(login)
         disk = await find_disk(self._desk.session, request.path_params["vdi"])
         tag = request.query_params.get("snapshot", "")
         return Download(self._desk, login.name, disk.name, tag)
@@ -120,7 +119,7 @@ class Download(Response):
             yield image
 
     def _head(self, size: int) -> dict[str, Any]:
-        tell(self._user, Done(f"downloads {self._file}"))
+        tell(self._user, Done(f"started to download {self._file}"))
         name = quote(self._file.rpartition("/")[2])
         headers = {
             "Content-Type": "application/octet-stream",

@@ -71,7 +71,7 @@ class Upload:
             UsageError: it does not begin where the last piece ended, or the image is given up.
         """
         if self._is_fed or self.is_over or at != self.at:
-            raise UsageError("another part of the image is wanted, or none")
+            raise UsageError("the console does not expect this part of the image now")
         self._is_fed = True
         try:
             async for chunk in chunks:
@@ -101,7 +101,7 @@ class Upload:
                 received += len(data)
                 on_progress(received, self.size)
                 return data
-            raise SheepError(f"nothing more came for {SILENT_S / 60:g} minutes")
+            raise SheepError(f"the browser sent no data for {SILENT_S / 60:g} minutes")
 
         try:
             done = await import_stream(

@@ -29,6 +29,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
 from console import charts, pages
+from console.backup_pages import BackupPages
 from console.cached_views import CachedView
 from console.changes import (
     ASKED_FIRST,
@@ -40,12 +41,14 @@ from console.changes import (
     Done,
     Form,
     Later,
+    chosen_change,
     chosen_snapshot,
     explain,
     find_disk,
     number_in,
     tell,
 )
+from console.disk_copies import shares_of
 from console.forms import demand_right, demand_writer, is_own, read_form
 from console.jobs import Jobs
 from console.logins import Login, Logins, RefusedError
@@ -56,11 +59,9 @@ from console.uploads import Uploads
 from sheepfs.api import audit
 from sheepfs.api.analysis.history import pace
 from sheepfs.api.disks import say_cold_policy
-from sheepfs.api.schedules.manage import host_zone
-from sheepfs.core.curves import HOUR, SPANS, Span
+from sheepfs.core.curves import HOUR, SPANS, CurvePoint, Span
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.feedback import SHOW_NOTE
-from sheepfs.units import parse_count
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +106,7 @@ class Web:
         self._jobs = works
         self._uploads = uploads
         self._transfers = Transfers(desk, works, uploads)
+        self._backups = BackupPages(outlook, desk, self._page, self._change)
         self._cookie = "__Host-sheepfs-console" if is_secure else "sheepfs-console"
         self._is_secure = is_secure
         self._pictures = Pictures()
@@ -115,10 +117,11 @@ class Web:
         """Return the console as an ASGI application."""
         known, news, see = self._for_users, self._if_news, self._outlook
         overview = news(self._overview, see.state, see.traffic, see.events, see.curves, see.backups)
-        of_disk = (see.traffic, see.disks, see.backups, see.last_backups)
+        of_disk = (see.state, see.traffic, see.disks, see.backups, see.last_backups)
         disk = self._measuring(news(self._disk, *of_disk, see.cold.disks, see.cold.names))
         disks = news(self._disks, see.traffic, see.disks, see.last_backups)
-        backups = news(self._backups, see.backups, see.disks, see.last_backups)
+        backups = news(self._backups.summary, see.backups, see.disks, see.last_backups)
+        schedule = news(self._backups.schedule, see.backups)
         hosts = news(self._hosts, see.state, see.hosts, see.cold.pools)
         host = news(self._host, see.state, see.hosts)
         routes = [
@@ -136,9 +139,15 @@ class Web:
             Route("/uploads", known(self._transfers.begin), methods=["POST"]),
             Route("/uploads/{number:int}", known(self._transfers.feed), methods=["PUT"]),
             Route("/works", known(self._stop_job), methods=["POST"]),
+            Route("/jobs", known(news(self._job_list)), methods=["GET"]),
             Route("/jobs/dismiss", known(self._dismiss_job), methods=["POST"]),
             Route("/backups", known(backups), methods=["GET"]),
             Route("/backups", known(partial(self._change_all, "schedule")), methods=["POST"]),
+            Route("/schedules/{name}", known(schedule), methods=["GET"]),
+            Route("/schedules/{name}", known(self._backups.change_schedule), methods=["POST"]),
+            Route("/targets/{name}", known(self._backups.target), methods=["GET"]),
+            Route("/targets/{name}", known(self._backups.restore), methods=["POST"]),
+            Route("/alerts", known(news(self._backups.alerts, see.backups)), methods=["GET"]),
             Route("/hosts", known(hosts), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
@@ -207,6 +216,7 @@ class Web:
             marks = (
                 *(is_well, self._outlook.state.problem, self._jobs.mark, waiting),
                 *(view.mark for view in views),
+                "vdi" in request.path_params and self._outlook.disk_history.mark,
             )
             shown = (str(request.url), login.token, self._started_at, marks)
             tag = f'"{hashlib.sha256(repr(shown).encode()).hexdigest()[:24]}"'
@@ -219,9 +229,10 @@ class Web:
         return answer_if_news
 
     def _measuring(self, answer: Answer) -> Answer:
-        """Keep a disk's cold figures fresh, also while its page is answered with 304."""
+        """Keep a disk's figures fresh, also while its page is answered with 304."""
 
         async def measuring(request: Request, login: Login) -> Response:
+            self._outlook.disk_history.want()
             self._outlook.cold.want(request.path_params["vdi"])
             return await answer(request, login)
 
@@ -288,7 +299,8 @@ class Web:
             notices=notices,
             state=state,
             cluster=self._outlook.name,
-            jobs=self._jobs.shown(),
+            jobs=self._jobs.on_every_page(),
+            all_jobs=self._jobs.shown(),
             waiting=self._uploads.waiting(login.name),
             problems=[view.problem for view in views if view.problem],
             old_since=min((at for view in views if (at := view.old_since)), default=None),
@@ -326,9 +338,7 @@ class Web:
         disks = await self._outlook.disks.get()
         query = request.query_params
         folder, search = query.get("in", "").strip("/"), query.get("q", "")[:200]
-        page = 1
-        with suppress(UsageError):
-            page = parse_count(query.get("page", "1"))
+        page = pages.page_number(query)
         return await self._page(
             request,
             "disks.html",
@@ -350,8 +360,9 @@ class Web:
         is_known = self._outlook.disks.is_current
         backups = await self._outlook.last_backups.get() or {}
         offsite = await self._outlook.backups.get()
-        await self._outlook.state.get()  # Its map tells whether there is a cold pool.
+        state = await self._outlook.state.get()  # Its map tells whether there is a cold pool.
         cold, cold_pools = await self._outlook.cold.of_disk(vdi) if disk else (None, ())
+        cluster_map, drives = self._outlook.told[0], state.drives if state else {}
         return await self._page(
             request,
             "disk.html",
@@ -369,7 +380,17 @@ class Web:
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
             family=pages.family(disks, vdi) if disks and disk else (),
             load=pages.loads(self._outlook.traffic.peek()).get(vdi),
+            charts=self._charts_of(vdi),
+            shares=shares_of(disk["layer"], disk["size"], cluster_map, drives) if disk else (),
         )
+
+    def _charts_of(self, vdi: int) -> list[charts.Chart]:
+        """Draw a disk's last hour, which ends with its present load."""
+        now = int(time.time())
+        points = self._outlook.disk_history.of_disk(vdi, now)
+        if traffic := self._outlook.traffic.peek():
+            points.append(CurvePoint(now, *pages.loads(traffic).get(vdi, pages.Load())))
+        return charts.draw_load(points)
 
     async def _confirm(self, request: Request, login: Login) -> Response:
         """Say what a change of a snapshot loses. Only the page's form makes the change."""
@@ -390,21 +411,8 @@ class Web:
         views = (self._outlook.disks,)
         return await self._page(request, "confirm.html", login, 200, views=views, **shown)
 
-    async def _backups(self, request: Request, login: Login, **more: Any) -> Response:
-        see = self._outlook
-        backups, disks = await see.backups.get(), await see.disks.get()
-        last = await see.last_backups.get() or {}
-        uses = pages.target_uses(backups.targets, disks, last) if backups and disks else ()
-        return await self._page(
-            request,
-            "backups.html",
-            login,
-            views=(see.backups,),
-            backups=backups,
-            targets=uses,
-            zone=host_zone(),
-            **more,
-        )
+    async def _job_list(self, request: Request, login: Login, **more: Any) -> Response:
+        return await self._page(request, "jobs.html", login, **more)
 
     async def _hosts(self, request: Request, login: Login) -> Response:
         state, hosts = await self._outlook.state.get(), await self._outlook.hosts.get()
@@ -443,16 +451,13 @@ class Web:
     # -- what is changed ----------------------------------------------------------------------
 
     async def _change_all(self, what: str, request: Request, login: Login) -> Response:
-        again = {"create": self._disks, "restore": self._trash, "schedule": self._backups}[what]
+        again = {"create": self._disks, "restore": self._trash}.get(what, self._backups.summary)
         return await self._change(request, login, partial(OF_ALL[what], self._desk), again)
 
     async def _change_disk(self, request: Request, login: Login) -> Response:
         async def change(form: Form) -> Done | Later:
             disk = await find_disk(self._desk.session, request.path_params["vdi"])
-            what = OF_DISKS.get(form.get("what", ""))
-            if what is None:
-                raise UsageError("the console does not know how to do that")
-            return await what(self._desk, disk, form)
+            return await chosen_change(OF_DISKS, form)(self._desk, disk, form)
 
         return await self._change(request, login, change, self._disk)
 
@@ -460,10 +465,7 @@ class Web:
         async def change(form: Form) -> Done:
             if of_host := OF_HOSTS.get(form.get("what", "")):
                 return await of_host(self._desk, request.path_params["host"])
-            what = OF_NODES.get(form.get("what", ""))
-            if what is None:
-                raise UsageError("the console does not know how to do that")
-            return await what(self._desk, number_in(form, "node"))
+            return await chosen_change(OF_NODES, form)(self._desk, number_in(form, "node"))
 
         return await self._change(request, login, change, self._host)
 
@@ -471,21 +473,23 @@ class Web:
         try:
             return await self._transfers.download(request, login)
         except SheepError as error:
-            return await self._disk(request, login, status=422, error=f"{error}.")
+            return await self._disk(request, login, status=422, error=_sentence(str(error)))
 
     async def _stop_job(self, request: Request, login: Login) -> Response:
         async def stop(form: Form) -> Done:
             return self._jobs.stop(number_in(form, "work"))
 
-        return await self._change(request, login, stop, self._overview, then="/")
+        return await self._change(request, login, stop, self._job_list, _page_before(request))
 
     async def _dismiss_job(self, request: Request, login: Login) -> Response:
         async def dismiss(form: Form) -> None:
             # No notice: it would take the place of what the user wants out of the way.
-            if done := self._jobs.dismiss(number_in(form, "job")):
+            if form.get("job") == "all":
+                tell(login.name, self._jobs.dismiss_all())
+            elif done := self._jobs.dismiss(number_in(form, "job")):
                 tell(login.name, done)
 
-        return await self._change(request, login, dismiss, self._overview, _page_before(request))
+        return await self._change(request, login, dismiss, self._job_list, _page_before(request))
 
     async def _change(
         self,
@@ -521,19 +525,22 @@ class Web:
         if isinstance(done, Done):
             tell(login.name, done)
             login.notices.append(f"You {done.text}.")
+            then = done.path or then
         login.notices += (f"Note: {note}." for note in notes)
         path = f"/disks/{done.vdi}" if done and done.vdi else then or request.url.path
         return RedirectResponse(path, 303)
 
 
 def _sentence(text: str) -> str:
-    return f"{text[:1].upper()}{text[1:]}."
+    """Return an error as a sentence. It may begin with a name, so its case must not change."""
+    return f"Error: {text}."
 
 
 def _page_before(request: Request) -> str:
     """Return the console's page that sent a form; the overview if that is unknown."""
     found = re.fullmatch(
-        r"https?://[^/]+((?:/(?:disks|backups|hosts|trash)[^?]*|/)(?:\?.*)?)",
+        r"https?://[^/]+"
+        r"((?:/(?:disks|backups|schedules|targets|hosts|alerts|trash)[^?]*|/jobs|/)(?:\?.*)?)",
         request.headers.get("referer", ""),
     )
     return found[1] if found else "/"

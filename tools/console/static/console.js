@@ -28,7 +28,7 @@ async function refresh() {
     if (reply.type === "opaqueredirect") {
       say("You are logged out. ", "Log in again");
     } else if (reply.status >= 500) {
-      say(`${location.hostname} is in trouble (${reply.status}). Trying again.`);
+      say(`${location.hostname} answers with error ${reply.status}. Trying again.`);
     } else {
       lost.hidden = true;
       answeredAt = new Date();
@@ -74,7 +74,10 @@ function show(fresh) {
 // Make a node like another one.
 function follow(old, fresh) {
   if (old.isEqualNode(fresh)) return;
-  if (old.nodeName === "DETAILS" && old.open) return; // Somebody is filling this form in.
+  if (old.nodeName === "DETAILS" && old.open) {
+    if (!("refreshed" in old.dataset)) return; // Somebody is filling this form in.
+    fresh.open = true;
+  }
   if (old.nodeType !== Node.ELEMENT_NODE) {
     old.data = fresh.data;
     return;
@@ -154,7 +157,7 @@ async function sendImage(form) {
   const file = fields.get("file");
   let number = form.dataset.upload;
   let at = Number(form.dataset.at ?? 0);
-  if (number && file.size !== Number(form.dataset.size)) throw Error("This is another file.");
+  if (number && file.size !== Number(form.dataset.size)) throw Error("This is not the file whose import was interrupted.");
   if (!number) {
     fields.set("file", file.name);
     fields.set("size", file.size);
