@@ -93,7 +93,7 @@ class Visitor:
             form.find_element(By.TAG_NAME, "summary").send_keys(Keys.ENTER)
         for name, text in fields.items():
             field = form.find_element(By.NAME, name)
-            if field.get_attribute("type") != "file":
+            if field.get_attribute("type") not in ("file", "select-one"):
                 field.clear()
             field.send_keys(text)
         form.find_element(By.XPATH, f".//button[text()='{button}']").click()
@@ -433,3 +433,23 @@ def test_the_hosts_page_names_each_drive_and_says_what_to_do(
     visitor.click("Start maintenance (up to 2 hours)")
     visitor.click("End maintenance")
     visitor.sees("You ended maintenance")
+
+
+@in_soak
+def test_a_disk_is_created_in_a_class_and_moved(visitor: Visitor, mounted: Mounted) -> None:
+    for node in mounted.cluster.nodes:
+        mounted.cluster.sheepctl("node", "class", str(node), "ssd")
+    visitor.open("/disks")
+    visitor.fill("New disk", "Create", name="fast", size="8M", **{"class": "SSDs"})
+    visitor.sees("Drive class\nSSDs")
+    visitor.sees("(node 3) ok 100 % of the disk")
+    disk = mounted.path / "fast.raw"
+    visitor.waits(disk.exists, "file in the mount")
+    with disk.open("r+b", buffering=0) as file:
+        file.write(b"kept")
+        visitor.fill("Drive class", "Move the disk", **{"class": "hard"})
+        visitor.sees("moving fast.raw to the drive class hdd failed")
+        visitor.fill("Drive class", "Move the disk", **{"class": "any"})
+        visitor.sees("ann moved fast.raw to the drive class any")
+    visitor.sees("Drive class\nany drives")
+    assert disk.read_bytes()[:4] == b"kept"

@@ -24,6 +24,7 @@ from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.backups import restoring, sending, targets
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
+from sheepfs.api.disk_classes import parse_class
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.schedules import manage, members, status, taking
@@ -171,7 +172,8 @@ def name_in(form: Form) -> str:
 async def create(desk: Desk, form: Form) -> Done:
     """Create an empty disk."""
     name, size = name_in(form), parse_size(form.get("size", ""), least=LEAST_SIZE)
-    made = await vdis.create(desk.client, name, size, copies=new_copies_in(form))
+    copies, device_class = new_copies_in(form), form.get("class") or None
+    made = await vdis.create(desk.client, name, size, copies=copies, device_class=device_class)
     await vdis.note_similar_name(desk.client, name)
     await vdis.note_missing_nodes(desk.client, made)
     return Done(f"created {name}, {format_size(size)}", made.id)
@@ -272,6 +274,19 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
         return Done(f"changed {change}")
 
     return Later(f"changing {change}", do, disk.record.id)
+
+
+async def change_class(desk: Desk, disk: NamedDisk, form: Form) -> Later:
+    """Move a disk to SSDs or to hard disks, or let it use any drives."""
+    device_class = form.get("class", "")
+    parse_class(device_class)
+    move = f"{disk.name} to the drive class {device_class}"
+
+    async def do(on_progress: OnProgress) -> Done:
+        await vdis.set_class(desk.client, disk.record.id, device_class, on_progress)
+        return Done(f"moved {move}")
+
+    return Later(f"moving {move}", do, disk.record.id)
 
 
 async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
@@ -431,6 +446,7 @@ OF_ALL: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
 }
 OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]]] = {
     "copies": change_copies,
+    "class": change_class,
     "backup": back_up,
     "restore-backup": restore_backup,
     "limit": limit,

@@ -421,6 +421,7 @@ class Web:
             "hosts.html",
             login,
             views=(self._outlook.hosts,),
+            drives=state.drives if state else {},
             zones=pages.zones(state, hosts) if state and hosts else None,
             scrubbing=hosts.scrubbing if hosts else {},
             cold_pools=await self._outlook.cold.all_pools(),
@@ -437,6 +438,7 @@ class Web:
             login,
             **{"status": 200 if care or hosts is None else 404, **more},
             views=(self._outlook.hosts,),
+            drives=state.drives if state else {},
             care=care,
             is_known=hosts is not None,
         )
