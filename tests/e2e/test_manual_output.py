@@ -85,5 +85,7 @@ def test_the_commands_print_what_the_manual_shows(tmp_path, monkeypatch):
             if RENEW:
                 page.write_text(true)
             assert page.read_text() == true, f"{page.name} is outdated: run `tools/manual output`"
+            if page.name == "snapshots.md":
+                cluster.sheepctl("vdi", "delete", "vm2")  # The tutorial's reader has only vm1.
     finally:
         cluster.destroy()
