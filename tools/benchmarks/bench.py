@@ -37,6 +37,7 @@ SUBCOMMANDS = (
     "layouts",
     "scale",
     "neighbours",
+    "copying",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -48,7 +49,8 @@ EPILOG = (
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
     " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes,"
-    " `tools/bench neighbours` a quiet disk beside a busy one: see their --help."
+    " `tools/bench neighbours` a quiet disk beside a busy one, `tools/bench copying` the"
+    " processor time of rebuilds and packing: see their --help."
 )
 
 

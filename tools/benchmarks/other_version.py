@@ -1,0 +1,21 @@
+"""The code of another commit, for a cluster that a benchmark compares with this version."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+REPOSITORY = Path(__file__).parents[2]
+
+
+def unpack(commit: str, directory: Path) -> Path:
+    """Put a commit's daemon and mount in a new directory, compile its kernels, and return it."""
+    directory.mkdir()
+    git = ["git", "-C", str(REPOSITORY), "archive", "--end-of-options", commit]
+    tree = subprocess.run([*git, "sheepfs", "storaged"], check=True, stdout=subprocess.PIPE).stdout
+    subprocess.run(["tar", "-xC", str(directory)], input=tree, check=True)
+    if (directory / "sheepfs/kernels").exists():
+        build = [sys.executable, "-E", "-m", "sheepfs.kernels.build"]
+        subprocess.run(build, cwd=directory, check=True, stdout=sys.stderr)
+    return directory
