@@ -330,17 +330,34 @@ fetch_from_conda() {
     fi
 }
 
+# For `tools/bench workloads --beside-ceph`. Installed, Ceph would add services, lvm2 and sudo.
+fetch_ceph() {
+    local programs=(ceph-mon ceph-osd ceph-base ceph-common) plan libraries
+    [ -x "$cache_dir/ceph/usr/bin/ceph-osd" ] && return 0
+    has_apt || die "--beside-ceph needs apt, to download Debian's packages of Ceph"
+    apt_update
+    plan=$(apt-get --simulate --no-install-recommends install "${programs[@]}") ||
+        die "apt cannot provide ${programs[*]}"
+    mapfile -t libraries < <(awk '$1 == "Inst" && $2 ~ /^(lib|python3-)/ { print $2 }' <<<"$plan")
+    unpack_packages "$cache_dir/ceph" "${programs[@]}" "${libraries[@]}"
+}
+
 # unpack_package PACKAGE DIRECTORY: have a package's files there, without installing it.
-unpack_package() {
-    local package=$1 directory=$2
-    say "Downloading $package for the tests"
+unpack_package() { unpack_packages "$2" "$1"; }
+
+# unpack_packages DIRECTORY PACKAGE...: the same for several packages.
+unpack_packages() {
+    local directory=$1 archive
+    shift
+    say "Downloading $* for the tests"
     rm -rf "$directory.part"
     mkdir -p "$directory.part"
     (
-        cd "$directory.part" &&
-            apt-get -q -o APT::Sandbox::User=root download "$package" >&2 &&
-            dpkg -x "$package"_*.deb . && rm -f "$package"_*.deb
-    ) || die "could not download and unpack $package"
+        cd "$directory.part" && apt-get -q -o APT::Sandbox::User=root download "$@" >&2 || exit
+        for archive in ./*.deb; do
+            dpkg -x "$archive" . && rm -f "$archive" || exit
+        done
+    ) || die "could not download and unpack $*"
     rm -rf "$directory"
     mv "$directory.part" "$directory"
 }

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from benchmarks import bench_workloads, call_counter, workload_runs, workloads
+from benchmarks import bench_workloads, call_counter, ceph, workload_runs, workloads
 from benchmarks.bench_workloads import mean_ratio, summary, table, undisturbed
 from benchmarks.machine_counters import parse
 from benchmarks.workload_runs import Run, Tally
@@ -42,11 +42,22 @@ def test_the_ratio_is_the_median_of_the_turns_and_a_disturbed_job_is_marked():
     turns = [[run(1), run(10)], [run(4), run(8, steal=0.5)], [run(9), run(30)]]
     peaks = [{"daemon": 90, "mount": 70}, {"daemon": 80, "mount": 60}]
     jobs = [summary(workloads.WORKLOADS[0], turns, COUNTS)]
-    printed = table({"beside": "old", "jobs": jobs, "peak_mib": peaks})
+    printed = table({"others": [{"name": "old"}], "jobs": jobs, "peak_mib": peaks})
     assert "90 / 80 MiB in a daemon, 70 / 60 MiB in a mount" in printed
     costs = "50 / 50 | - / - | 4 / 4 | 2.0 / 2.0 | 7.0 / 9.0 | 1.0 / 2.0"
     assert f" ~ | 4 / 10 | 1.0 / 1.0 | {costs} | 0.30 (0.10, 0.50) |" in printed
     assert "0.30 times old" in printed
+
+
+def test_each_other_system_has_its_ratio_and_what_is_unequal_is_stated():
+    jobs = [summary(workloads.WORKLOADS[0], [[run(6), run(3), run(2)]])]
+    others = [{"name": "old"}, {"name": "Ceph", "unequal": ["It has no FUSE."]}]
+    printed = table({"others": others, "jobs": jobs, "peak_mib": [{"daemon": 1, "mount": 1}]})
+    assert "| 6 / 3 / 2 |" in printed
+    assert "| 2.00 (2.00, 2.00) | 3.00 (3.00, 3.00) |" in printed
+    assert "2.00 times old, 3.00 times Ceph." in printed
+    assert "sheepfs and Ceph:\n\n- It has no FUSE." in printed
+    assert (jobs[0]["beside"]["rate"], jobs[0]["ratios"]) == (3, [2])
 
 
 def test_the_mean_of_the_ratios_is_geometric():
@@ -55,9 +66,11 @@ def test_the_mean_of_the_ratios_is_geometric():
 
 def test_counts_alone_give_no_rate_and_no_ratio():
     jobs = [summary(workloads.WORKLOADS[0], [], COUNTS)]
-    printed = table({"beside": "old", "jobs": jobs, "peak_mib": [{"daemon": 1, "mount": 1}]})
+    peaks = [{"daemon": 1, "mount": 1}]
+    printed = table({"others": [{"name": "old"}], "jobs": jobs, "peak_mib": peaks})
     assert f"depth 32 |{' - / - |' * 6} 7.0 / 9.0 | 1.0 / 2.0 |\n" in printed
-    assert " old" not in printed
+    assert "times old" not in printed
+    assert "lowest" not in printed
 
 
 def report(runtime_ms, writes, syncs=None):
@@ -97,7 +110,7 @@ def test_rate_and_p99_are_those_of_all_rounds_together():
 def test_only_the_rounds_after_the_warm_up_are_measured(monkeypatch, name, longest_s, expected):
     steps = []
 
-    def fio(workload, paths, runtime_s):
+    def fio(workload, testbed, paths, runtime_s):
         steps.append(round(min(runtime_s, longest_s)))
         return report(1000 * steps[-1], {1: 100 * steps[-1]})
 
@@ -196,3 +209,12 @@ def test_an_encrypted_cluster_takes_turns_with_a_plain_one(tmp_path):
 def test_a_cluster_takes_turns_with_a_local_file(tmp_path):
     jobs = measure(tmp_path, "--beside-file --only snapshot-commits remote-reads")["jobs"]
     assert [(len(job["ratios"]), job["beside"]["calls"]) for job in jobs] == [(1, 0)] * 2
+
+
+@in_soak
+@pytest.mark.skipif(not ceph.is_unpacked(), reason="tools/bench workloads --beside-ceph fetches it")
+def test_a_cluster_takes_turns_with_ceph_and_a_local_file(tmp_path):
+    results = measure(tmp_path, "--beside-ceph --beside-file --only cold-reads first-fill")
+    assert [other["name"][:4] for other in results["others"]] == ["Ceph", "a lo"]
+    assert all(other["rate"] > 0 for job in results["jobs"] for other in job["others"])
+    assert results["jobs"][0]["others"][0]["calls"] is None

@@ -1,6 +1,7 @@
 """Measure requests on large, snapshotted, empty and uncached disks, on a cluster of its own.
 
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
+--beside-ceph and --beside-file can be added to any of them.
 A run in which the hypervisor took the processors away is repeated. After a job's turns, one more
 run counts the Python calls in the event loops of the mount and the nodes.
 """
@@ -8,8 +9,6 @@ run counts the Python calls in the event loops of the mount and the nodes.
 from __future__ import annotations
 
 import argparse
-import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -17,17 +16,25 @@ from pathlib import Path
 from statistics import geometric_mean, median
 from typing import Any
 
-from benchmarks import postgres
+from benchmarks import ceph, other_version, postgres
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
-from benchmarks.workloads import ON_REQUEST, PGBENCH, WORKLOADS, LocalFiles, Testbed, Workload
+from benchmarks.workloads import (
+    ON_REQUEST,
+    PGBENCH,
+    WORKLOADS,
+    LocalFiles,
+    Testbed,
+    Workload,
+    data_bytes,
+)
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import argument_type
 from sheepfs.units import format_size, parse_count, parse_duration, parse_size
 
 MOST_STEAL = 0.05
 ATTEMPTS = 4
-REPOSITORY = Path(__file__).parents[2]
+NOT_COUNTED = {"calls": None, "idle_calls": None}
 COLUMNS = (
     ("rate", "requests/s", ",.0f"),
     ("p99_ms", "p99 ms", ".1f"),
@@ -54,7 +61,8 @@ def summary(
 ) -> dict[str, Any]:
     """Return medians over the turns, and the counts of calls; either may be missing.
 
-    Each turn, and `counts`, has our version and maybe the other one.
+    Each turn, and `counts`, has our version and then the others. `beside` and `ratios` in the
+    result are those of the first of `others`.
     """
 
     def figures(side: int) -> dict[str, Any]:
@@ -63,15 +71,19 @@ def summary(
             name: median(values) if values and None not in values else None
             for name, values in columns.items()
         }
-        return medians | (counts[side] if counts else {"calls": None, "idle_calls": None})
+        return medians | (counts[side] if counts else NOT_COUNTED)
 
-    has_other = len(counts or turns[0]) > 1
+    others = [
+        figures(side) | {"ratios": sorted(turn[0].rate / turn[side].rate for turn in turns)}
+        for side in range(1, len(counts or turns[0]))
+    ]
     return {
         "name": workload.name,
         "job": workload.title,
         **figures(0),
-        "beside": figures(1) if has_other else None,
-        "ratios": sorted(turn[0].rate / turn[1].rate for turn in turns) if has_other else [],
+        "beside": figures(1) if others else None,
+        "ratios": others[0]["ratios"] if others else [],
+        "others": others,
         "disturbed": any(run.steal > MOST_STEAL for turn in turns for run in turn),
     }
 
@@ -86,8 +98,16 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start the clusters, and run each job in turns."""
     sizes = (arguments.size, arguments.spread)
     testbeds = [Testbed(directory / "ours", *sizes, None, arguments.encrypted, arguments.nodes)]
+    others: list[dict[str, Any]] = []
     if beside := _name_of_other(arguments):
         testbeds.append(_other(arguments, directory))
+        others.append({"name": beside})
+    if arguments.beside_ceph:
+        testbeds.append(peer := ceph.Ceph(directory / "ceph", *sizes, arguments.nodes))
+        others.append({"name": f"Ceph {peer.version()}", "unequal": ceph.UNEQUAL})
+    if arguments.beside_file:
+        testbeds.append(LocalFiles(directory / "files", *sizes))
+        others.append({"name": "a local file"})
     chosen = [one for one in (*WORKLOADS, *ON_REQUEST) if one.name in arguments.only]
     rows = []
     with ExitStack() as stack:
@@ -100,10 +120,16 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
         for number, workload in enumerate(chosen, 1):
             say(f"{number}/{len(chosen)} {workload.title}")
             rows.append(_measure_job(arguments, workload, testbeds))
+            if ratios := _ratios_in_words(rows[-1:], others):
+                say(f"  {ratios}")
         peaks = [testbed.peak_mib() for testbed in testbeds]
     settings = ("size", "spread", "encrypted", "nodes", "runtime")
     return {
-        "beside": beside,
+        "beside": others[0]["name"] if others else None,
+        "others": [
+            other | {"geometric_mean": mean_ratio([row["others"][number] for row in rows])}
+            for number, other in enumerate(others)
+        ],
         **{name: getattr(arguments, name) for name in settings},
         "jobs": rows,
         "geometric_mean": mean_ratio(rows),
@@ -136,15 +162,21 @@ def _measure_job(
         costs = _cell([run.processor_us for run in turns[-1]], ",.0f")
         say(f"  turn {number + 1}/{arguments.turns}: {rates} a second, {costs} processor µs each")
     if not arguments.no_calls:
-        counts = [counted(testbed) for testbed in testbeds]
+        counts = [counted(one) if one.runs_python else NOT_COUNTED for one in testbeds]
         calls, idle = ([count[key] for count in counts] for key in ("calls", "idle_calls"))
         say(f"  {_cell(calls, ',.1f')} calls a request, {_cell(idle, ',.1f')} also when idle")
     for testbed in testbeds:
         testbed.detach_all()
-    row = summary(workload, turns, counts)
-    if row["ratios"]:
-        say(f"  {median(row['ratios']):.2f} times {_name_of_other(arguments)}")
-    return row
+    return summary(workload, turns, counts)
+
+
+def _ratios_in_words(rows: Sequence[dict[str, Any]], others: Sequence[dict[str, Any]]) -> str:
+    """Return the jobs' mean ratio to each other system; nothing if no rates were measured."""
+    return ", ".join(
+        f"{mean:.2f} times {other['name']}"
+        for number, other in enumerate(others)
+        if (mean := mean_ratio([row["others"][number] for row in rows]))
+    )
 
 
 def _cell(values: Sequence[float | None], form: str) -> str:
@@ -154,19 +186,17 @@ def _cell(values: Sequence[float | None], form: str) -> str:
 def _name_of_other(arguments: argparse.Namespace) -> str | None:
     if arguments.beside_spread:
         return format_size(arguments.beside_spread)
-    if arguments.beside_file:
-        return "a local file"
     if arguments.beside_plain:
         return "plain"
     return "twins" if arguments.beside_twins else arguments.beside
 
 
 def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
-    testbed = (LocalFiles if arguments.beside_file else Testbed)(
+    testbed = Testbed(
         directory / "beside",
         arguments.size,
         arguments.beside_spread or arguments.spread,
-        _unpack(arguments.beside, directory / "source") if arguments.beside else None,
+        other_version.unpack(arguments.beside, directory / "source") if arguments.beside else None,
         arguments.encrypted and not arguments.beside_plain,
         arguments.nodes,
     )
@@ -175,33 +205,28 @@ def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
     return testbed
 
 
-def _unpack(commit: str, directory: Path) -> Path:
-    directory.mkdir()
-    git = ["git", "-C", str(REPOSITORY), "archive", "--end-of-options", commit]
-    tree = subprocess.run([*git, "sheepfs", "storaged"], check=True, stdout=subprocess.PIPE).stdout
-    subprocess.run(["tar", "-xC", str(directory)], input=tree, check=True)
-    if (directory / "sheepfs/kernels").exists():
-        build = [sys.executable, "-E", "-m", "sheepfs.kernels.build"]
-        subprocess.run(build, cwd=directory, check=True, stdout=sys.stderr)
-    return directory
-
-
 def table(results: dict[str, Any]) -> str:
     """Return the results as a Markdown table, ready for docs/reference/performance.md."""
-    mean = mean_ratio(results["jobs"])
+    others = results["others"]
+    means = _ratios_in_words(results["jobs"], others)
     titles = ["job", *(title for _, title, _ in COLUMNS)]
-    titles += [f"× {results['beside']} (lowest, highest)"] if mean else []  # noqa: RUF001
+    titles += [f"× {other['name']} (lowest, highest)" for other in others if means]  # noqa: RUF001
     lines = [titles, ["---"] * len(titles)]
     for row in results["jobs"]:
         cells = [row["job"] + " ~" * row["disturbed"]]
-        sides = [side for side in (row, row["beside"]) if side]
+        sides = [row, *row["others"]]
         cells += [_cell([side[key] for side in sides], form) for key, _, form in COLUMNS]
-        if ratios := row["ratios"]:
-            cells.append(f"{median(ratios):.2f} ({ratios[0]:.2f}, {ratios[-1]:.2f})")
+        cells += [
+            f"{median(ratios):.2f} ({ratios[0]:.2f}, {ratios[-1]:.2f})"
+            for other in row["others"]
+            if (ratios := other["ratios"])
+        ]
         lines.append(cells)
     text = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-    if mean:
-        text += f"\n\nGeometric mean of these jobs: {mean:.2f} times {results['beside']}."
+    if others:
+        text += f"\n\nCells: this version / {' / '.join(other['name'] for other in others)}."
+    if means:
+        text += f"\n\nGeometric mean of these jobs: {means}."
     daemon, mount = (
         " / ".join(f"{peaks[kind]:.0f}" for peaks in results["peak_mib"])
         for kind in ("daemon", "mount")
@@ -209,6 +234,10 @@ def table(results: dict[str, Any]) -> str:
     text += f"\n\nPeak memory: {daemon} MiB in a daemon, {mount} MiB in a mount."
     if any(row["disturbed"] for row in results["jobs"]):
         text += f"\n\n~ In all attempts at a run the hypervisor took over {MOST_STEAL:.0%}."
+    for other in others:
+        if unequal := other.get("unequal"):
+            text += f"\n\nWhat is unequal between sheepfs and {other['name']}:\n"
+            text += "".join(f"\n- {line}" for line in unequal)
     return text
 
 
@@ -223,9 +252,10 @@ def build_parser() -> argparse.ArgumentParser:
     beside = parser.add_mutually_exclusive_group().add_argument
     beside("--beside", metavar="COMMIT", help="measure this commit, too, and tell the ratio")
     beside("--beside-spread", type=size, metavar="SIZE", help="compare with another --spread")
-    beside("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
     beside("--beside-twins", action="store_true", help="compare with the kernels' Python twins")
     beside("--beside-plain", action="store_true", help="compare --encrypted with no encryption")
+    add("--beside-ceph", action="store_true", help="compare with a throw-away Ceph from Debian")
+    add("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
     add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")
     add(
         "--only",
@@ -268,11 +298,18 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.beside_plain and not arguments.encrypted:
         parser.error("--beside-plain needs --encrypted")
+    if arguments.beside_ceph and PGBENCH.name in arguments.only:
+        parser.error("pgbench needs a file, so it cannot run with --beside-ceph")
+    if arguments.beside_ceph and not ceph.is_unpacked():
+        parser.error(f"{ceph.PACKAGES} has no Ceph: tools/bench workloads --beside-ceph fetches it")
     if PGBENCH.name in arguments.only and not postgres.find_programs():
         parser.error(f"pgbench cannot run: {postgres.NEEDS}")
     spreads = [arguments.spread]
     if _name_of_other(arguments):
         spreads.append(arguments.beside_spread or arguments.spread)
-    needed = sum(3 * (8 * arguments.size + spread // 128) for spread in spreads)
+    needed = sum(3 * data_bytes(arguments.size, spread) for spread in spreads)
+    one_copy = data_bytes(arguments.size, arguments.spread)
+    needed += one_copy if arguments.beside_file else 0
+    needed += arguments.nodes * (one_copy + ceph.SPARE_BYTES) if arguments.beside_ceph else 0
     place = place_for(parser, arguments.directory, needed, "a smaller --size and --spread")
     return run_in(place, partial(measure, arguments), table, arguments.json)

@@ -9,12 +9,11 @@ from __future__ import annotations
 import json
 import math
 import os
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
 from signal import Signals
@@ -188,13 +187,14 @@ def _ask(processes: Sequence[ManagedProcess], number: Signals) -> list[dict[str,
 def run_fio(workload: Workload, testbed: Testbed, runtime_s: float, tally: Tally) -> None:
     """Warm up, and measure for at least `runtime_s`."""
     paths = _prepare(workload, testbed)
-    _fio(workload, paths, WARM_UP * runtime_s)
+    # Only a measured round has to run to its end.
+    _fio(replace(workload, is_first=False), testbed, paths, WARM_UP * runtime_s)
     while (left_s := runtime_s - tally.elapsed_s) > 0:
         if workload.has_rounds:
             _finish(workload, testbed, paths)
             paths = _prepare(workload, testbed)
         with tally.watch(testbed, paths[0]):
-            tally.add_fio(_fio(workload, paths, max(left_s, SHORTEST_ROUND * runtime_s)))
+            tally.add_fio(_fio(workload, testbed, paths, max(left_s, SHORTEST_ROUND * runtime_s)))
     _finish(workload, testbed, paths)
 
 
@@ -203,7 +203,7 @@ def _prepare(workload: Workload, testbed: Testbed) -> list[Path]:
     paths = disks if isinstance(disks, list) else [disks]
     for path in paths:
         testbed.attach(path)
-        workload.warm_up(path)
+        workload.warm_up(testbed, path)
     if workload.is_cold:
         testbed.sync()
         testbed.evict()
@@ -213,25 +213,22 @@ def _prepare(workload: Workload, testbed: Testbed) -> list[Path]:
 def _finish(workload: Workload, testbed: Testbed, paths: Sequence[Path]) -> None:
     """Leave no work that would slow the next round, which may be the other cluster's."""
     for path in paths:
-        with path.open("r+b") as file:
-            if workload.is_first:
-                file.truncate(0)
-            os.fsync(file.fileno())
+        testbed.flush(path, empties=workload.is_first)
     if workload.is_first:
         testbed.detach_all()
     testbed.wait_idle()
 
 
-def _fio(workload: Workload, paths: Sequence[Path], runtime_s: float) -> dict[str, Any]:
-    line = [
-        *("fio", "--output-format=json+", "--group_reporting", "--ioengine=libaio", "--direct=1"),
-        # Threads end with an interrupted fio; its processes would run on.
-        *(f"--bs={BLOCK_SIZE}", "--randrepeat=0", "--thread"),
+def _fio(
+    workload: Workload, testbed: Testbed, paths: Sequence[Path], runtime_s: float
+) -> dict[str, Any]:
+    output = testbed.fio(
+        paths,
+        *("--output-format=json+", "--group_reporting", f"--bs={BLOCK_SIZE}", "--randrepeat=0"),
         *([] if workload.is_first else [f"--runtime={math.ceil(1000 * runtime_s)}ms"]),
         *workload.options.split(),
-        *(word for path in paths for word in (f"--name={path.stem}", f"--filename={path}")),
-    ]
-    output = subprocess.run(line, check=True, stdout=subprocess.PIPE, text=True).stdout
+        needs_cache=workload.needs_cache,
+    )
     return dict(json.loads(output[output.index("{") :])["jobs"][0])
 
 

@@ -6,14 +6,14 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
 from benchmarks import call_counter, postgres
-from benchmarks.fio_jobs import MIB, in_use, lay_out
+from benchmarks.fio_jobs import MIB, in_use
 from benchmarks.machine_counters import SECTOR, peak_mib, processor_s
 from benchmarks.own_directory import say
 from sheepctl.quickstart.local_cluster import LocalCluster
@@ -58,6 +58,9 @@ class Testbed(LocalCluster):
         encrypted: it has certificates, and encrypts all traffic.
     """
 
+    runs_python = True
+    """Its processes can count their Python calls."""
+
     def __init__(
         self,
         directory: Path,
@@ -72,6 +75,7 @@ class Testbed(LocalCluster):
         if source is not None:
             self.env["PYTHONPATH"] = str(source)
         self.near, self.far = self.directory / "mnt", self.directory / "far"
+        self.fio_env: dict[str, str] = {}
         self._numbers = count()
         self._attached: set[Path] = set()
         self._holds = ExitStack()
@@ -118,12 +122,59 @@ class Testbed(LocalCluster):
                 return
         say(f"  the cluster is still busy after {IDLE_WITHIN_S:.0f} s, and may slow the next run")
 
+    def fio(self, paths: Sequence[Path], *options: str, needs_cache: bool = False) -> str:
+        """Run one job on each disk, and return fio's output."""
+        # Threads end with an interrupted fio; its processes would run on.
+        line = ["fio", "--thread", *self.fio_engine(needs_cache), *options]
+        line += [word for path in paths for word in (f"--name={path.stem}", self.fio_disk(path))]
+        env = os.environ | self.fio_env
+        return subprocess.run(line, check=True, stdout=subprocess.PIPE, text=True, env=env).stdout
+
+    def fio_engine(self, needs_cache: bool) -> list[str]:
+        """Return the options by which fio reaches the disks. See `Workload.needs_cache`."""
+        return ["--ioengine=libaio", "--direct=1"]
+
+    def fio_disk(self, path: Path) -> str:
+        """Return the option that names a disk to fio."""
+        return f"--filename={path}"
+
+    def make(self, path: Path, size_bytes: int) -> Path:
+        """Create an empty disk."""
+        with path.open("wb") as file:
+            file.truncate(size_bytes)
+        return path
+
+    def flush(self, path: Path, *, empties: bool) -> None:
+        """Make a disk durable. If it `empties` the disk, that is not used again."""
+        with path.open("r+b") as file:
+            if empties:
+                file.truncate(0)
+            os.fsync(file.fileno())
+
+    def read_whole(self, path: Path) -> None:
+        """Read a disk from end to end."""
+        self.fio([path], "--rw=read", *_LARGE.split())
+
+    def read_each_object(self, path: Path) -> None:
+        """Read the first block of each object."""
+        self._at_each_object(path, "read")
+
+    def write_each_object(self, path: Path) -> Path:
+        """Write the first block of each object."""
+        self._at_each_object(path, "write", "--end_fsync=1")
+        return path
+
+    def _at_each_object(self, path: Path, how: str, *options: str) -> None:
+        size = path.stat().st_size // OBJECT_SIZE * BLOCK_SIZE
+        step = f"--rw={how}:{OBJECT_SIZE - BLOCK_SIZE}"
+        self.fio([path], step, f"--bs={BLOCK_SIZE}", "--iodepth=32", f"--io_size={size}", *options)
+
     def full(self, name: str = "full", size_bytes: int = 0, mount: Path | None = None) -> Path:
         """Return a disk that is written from end to end."""
         path = (mount or self.near) / f"{name}.raw"
         if not path.exists():
-            _make(path, size_bytes or self.size_bytes)
-            lay_out(path, size_bytes or self.size_bytes)
+            self.make(path, size_bytes or self.size_bytes)
+            self.fio([path], "--rw=write", *_LARGE.split(), "--end_fsync=1")
         return path
 
     def remote(self) -> Path:
@@ -135,13 +186,13 @@ class Testbed(LocalCluster):
         path = self.near / "spread.raw"
         if not path.exists():
             say(f"  writing to each of {self.spread_bytes // OBJECT_SIZE:,} objects")
-            self.attach(_make(path, self.spread_bytes))
-            _write_each_object(path)
+            self.attach(self.make(path, self.spread_bytes))
+            self.write_each_object(path)
         return path
 
     def empty(self, times: int = 40) -> Path:
         """Return a new disk, so many times as large as a full one."""
-        return _make(self.near / f"empty{next(self._numbers)}.raw", times * self.size_bytes)
+        return self.make(self.near / f"empty{next(self._numbers)}.raw", times * self.size_bytes)
 
     def snapshotted(self) -> Path:
         """Return a full disk right after a snapshot."""
@@ -154,7 +205,7 @@ class Testbed(LocalCluster):
 
     def overlaid(self) -> Path:
         """Return a disk that was written a little everywhere since its last snapshot."""
-        return _write_each_object(self.snapshotted())
+        return self.write_each_object(self.snapshotted())
 
     def several(self) -> list[Path]:
         """Return small, full disks."""
@@ -162,7 +213,7 @@ class Testbed(LocalCluster):
 
     def database(self) -> Path:
         """Return a new disk for PostgreSQL."""
-        return _make(self.near / f"database{next(self._numbers)}.raw", postgres.DISK_BYTES)
+        return self.make(self.near / f"database{next(self._numbers)}.raw", postgres.DISK_BYTES)
 
     def peak_mib(self) -> dict[str, float]:
         """Return the highest resident memory so far of any daemon, and of any mount."""
@@ -198,10 +249,9 @@ class LocalFiles(Testbed):
         pass
 
 
-def _make(path: Path, size_bytes: int) -> Path:
-    with path.open("wb") as file:
-        file.truncate(size_bytes)
-    return path
+def data_bytes(size_bytes: int, spread_bytes: int) -> int:
+    """Return at most how much one copy of the disks of all jobs takes."""
+    return 8 * size_bytes + spread_bytes // 128
 
 
 def _evict(path: Path) -> None:
@@ -210,30 +260,6 @@ def _evict(path: Path) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     except FileNotFoundError:
         pass  # A daemon has just removed it.
-
-
-def _write_each_object(path: Path) -> Path:
-    _at_each_object(path, "write", "--end_fsync=1")
-    return path
-
-
-def _read_each_object(path: Path) -> None:
-    _at_each_object(path, "read")
-
-
-def _at_each_object(path: Path, how: str, *options: str) -> None:
-    size = path.stat().st_size // OBJECT_SIZE * BLOCK_SIZE
-    step = f"--rw={how}:{OBJECT_SIZE - BLOCK_SIZE}"
-    _fio(path, step, f"--bs={BLOCK_SIZE}", "--iodepth=32", f"--io_size={size}", *options)
-
-
-def _read_whole(path: Path) -> None:
-    _fio(path, "--rw=read", "--bs=1M", "--iodepth=4")
-
-
-def _fio(path: Path, *options: str) -> None:
-    line = ["fio", "--name=prepare", f"--filename={path}", "--ioengine=libaio", "--direct=1"]
-    subprocess.run([*line, *options], check=True, stdout=subprocess.DEVNULL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,6 +275,7 @@ class Workload:
         is_first: it writes a new disk, which is emptied afterwards. It is never cut short: the
             share of requests that create an object must not depend on the speed.
         is_after_snapshot: it needs a snapshot that is newer than the warm-up.
+        needs_cache: only a write cache lets its writes overlap, so Ceph gets one too.
     """
 
     name: str
@@ -256,9 +283,10 @@ class Workload:
     disks: Callable[[Testbed], Path | list[Path]]
     options: str
     is_cold: bool = False
-    warm_up: Callable[[Path], None] = lambda path: None
+    warm_up: Callable[[Testbed, Path], None] = lambda testbed, path: None
     is_first: bool = False
     is_after_snapshot: bool = False
+    needs_cache: bool = False
 
     @property
     def has_rounds(self) -> bool:
@@ -284,14 +312,14 @@ WORKLOADS = (
         "spread reads, depth 32",
         Testbed.spread,
         f"{_READS} {_ONE_BLOCK}",
-        warm_up=_read_each_object,
+        warm_up=Testbed.read_each_object,
     ),
     Workload(
         "snapshot-reads",
         "reads after a snapshot, depth 32",
         Testbed.overlaid,
         _READS,
-        warm_up=_read_whole,
+        warm_up=Testbed.read_whole,
     ),
     Workload(
         "snapshot-commits",
@@ -309,7 +337,11 @@ WORKLOADS = (
     ),
     Workload("commits", "commit (write, fsync)", Testbed.full, _COMMITS),
     Workload(
-        "batches", "16 writes, then fsync", Testbed.full, f"--rw=randwrite --fsync=16 {_AGAIN}"
+        "batches",
+        "16 writes, then fsync",
+        Testbed.full,
+        f"--rw=randwrite --fsync=16 {_AGAIN}",
+        needs_cache=True,
     ),
     Workload("many-commits", f"commits on {DISKS} disks at once", Testbed.several, _COMMITS),
     Workload("cold-reads-1", "uncached reads, depth 1", Testbed.full, _ONE_AT_A_TIME, is_cold=True),
@@ -340,7 +372,7 @@ WORKLOADS = (
         "70/30, depth 16",
         lambda testbed: testbed.full("warm"),
         f"--rw=randrw --rwmixread=70 --iodepth=16 {_AGAIN}",
-        warm_up=_read_whole,
+        warm_up=Testbed.read_whole,
     ),
     Workload(
         "large-writes",
@@ -353,7 +385,7 @@ WORKLOADS = (
         "1 MiB reads, depth 4",
         lambda testbed: testbed.full("large"),
         f"--rw=read {_LARGE} --time_based",
-        warm_up=_read_whole,
+        warm_up=Testbed.read_whole,
     ),
     Workload(
         "first-fill",
@@ -371,7 +403,7 @@ ON_REQUEST = (
         "reads, depth 32",
         lambda testbed: testbed.full("warm"),
         _READS,
-        warm_up=_read_whole,
+        warm_up=Testbed.read_whole,
     ),
     PGBENCH,
 )
