@@ -34,10 +34,24 @@ def runs(
 
 
 def ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Return the ranges that cover exactly these numbers, which ascend."""
-    # Consecutive numbers are ahead of their positions by the same amount.
-    ahead = [number - position for position, number in enumerate(numbers)]
-    return [(start + by, end + by) for start, end, by in runs(ahead)]
+    """Return the ranges that cover exactly these numbers, in their order."""
+    found = []
+    start = end = 0
+    for number in numbers:
+        if number != end:
+            if start < end:
+                found.append((start, end))
+            start = number
+        end = number + 1
+    return [*found, (start, end)] if start < end else found
+
+
+def bits_of(numbers: Iterable[int]) -> int:
+    """Return the number in which the bits at these positions are set."""
+    bits = 0
+    for start, end in ranges(numbers):
+        bits |= (1 << end) - (1 << start)
+    return bits
 
 
 def set_bits(bits: int) -> Iterator[int]:

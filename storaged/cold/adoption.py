@@ -112,7 +112,7 @@ class Adoption:
         Blocks that are written meanwhile are among them.
         """
         sums = (await self._store.table(oid)).checksums
-        others = (UNKNOWN_SUM if i in blocks else each for i, each in enumerate(sums))
+        others = [UNKNOWN_SUM if i in blocks else each for i, each in enumerate(sums)]
         digests = SUMS[BLOCKS_PER_OBJECT].pack(*others)
         return digests, await self._local.packs.read(comparison.difference, oid, digests)
 
@@ -136,8 +136,7 @@ class Adoption:
         flags = FLAG_PACKS | FLAG_ORIGINS
         _, body = await peers.ask(peers.link(node), Op.LAYOUT, oid, flags=flags)
         layout = Layout.decode(body)
-        packs = {place.base for place in layout.packed().values()}
-        for pack in sorted(packs.difference(self._store.packs_of(oid))):
+        for pack in sorted(layout.packs().difference(self._store.packs_of(oid))):
             await self.reader.check_whole(self._gate.place_of(oid)[1], pack)
         return layout
 
@@ -150,7 +149,8 @@ class Adoption:
         self._gate.check_sync(header)
         self._gate.check_object(header)
         with self.learning(oid) as check:
-            theirs, mine = await self.layout_at(header.span, oid), await self.places(oid)
+            theirs = await self.layout_at(header.span, oid)
+            mine = await self.places(oid) if self._store.packs_of(oid) else {}
             names, wanted = theirs.names(), theirs.packed()
             for i, place in mine.items():
                 if i not in wanted and names[i] and is_pack(place.base):

@@ -300,8 +300,8 @@ class GroupPass:
         """Return each object's blocks in a pack; one that has none left stops naming it."""
         users = {}
         for oid in (info.oid for info in infos):
-            places = await self._adoption.places(oid)
-            if blocks := [i for i, place in places.items() if place.base == pack]:
+            _, _, checksums, sources = await self._store.table(oid)
+            if blocks := [i for i, source in enumerate(sources) if source == pack and checksums[i]]:
                 users[oid] = blocks
             elif pack in self._store.packs_of(oid):
                 with self._adoption.learning(oid) as check:

@@ -32,6 +32,7 @@ from sheepfs.core.stripes import (
     Code,
 )
 from sheepfs.core.stripes import copies_of_pack as copies_of_pack
+from sheepfs.core.wire import Buffer
 
 FORMAT = 1
 MAGIC = b"SHEEPSHD"
@@ -180,12 +181,16 @@ def damaged(pack: int, why: str) -> CorruptError:
     return CorruptError(f"pack {pack:016x}: {why}")
 
 
-def encode_shard(pack: Pack, slot: int, payload: bytes, lacking: Collection[int] = ()) -> bytes:
+def encode_shard(pack: Pack, slot: int, payload: Buffer, lacking: Collection[int] = ()) -> bytes:
     """Return a shard's file. Raises CorruptError if the pack has another payload there.
 
     Args:
         lacking: the unknown pages of a partial shard.
     """
+    return _encode_header(pack, slot, payload, lacking) + payload
+
+
+def _encode_header(pack: Pack, slot: int, payload: Buffer, lacking: Collection[int] = ()) -> bytes:
     if not lacking and xxh3_64_intdigest(payload) != pack.digests[slot]:
         raise damaged(pack.id, f"shard {slot} does not have its digest")
     code, (cluster, *state) = pack.code, pack.origin
@@ -201,7 +206,7 @@ def encode_shard(pack: Pack, slot: int, payload: bytes, lacking: Collection[int]
         + struct.pack(f"<{len(sums)}Q", *sums)
     )
     header += _SUM.pack(xxh3_64_intdigest(header))
-    return header.ljust(pack.header_size(slot), b"\0") + payload
+    return header.ljust(pack.header_size(slot), b"\0")
 
 
 def decode_header(cluster: int, pack: int, slot: int, data: bytes) -> ShardHeader:
@@ -230,10 +235,16 @@ def decode_header(cluster: int, pack: int, slot: int, data: bytes) -> ShardHeade
     return ShardHeader(found, slot, sums[pages:])
 
 
-def decode_shard(cluster: int, pack: int, slot: int, data: bytes) -> tuple[ShardHeader, bytes]:
-    """Check a shard's whole file; return its header and payload. Raises CorruptError."""
+def check_shard(cluster: int, pack: int, slot: int, data: bytes) -> ShardHeader:
+    """Check a shard's whole file, and return its header. Raises CorruptError."""
     header = decode_header(cluster, pack, slot, data)
-    payload = data[header.pack.header_size(slot) :]
-    if encode_shard(header.pack, slot, payload) != data:
+    size = header.pack.header_size(slot)
+    if _encode_header(header.pack, slot, memoryview(data)[size:]) != data[:size]:
         raise damaged(pack, f"the header of shard {slot} does not match its payload")
-    return header, payload
+    return header
+
+
+def decode_shard(cluster: int, pack: int, slot: int, data: bytes) -> tuple[ShardHeader, bytes]:
+    """Like `check_shard`, and return a copy of the payload too."""
+    header = check_shard(cluster, pack, slot, data)
+    return header, data[header.pack.header_size(slot) :]

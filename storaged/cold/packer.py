@@ -8,21 +8,22 @@ Always holds:
 from __future__ import annotations
 
 import secrets
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, repeat
 
 import trio
 
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, layer_of
 from sheepfs.core.pools import copies_in
+from sheepfs.core.runs import ranges
 from sheepfs.core.splitting import doublings
 from sheepfs.core.stripes import Code, is_pack
-from sheepfs.core.wire import Buffer
 from storaged.cold.adoption import Adoption
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
@@ -32,8 +33,9 @@ from storaged.cold.shard_server import Frees, open_pool
 from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.store.entry import Place
-from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
+from storaged.store.format import block_sums, cluster_hash
 from storaged.store.patch import Difference
+from storaged.store.tables import as_places
 
 PRESSED = 0.75
 """A node whose disk is fuller needs the room."""
@@ -105,8 +107,9 @@ class Packer:
             if frees is Frees.COPIES and sum(map(len, files)) >= replicated_bytes:
                 frees = Frees.NOTHING
             await self._client.store_pack(pg, pack, files, frees)
+            places = list(as_places(repeat(pack), sums))
             for oid, blocks in users.items():
-                wanted = {i: Place(pack, sums[i]) for i in blocks if sums[i]}
+                wanted = {i: places[i] for i in blocks if sums[i]}
                 await self._adoption.adopt(oid, wanted, check)
         self.totals.packs += 1
         self.totals.packed_bytes += BLOCK_SIZE * len(have)
@@ -157,15 +160,21 @@ def _build(
 
     `parts`: the blocks to take of each object, and what was read of it, which may be more.
     """
-    blocks: list[Buffer] = [ZERO_BLOCK] * BLOCKS_PER_OBJECT
-    for wanted, part in parts:
-        views = [memoryview(piece) for piece in part.blocks]
-        found = (
-            view[at : at + BLOCK_SIZE] for view in views for at in range(0, len(view), BLOCK_SIZE)
-        )
-        for i, block in zip(sorted(set(part.differs).difference(part.zero)), found, strict=True):
-            if i in wanted:
-                blocks[i] = block
-    data = b"".join(blocks)
-    sums = block_sums(memoryview(data))
+    data = _whole_object(parts)
+    sums = block_sums(data)
     return sums, build(pack, origin, code, codec, data, sums, fastest_coder())
+
+
+def _whole_object(parts: Sequence[tuple[set[int], Difference]]) -> memoryview:
+    """Return 4 MiB with the wanted blocks in their places, and zeros elsewhere."""
+    wanted, part = parts[0]
+    if len(wanted) == BLOCKS_PER_OBJECT and [*map(len, part.blocks)] == [OBJECT_SIZE]:
+        return memoryview(part.blocks[0])
+    whole = memoryview(bytearray(OBJECT_SIZE))
+    for wanted, part in parts:
+        data = memoryview(part.blocks[0] if len(part.blocks) == 1 else b"".join(part.blocks))
+        filled = sorted(set(part.differs).difference(part.zero))
+        for start, end in ranges(filter(wanted.__contains__, filled)):
+            at, size = bisect_left(filled, start) * BLOCK_SIZE, (end - start) * BLOCK_SIZE
+            whole[start * BLOCK_SIZE : end * BLOCK_SIZE] = data[at : at + size]
+    return whole

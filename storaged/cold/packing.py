@@ -8,12 +8,14 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import compress, count
 
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
 from sheepfs.core.stripes import Code
+from sheepfs.core.wire import Buffer
 from sheepfs.core.zstd import zstd_module
 from storaged.cold.galois import Multiply
 from storaged.cold.pack_format import (
@@ -39,7 +41,7 @@ def build(
     origin: Origin,
     code: Code,
     codec: Codec,
-    data: bytes,
+    data: Buffer,
     sums: Sequence[int],
     multiply: Multiply,
 ) -> list[bytes]:
@@ -65,12 +67,15 @@ def build(
     return [encode_shard(pack, slot, payload) for slot, payload in enumerate(payloads)]
 
 
-def _stored_chunks(data: bytes, sums: Sequence[int], codec: Codec) -> list[bytes]:
+def _stored_chunks(data: Buffer, sums: Sequence[int], codec: Codec) -> list[Buffer]:
     compressor = zstd_module().ZstdCompressor(_LEVEL)
     view, chunks = memoryview(data), []
     for first in range(0, BLOCKS_PER_OBJECT, CHUNK_BLOCKS):
-        blocks = (block for block in range(first, first + CHUNK_BLOCKS) if sums[block])
-        chunk = b"".join(view[block * BLOCK_SIZE : (block + 1) * BLOCK_SIZE] for block in blocks)
+        end = first + CHUNK_BLOCKS
+        chunk: Buffer = view[first * BLOCK_SIZE : end * BLOCK_SIZE]
+        if not all(sums[first:end]):
+            blocks = (block for block in range(first, end) if sums[block])
+            chunk = b"".join(view[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE] for n in blocks)
         if chunk and codec is Codec.ZSTD:
             smaller = compressor.compress(chunk, compressor.FLUSH_FRAME)
             if len(smaller) <= (1 - _LEAST_SAVING) * len(chunk):
@@ -86,9 +91,12 @@ def _read_back(pack: Pack, payloads: Sequence[bytes], multiply: Multiply) -> Non
     for slot, derived in enumerate(derive(code, last, range(code.parity), multiply)):
         if derived != payloads[slot].ljust(len(derived), b"\0"):
             raise damaged(pack.id, "its data cannot be decoded from its parity")
-    for chunk in range(CHUNKS):
-        slot, start, end = pack.locate(chunk)
-        unpack(pack, chunk, payloads[slot][start:end])
+    for slot in range(code.data):
+        end = 0
+        for chunk in range(slot, CHUNKS, code.data):
+            start, end, first = end, end + pack.lengths[chunk], chunk * CHUNK_BLOCKS
+            sums = pack.sums[first : first + CHUNK_BLOCKS]
+            _checked_chunk(chunk, sums, payloads[slot][start:end])
 
 
 def unpack(pack: Pack, chunk: int, stored: bytes) -> dict[int, bytes]:
@@ -102,17 +110,24 @@ def unpack(pack: Pack, chunk: int, stored: bytes) -> dict[int, bytes]:
 
 def unpack_chunk(chunk: int, sums: Sequence[int], stored: bytes) -> dict[int, bytes]:
     """Like `unpack`, with the pack's checksums of just this chunk's blocks."""
-    blocks = [block for block, each in enumerate(sums, chunk * CHUNK_BLOCKS) if each]
-    size, data = len(blocks) * BLOCK_SIZE, stored
+    data, blocks = _checked_chunk(chunk, sums, stored), compress(count(chunk * CHUNK_BLOCKS), sums)
+    return {block: data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i, block in enumerate(blocks)}
+
+
+def _checked_chunk(chunk: int, sums: Sequence[int], stored: bytes) -> bytes:
+    """Return the data of a chunk's blocks. Raises CorruptError."""
+    expected = list(filter(None, sums))
+    size, data = len(expected) * BLOCK_SIZE, stored
     if len(stored) < size:
         zstd = zstd_module()
         try:
             data = zstd.ZstdDecompressor().decompress(stored, max_length=size)
         except zstd.ZstdError:
             data = b""
-    if len(data) != size or block_sums(memoryview(data)) != list(filter(None, sums)):
+    if len(data) != size or block_sums(memoryview(data)) != expected:
+        blocks = list(compress(count(chunk * CHUNK_BLOCKS), sums))
         raise CorruptError(f"chunk {chunk} of a pack is damaged", blocks)
-    return {block: data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i, block in enumerate(blocks)}
+    return data
 
 
 def reconstruct(

@@ -18,6 +18,7 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.wire import Buffer
 from storaged.cold.galois import Multiply
 from storaged.cold.pack_format import (
     CHUNK_BLOCKS,
@@ -54,13 +55,14 @@ class PageDecoder:
         self._unproven: list[set[int]] = [set() for _ in sizes]
         """Pages that may be good, but whose checksums are lost."""
 
-    def add(self, slot: int, payload: bytes, header: ShardHeader | None) -> int:
+    def add(self, slot: int, payload: Buffer, header: ShardHeader | None) -> int:
         """Take a shard's unchecked payload; return how many pages are not seen to be good."""
         size = len(self._data[slot])
-        payload = payload[:size].ljust(size, b"\0")
+        if len(payload) != size:
+            payload = bytes(payload[:size]).ljust(size, b"\0")
         # Every header has all digests, so this also saves a shard that has lost its own.
         if xxh3_64_intdigest(payload) == self.pack.digests[slot]:
-            self._data[slot][:] = payload
+            memoryview(self._data[slot])[:] = payload
             self.lacking[slot].clear()
             return 0
         found = block_digests(memoryview(payload))
@@ -76,7 +78,7 @@ class PageDecoder:
         self.lacking[slot] -= good
         return len(found) - len(good)
 
-    def _copy(self, slot: int, payload: bytes | bytearray, pages: Iterable[int]) -> None:
+    def _copy(self, slot: int, payload: Buffer, pages: Iterable[int]) -> None:
         for page in self.lacking[slot].intersection(pages):
             part = slice(page * BLOCK_SIZE, (page + 1) * BLOCK_SIZE)
             self._data[slot][part] = payload[part]
@@ -105,7 +107,7 @@ class PageDecoder:
                 start = run[0] * BLOCK_SIZE
                 end = min((run[-1] + 1) * BLOCK_SIZE, len(self._data[slot]))
                 others = {each: self._read(Extent(each, start, end)) for each in known[:needed]}
-                self._data[slot][start:end] = reconstruct(
+                memoryview(self._data[slot])[start:end] = reconstruct(
                     self.pack, Extent(slot, start, end), others, self._multiply
                 )
                 self.lacking[slot].difference_update(run)
@@ -145,7 +147,7 @@ class PageDecoder:
     def file(self, slot: int) -> bytes:
         """Return a shard's file; a partial one if pages are lacking. Raises CorruptError."""
         self.derive([slot])
-        return encode_shard(self.pack, slot, bytes(self._data[slot]), self.lacking[slot])
+        return encode_shard(self.pack, slot, self._data[slot], self.lacking[slot])
 
 
 def decoder_of(
@@ -159,7 +161,7 @@ def decoder_of(
     decoder = PageDecoder(described, multiply)
     for (slot, data), header in zip(files, headers, strict=True):
         if slot < described.code.shards:
-            decoder.add(slot, data[described.header_size(slot) :], header)
+            decoder.add(slot, memoryview(data)[described.header_size(slot) :], header)
     return decoder
 
 

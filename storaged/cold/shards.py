@@ -26,8 +26,8 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.cold.pack_format import (
     MAX_HEADER_SIZE,
     ShardHeader,
+    check_shard,
     decode_header,
-    decode_shard,
     pool_of_pack,
 )
 from storaged.cold.shard_quarantine import PREFIX, ShardQuarantine
@@ -147,7 +147,7 @@ class ShardStore:
             UsageError: another shard has that name.
             NoSpaceError, DiskError: nothing was stored, or the disk is out of use.
         """
-        header = decode_shard(self._cluster, name.pack, name.slot, data)[0] if is_whole else None
+        header = check_shard(self._cluster, name.pack, name.slot, data) if is_whole else None
         self._health.check()
         self._space.check_inode()
         temporary = f"tmp/shard.{next(self._numbers)}"
@@ -403,7 +403,7 @@ class ShardStore:
     def whole(self, name: ShardName) -> bytes:
         """Return a shard's checked file, from the disk. Raises as `header`."""
         data = self.unchecked(name)
-        decode_shard(self._cluster, name.pack, name.slot, data)
+        check_shard(self._cluster, name.pack, name.slot, data)
         return data
 
     def unchecked(self, name: ShardName) -> bytes:

@@ -164,8 +164,8 @@ class Comparing:
         found = await self._local.packs.read(
             comparison.difference, header.oid, hashes, range(first, end), salvage
         )
-        is_large = sum(map(len, found.blocks)) > SMALL
-        body = await trio.to_thread.run_sync(found.encode) if is_large else found.encode()
+        is_slow = found.buffer is None and sum(map(len, found.blocks)) > SMALL
+        body = await trio.to_thread.run_sync(found.encode) if is_slow else found.encode()
         client.reply(
             header, body, version=found.version, span=found.lineage, offset=end * BLOCK_SIZE
         )

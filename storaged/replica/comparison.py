@@ -60,6 +60,8 @@ async def difference(
     A damaged block raises CorruptError. With `salvage`, the result names it instead.
     """
     differing = partial(_differing, _ALL.unpack(other), blocks)
+    if extract := await store.extract(name, differing):
+        return Difference.of(extract)
     read = await store.contents(name, differing)
     stat, _, entries, _ = table = read.table
     wanted = differing(table)
@@ -151,6 +153,8 @@ def _differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
     A lost one equals nothing: `UNKNOWN_SUM` is also how that copy asks for a block.
     """
     _, addresses, entries, sources = table
+    if not any(theirs):  # That copy has nothing, as in a rebuild.
+        return list(compress(blocks, entries[blocks.start :]))
     return [
         n
         for n in blocks

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import compress
 from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
@@ -15,9 +16,9 @@ from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.entry import Place
-from storaged.store.format import SUMS, TABLE_SIZE, Sources
+from storaged.store.format import MAX_BASES, SUMS, TABLE_SIZE, Sources
 from storaged.store.rows import Table
-from storaged.store.tables import layout_of, origins_of, sums_of
+from storaged.store.tables import as_places, layout_of, origins_of, sums_of
 
 _COUNT = struct.Struct("<H")
 _ORIGINS = struct.Struct(f"<H{BLOCKS_PER_OBJECT}Q")
@@ -36,7 +37,10 @@ class Layout(NamedTuple):
     @classmethod
     def of(cls, table: Table, *, with_origins: bool) -> Layout:
         """Describe a copy of this node."""
-        return cls(layout_of(table), sums_of(table), origins_of(table) if with_origins else ())
+        sources = layout_of(table)
+        may_lack_names = with_origins and len(sources.layers) == MAX_BASES
+        sums = sums_of(table) if any(map(is_pack, sources.layers)) else b""
+        return cls(sources, sums, origins_of(table) if may_lack_names else ())
 
     def names(self) -> Sequence[int]:
         """Return the layer or pack of each block; 0 for its own, and for holes."""
@@ -47,9 +51,20 @@ class Layout(NamedTuple):
         if not self.table:
             return {}
         sources, names = self.sources
-        packs = {number: name for number, name in enumerate(names, 1) if is_pack(name)}
-        sums = SUMS[BLOCKS_PER_OBJECT].unpack(self.table)
-        return {i: Place(packs[n], sums[i]) for i, n in enumerate(sources) if n in packs}
+        by_number = [0, *(name if is_pack(name) else 0 for name in names)]
+        packs = [by_number[number] for number in sources]
+        places = as_places(packs, SUMS[BLOCKS_PER_OBJECT].unpack(self.table))
+        return dict(compress(enumerate(places), packs))
+
+    def packs(self) -> set[int]:
+        """Return the packs that blocks lie in."""
+        sources, names = self.sources
+        return set(filter(is_pack, [names[number - 1] for number in set(sources) if number]))
+
+    @property
+    def is_own(self) -> bool:
+        """Whether no block is inherited or packed."""
+        return not (self.sources.layers or self.origins)
 
     def encode(self, *, with_packs: bool) -> bytes:
         """Return the bytes of a reply."""

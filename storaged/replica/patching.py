@@ -14,13 +14,14 @@ from typing import TypeAlias
 
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, StaleObjectError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_map_object, layer_of
+from sheepfs.core.runs import bits_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from sheepfs.turns import Turn
-from storaged.store import rows
+from storaged.store import huge_pages, rows
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
-from storaged.store.rows import Block, Contents, Slot, Stat, Table
+from storaged.store.rows import Block, Contents, Slot, Sought, Stat, Table
 from storaged.store.store import Store
 from storaged.store.waiting import when_ready
 
@@ -28,7 +29,7 @@ Blocks: TypeAlias = dict[int, Block]
 Floor: TypeAlias = Callable[[], int]
 """Returns what `SpaceGuard.check` takes, in the step in which the row is made; or raises."""
 _NOTHING = (0,) * BLOCKS_PER_OBJECT
-_LARGE_BLOCKS = 256
+_LARGE_BLOCKS = 64
 
 
 async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> None:
@@ -38,27 +39,29 @@ async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> Non
     if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
         return
     turn = Turn()
-    blocks, unsent = _blocks(table, patch)
+    blocks, packed, unsent = _blocks(table, patch)
     await turn.give_way()
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended), floor)
         blocks = {n: block for n, block in blocks.items() if n not in mended}
     with store.keep_addresses():
-        shared, like = await from_relatives(store, oid, blocks, floor)
+        shared, like = await from_relatives(store, oid, blocks, floor, packed)
         if not patch.damaged and unsent.difference(shared):
             raise _changed(oid)
         stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
-        await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
+        await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like, packed=packed), floor)
     store.set_damaged(oid, patch.damaged)
 
 
 def _is_one_write(oid: int, patch: Patch) -> bool:
-    """Return whether a new object is just what a client's large write would have made."""
+    """Return whether a new object is just what a client's large write would have made.
+
+    It may have holes, because the store makes a hole of each block of zeros.
+    """
     sums, sent = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), patch.differs
     return (
         not (patch.lineage or patch.damaged)
         and len(sent) == BLOCKS_PER_OBJECT - sums.count(0) >= _LARGE_BLOCKS
-        and len(sent) == max(sent) + 1 - min(sent)
         and {0, layer_of(oid)}.issuperset(patch.origins)
         and all(data for _, _, data in patch.steps)
     )
@@ -69,37 +72,41 @@ async def _create(store: Store, oid: int, patch: Patch, floor: Floor) -> bool:
 
     Returns False if relatives have some of its blocks, which it must share (I18).
     """
-    data = await _joined(patch)
     sums, layer = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), layer_of(oid)
     with store.keep_addresses():
         found = await store.relatives(oid, {n: (layer, s) for n, s in enumerate(sums) if s})
     if found.held:
         return False
-    row = rows.Write(oid, min(patch.differs) * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
-    await _change(store, row, floor, len(data) // BLOCK_SIZE)
+    first = min(start for start, _, _ in patch.steps)
+    data = await _joined(patch, first)
+    row = rows.Write(oid, first * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
+    await _change(store, row, floor, len(patch.differs))
     return True
 
 
-async def _joined(patch: Patch) -> memoryview:
-    """Return the data of a patch without gaps. It grows in steps, since fresh memory is slow."""
-    first, data, turn = min(patch.differs), bytearray(), Turn()
+async def _joined(patch: Patch, first: int) -> memoryview:
+    """Return the data of a patch from block `first` on, with zeros for its holes."""
+    if len(patch.steps) == 1 and (whole := patch.steps[0][2]):
+        return whole
+    size = (max(end for _, end, _ in patch.steps) - first) * BLOCK_SIZE
+    data, filled, turn = huge_pages.buffer(size), 0, Turn()
     for start, end, piece in patch.steps:
-        at = (start - first) * BLOCK_SIZE
-        if at == len(data):
-            data += piece or b""
-        else:  # Later pulls fill gaps and replace blocks.
-            data += bytes(max(0, at - len(data)))
-            data[at : (end - first) * BLOCK_SIZE] = piece or b""
+        low, high = (start - first) * BLOCK_SIZE, (end - first) * BLOCK_SIZE
+        if filled < low:
+            data[filled:low] = bytes(low - filled)
+        data[low:high] = piece or b""
+        filled = max(filled, high)  # Later pulls fill holes and replace blocks.
         await turn.give_way()
-    return memoryview(data)
+    return data
 
 
 async def put(store: Store, row: rows.Patch, floor: Floor) -> None:
     """Have a row for a held object accepted, if what it adds leaves the floor alone."""
-    has = (await store.holdings([row.name])).get(row.name)
-    replaced = sum(1 << n for n, block in row.blocks.items() if block.holder != row.name)
-    freed = (replaced & has.private).bit_count() if has else 0
-    await _change(store, row, floor, sum(bool(b.data) for b in row.blocks.values()) - freed)
+    grows = sum(bool(block.data) for block in row.blocks.values())
+    if grows and (has := (await store.holdings([row.name])).get(row.name)):
+        replaced = bits_of([n for n, block in row.blocks.items() if block.holder != row.name])
+        grows -= ((replaced | bits_of(row.packed or ())) & has.private).bit_count()
+    await _change(store, row, floor, grows)
 
 
 async def _change(store: Store, row: rows.Row, floor: Floor, grows: int = 0) -> None:
@@ -128,10 +135,14 @@ async def read_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> Con
 
 
 async def from_relatives(
-    store: Store, oid: int, blocks: Blocks, floor: Floor = int
+    store: Store, oid: int, blocks: Blocks, floor: Floor = int, packed: Sought | None = None
 ) -> tuple[Blocks, tuple[int, ...]]:
-    """Return the blocks that relatives have from the same source, as shared ones; and `like`."""
+    """Return the blocks that relatives have from the same source, as shared ones; and `like`.
+
+    `like` also has relatives that name the packs of the `packed` blocks.
+    """
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
+    sought.update(packed or {})
     if not sought:
         return {}, ()
     held, like = await store.relatives(oid, sought)
@@ -155,9 +166,9 @@ def _is_repair(table: Table, n: int, block: Block) -> bool:
     return is_same and bool(table.addresses[n]) and block.checksum == table.checksums[n]
 
 
-def _blocks(table: Table, patch: Patch) -> tuple[Blocks, set[int]]:
-    """Return the blocks that change, and those of them whose data only a relative can have."""
-    blocks, unsent, content, oid = {}, set(), patch.content(), table.stat.name
+def _blocks(table: Table, patch: Patch) -> tuple[Blocks, Sought, set[int]]:
+    """Return a row's `blocks` and `packed`, and the blocks whose data only a relative can have."""
+    blocks, packed, unsent, content, oid = {}, {}, set(), patch.content(), table.stat.name
     origins: Sequence[int] = patch.origins or _NOTHING
     packs = set(filter(is_pack, set(origins)))
     for n, entry in enumerate(SUMS[BLOCKS_PER_OBJECT].unpack(patch.table)):
@@ -173,11 +184,12 @@ def _blocks(table: Table, patch: Patch) -> tuple[Blocks, set[int]]:
             blocks[n] = Block(checksum=entry, holder=oid)
         elif entry in (0, WITHHELD_HOLE, UNKNOWN_SUM):
             blocks[n] = Block(checksum=entry)
+        elif origins[n] in packs:
+            packed[n] = origins[n], entry
         else:
             blocks[n] = Block(None, entry, origins[n])
-            if origins[n] not in packs:
-                unsent.add(n)
-    return blocks, unsent
+            unsent.add(n)
+    return blocks, packed, unsent
 
 
 def _changed(oid: int) -> RetryableError:

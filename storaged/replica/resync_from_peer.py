@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 MISSED_EVERY_S = 0.002
 """How often a sync member is polled for a change that is in flight to it."""
 SMALL = 516 << 10
-"""Replies up to a paced piece and its bitmaps are processed in the loop: a thread takes longer."""
+"""Replies up to a paced piece and its bitmaps are joined in the loop: a thread takes longer."""
 
 
 class Resyncer:
@@ -262,10 +262,7 @@ class Transfer:
         header, body = await self._peers.ask(
             self.link, Op.PULL, self.oid, self._builder.digests, flags=flags, **part
         )
-        if len(body) <= SMALL:
-            self._builder.add(body)
-        else:
-            await trio.to_thread.run_sync(self._builder.add, body)
+        self._builder.add(body)
         return header, len(body)
 
     async def finish(self, header: Header, *, exact: bool = False) -> None:

@@ -17,7 +17,7 @@ from functools import partial
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid, is_map_object, layer_of
-from sheepfs.core.runs import set_bits
+from sheepfs.core.runs import bits_of, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
@@ -59,8 +59,8 @@ class SegmentSharing:
 
     async def at_hand(self, oid: int, layout: AskLayout) -> tuple[bytes, Layout | None]:
         """Return the checksums of what an absent object need not pull, and the layout it used."""
-        if (first := await _if_any(oid, layout)) is None:
-            return EMPTY_TABLE, None
+        if (first := await _if_any(oid, layout)) is None or first.is_own:
+            return EMPTY_TABLE, first
         sums = {n: place.checksum for n, place in first.packed().items()}
         sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
         with self._store.keep_addresses():
@@ -77,7 +77,9 @@ class SegmentSharing:
         if first is None:
             last = await _if_any(oid, layout) if patch.size else None
             return patch._replace(origins=_origins(oid, last)) if last else patch
-        last = await layout() if first.sources.layers else first
+        if first.is_own:
+            return patch._replace(origins=(layer_of(oid),) * BLOCKS_PER_OBJECT)
+        last = await layout()
         gone = set(filter(is_pack, first.sources.layers)).difference(last.sources.layers)
         origins, table = _origins(oid, last), _ALL.unpack(patch.table)
         packed = last.packed() if gone else {}
@@ -124,7 +126,8 @@ class SegmentSharing:
     async def charged(self, oid: int) -> tuple[dict[int, int], int]:
         """Return block -> checksum of what an object is to pack, and how many blocks that frees."""
         table, blocks = await self._store.table(oid), set_bits((await self._holdings(oid)).owned)
-        own = {n: table.checksums[n] for n in blocks if table.addresses[n]}
+        _, addresses, checksums, _ = table
+        own = {n: checksums[n] for n in blocks if addresses[n]}
         return own, len(own)
 
     async def changed_at(self, oids: Sequence[int]) -> Mapping[int, float]:
@@ -144,15 +147,15 @@ class SegmentSharing:
 
     async def _adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
         store, table, has = self._store, await self._store.table(oid), await self._holdings(oid)
-        if moves := _to_packs(table, wanted):
-            await self._allow_packs()
+        if not_private := (has.owned | has.inherited) & ~has.private:
+            not_private &= bits_of(_to_packs(table, wanted))
         # What it inherits from a base that is here goes when that base adopts.
         bases = {source for source in set(table.sources) if store.has(sibling(oid, source))}
         bases.discard(layer_of(oid))
         addresses = {
             n: table.addresses[n]
-            for n in moves
-            if table.addresses[n] and not has.private >> n & 1
+            for n in set_bits(not_private)
+            if table.addresses[n]
             if has.owned >> n & 1 or table.sources[n] not in bases
         }
         origins, turn = {layer_of(oid), *map(table.sources.__getitem__, addresses)}, Turn()
@@ -178,14 +181,15 @@ class SegmentSharing:
             table = await self._store.table(oid)
             if addresses is not None:
                 wanted = {n: wanted[n] for n in addresses if table.addresses[n] == addresses[n]}
-            moves = _to_packs(table, wanted)
+            if moves := _to_packs(table, wanted):
+                await self._allow_packs()
             unpacked = {
                 n: Block(None, table.checksums[n], layer_of(wanted[n].base))
                 for n in packed_among(table, wanted)
                 if not is_pack(wanted[n].base) and self._store.has(wanted[n].base)
             }
-            shared, like = await patching.from_relatives(self._store, oid, moves | unpacked)
-            await self._put(table, moves | shared, like, check)
+            shared, like = await patching.from_relatives(self._store, oid, unpacked, packed=moves)
+            await self._put(table, shared, like, check, moves)
 
     async def move_to_base(
         self, oid: int, base: int, blocks: Mapping[int, Buffer], check: Check
@@ -235,10 +239,15 @@ class SegmentSharing:
             await self._local.disk.write(self._local.directory.raise_format, "has_packs")
 
     async def _put(
-        self, table: Table, blocks: Blocks, like: tuple[int, ...], check: Check = lambda: None
+        self,
+        table: Table,
+        blocks: Blocks,
+        like: tuple[int, ...],
+        check: Check = lambda: None,
+        packed: Mapping[int, Place] | None = None,
     ) -> None:
         oid, version, lineage, *_ = table.stat
-        row = rows.Patch(oid, version, lineage, version, lineage, blocks, like=like)
+        row = rows.Patch(oid, version, lineage, version, lineage, blocks, like=like, packed=packed)
         await patching.put(self._store, row, partial(_checked_floor, check))
 
 
@@ -260,16 +269,17 @@ def _origins(oid: int, layout: Layout) -> list[int]:
     return [own if not name or name in packs else name for name in layout.names()]
 
 
-def _to_packs(table: Table, wanted: Mapping[int, Place]) -> Blocks:
+def _to_packs(table: Table, wanted: Mapping[int, Place]) -> dict[int, Place]:
+    """Return the wanted places in packs that blocks can move to."""
     packs = set(filter(is_pack, {place.base for place in wanted.values()}))
     moves = {
-        n: Block(None, checksum, base)
-        for n, (base, checksum) in wanted.items()
-        if base in packs and table.sources[n] != base
-        if table.checksums[n] == checksum not in (0, WITHHELD_HOLE)
+        n: place
+        for n, place in wanted.items()
+        if place.base in packs and table.sources[n] != place.base
+        if (checksum := place.checksum) and table.checksums[n] == checksum != WITHHELD_HOLE
     }
     if len(packs.union(table.stat.packs)) > MOST_PACKS:
-        after = {moves[n].source if n in moves else table.sources[n] for n in BLOCKS}
+        after = {moves[n].base if n in moves else table.sources[n] for n in BLOCKS}
         if sum(map(is_pack, after)) > MOST_PACKS:
-            return {n: block for n, block in moves.items() if block.source in table.sources}
+            return {n: place for n, place in moves.items() if place.base in table.sources}
     return moves

@@ -181,6 +181,6 @@ async def _read_copy(store: Store, _oid: int, what: str, copy: PutAside) -> byte
     """Answer `Restoring._ask` from this node's quarantine. Raises PacksNeededError."""
     if what == "read":
         whole = await comparison.difference(store, copy.store_name, EMPTY_TABLE, salvage=True)
-        return whole.encode()
+        return bytes(whole.encode())
     table = await store.table(copy.store_name)
     return Layout.of(table, with_origins=what == "origins").encode(with_packs=False)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from itertools import compress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.runs import bits_of
 from sheepfs.core.wire import Buffer
 
 FORMAT = 2
@@ -74,14 +76,11 @@ def block_sums(view: memoryview) -> list[int]:
 
 def bitmap(numbers: Iterable[int]) -> bytes:
     """Return 128 bytes with the bits of these blocks set (the inverse of `blocks_in`)."""
-    bits = bytearray(BITMAP_SIZE)
-    for i in numbers:
-        bits[i >> 3] |= 1 << (i & 7)
-    return bytes(bits)
+    return bits_of(numbers).to_bytes(BITMAP_SIZE, "little")
 
 
 def blocks_in(bitmap: Buffer) -> list[int]:
     """Return the block numbers whose bit is set in a `bitmap`."""
     # Binary digits, lowest first: shifting a 1,024-bit number for each bit is ten times slower.
     digits = bin(int.from_bytes(bitmap, "little"))[:1:-1]
-    return [i for i, digit in enumerate(digits) if digit == "1"]
+    return list(compress(range(len(digits)), digits.encode().replace(b"0", b"\0")))

@@ -22,6 +22,7 @@ from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_tagged
 from storaged.store.format import BITMAP_SIZE, SUMS, bitmap, block_sums, blocks_in
+from storaged.store.rows import HEADROOM, Extract
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _BITMAPS_SIZE = 3 * BITMAP_SIZE
@@ -34,6 +35,7 @@ class Difference(NamedTuple):
     Attributes:
         differs: blocks to change, ascending; of these, `zero` are zeros and the others in `blocks`.
         damaged: checksums of blocks that differ and cannot be read at the source.
+        buffer: the `Extract.buffer` that `blocks` lie in, if any. Then `encode` copies no data.
     """
 
     version: int
@@ -42,10 +44,20 @@ class Difference(NamedTuple):
     zero: Sequence[int]
     damaged: Mapping[int, int]
     blocks: Sequence[Buffer]
+    buffer: memoryview | None = None
 
-    def encode(self) -> bytes:
+    @classmethod
+    def of(cls, extract: Extract) -> Difference:
+        """Return the difference that consists of these good blocks."""
+        stat, blocks, holes, buffer = extract
+        return cls(stat.version, stat.lineage, blocks, holes, {}, [buffer[HEADROOM:]], buffer)
+
+    def encode(self) -> Buffer:
         """Return the payload of a reply to PULL."""
         bitmaps = map(bitmap, (self.differs, self.zero, self.damaged))
+        if self.buffer is not None:
+            self.buffer[:HEADROOM] = b"".join(bitmaps)
+            return self.buffer
         sums = SUMS[len(self.damaged)].pack(*(self.damaged[i] for i in sorted(self.damaged)))
         return b"".join((*bitmaps, sums, *self.blocks))
 
@@ -126,19 +138,18 @@ class PatchBuilder:
         zeros = set(found.zero)
         filled = [i for i in found.differs if i not in zeros] if zeros else found.differs
         data = memoryview(found.blocks[0])
-        for i, value in zip(filled, block_sums(data), strict=True):
-            if not value:
-                raise CorruptError("a patch with an undeclared block of zeros")
-            sums[i] = value
-        self._damaged.difference_update(found.differs)
+        if not all(received := block_sums(data)):
+            raise CorruptError("a patch with an undeclared block of zeros")
+        last = 0
+        for start, end in ranges(filled):
+            first, last = last, last + end - start
+            sums[start:end] = received[first:last]
+            self._steps.append((start, end, data[first * BLOCK_SIZE : last * BLOCK_SIZE]))
+        if self._damaged:
+            self._damaged.difference_update(found.differs)
         for i, value in found.damaged.items():
             self._damaged.add(i)
             sums[i] = value
-        position = 0
-        for start, end in ranges(filled):
-            length = (end - start) * BLOCK_SIZE
-            self._steps.append((start, end, data[position : position + length]))
-            position += length
         self._steps += [(start, end, None) for start, end in ranges(found.zero)]
 
     def patch(self, version: int, lineage: int) -> Patch:
@@ -163,12 +174,12 @@ def _decode(piece: Buffer) -> Difference:
     )
     start = _BITMAPS_SIZE + _SUM_SIZE * len(damaged)
     filled = len(differs) - len(zero)
-    if not set(zero) <= set(differs) or len(view) != start + filled * BLOCK_SIZE:
+    if (zero and set(zero).difference(differs)) or len(view) != start + filled * BLOCK_SIZE:
         raise ProtocolError("a patch whose data does not fit its bitmaps")
     sums = SUMS[len(damaged)].unpack_from(view, _BITMAPS_SIZE)
     if 0 in sums:
         raise ProtocolError("a patch with a damaged block of zeros")
     named = dict(zip(damaged, sums, strict=True))
-    if not all(is_tagged(named[i]) for i in named.keys() & differs):
+    if named and not all(is_tagged(named[i]) for i in named.keys() & differs):
         raise ProtocolError("a patch with a block that is both sent and damaged")
     return Difference(0, 0, differs, zero, named, [view[start:]])

@@ -6,12 +6,12 @@ that it finds is refused with StaleObjectError; an absent object has version 0.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.wire import Buffer
-from storaged.store.format import UNKNOWN_SUM
+from storaged.store.format import BITMAP_SIZE, UNKNOWN_SUM
 
 SHELF = 1 << 64
 """Names below this are the ids of objects. Names from here to `HIDDEN` are in quarantine."""
@@ -24,6 +24,8 @@ LOST_SLOT = 0, UNKNOWN_SUM, 0
 """The slot of a block whose page of slots cannot be read."""
 Sought: TypeAlias = Mapping[int, tuple[int, int]]
 """Block -> its origin or pack, and its checksum; 0: any."""
+HEADROOM = 3 * BITMAP_SIZE
+"""Free bytes before the data of an `Extract`. The bitmaps of a reply to PULL go there."""
 NOTHING = -1
 """As a `parent`: the object begins as zeros, whatever it was."""
 
@@ -76,6 +78,8 @@ class Patch(NamedTuple):
 
     It creates an absent object. `changed` is its time of change; without it, that stays if the
     version does. It shares pages of slots with the relatives in `like`, where that saves room.
+    `packed` has the pack and the checksum of further blocks. It means the same as a `Block` for
+    each, but takes a fraction of the time.
     """
 
     name: int
@@ -86,6 +90,7 @@ class Patch(NamedTuple):
     blocks: Mapping[int, Block]
     changed: int | None = None
     like: tuple[int, ...] = ()
+    packed: Mapping[int, tuple[int, int]] | None = None
 
 
 class Repair(NamedTuple):
@@ -146,6 +151,18 @@ class Contents(NamedTuple):
     table: Table
     data: dict[int, bytes]
     found: dict[int, int]
+
+
+class Extract(NamedTuple):
+    """Verified blocks of an object at one moment.
+
+    `buffer` has `HEADROOM` free bytes, and then the data of those `blocks` that are no `holes`.
+    """
+
+    stat: Stat
+    blocks: Sequence[int]
+    holes: Sequence[int]
+    buffer: memoryview
 
 
 class Holdings(NamedTuple):

@@ -36,7 +36,17 @@ from storaged.store.disk import disk_error
 from storaged.store.entry import FIRST_NEWER, Checked, PutAside, StoredObject, Usage
 from storaged.store.fast_path import FastPath
 from storaged.store.object_catalog import ObjectCatalog
-from storaged.store.rows import HIDDEN, SHELF, Contents, Found, Holdings, Sought, Stat, Table
+from storaged.store.rows import (
+    HIDDEN,
+    SHELF,
+    Contents,
+    Extract,
+    Found,
+    Holdings,
+    Sought,
+    Stat,
+    Table,
+)
 from storaged.store.saved_catalog import SavedCatalog
 from storaged.store.segments.store import TICK_S, SegmentStore
 from storaged.store.segments.tree import LostNodeError
@@ -230,6 +240,14 @@ class Store:
         """Return a table with the blocks that `choose` picks from it, whether good or damaged."""
         self._check_present(name)
         return await ask(self._segments.contents, name, choose)
+
+    async def extract(self, name: int, choose: Callable[[Table], Sequence[int]]) -> Extract | None:
+        """Like `contents`, but verified, and much faster. None: a block is damaged or packed.
+
+        `choose` returns its blocks in ascending order.
+        """
+        self._check_present(name)
+        return await ask(self._segments.extract, name, choose)
 
     async def check(self, oid: int) -> Checked:
         """Verify a whole object on the drive, past all caches, and note whether it is damaged."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from itertools import compress
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, repeat
 
 from sheepfs.core.geometry import (
     BLOCKS_PER_OBJECT,
@@ -37,6 +37,8 @@ def extents_of(table: Table) -> bytes:
 def packed_among(table: Table, blocks: Iterable[int]) -> dict[int, int]:
     """Return block -> pack, for those of some blocks that lie in one."""
     packs, addresses, sources = table.stat.packs, table.addresses, table.sources
+    if not packs:
+        return {}
     return {n: sources[n] for n in blocks if sources[n] in packs and not addresses[n]}
 
 
@@ -44,11 +46,13 @@ def places_of(table: Table) -> dict[int, Place]:
     """Return for each block with data its pack, or the object that it was written to, or 0."""
     oid = table.stat.name % SHELF
     bases = {source: base_named(oid, source) for source in _foreign(table)}
-    return {
-        n: Place(bases.get(table.sources[n], 0), checksum)
-        for n, checksum in enumerate(table.checksums)
-        if checksum
-    }
+    places = as_places(map(bases.get, table.sources, repeat(0)), table.checksums)
+    return dict(compress(enumerate(places), table.checksums))
+
+
+def as_places(bases: Iterable[int], checksums: Iterable[int]) -> Iterator[Place]:
+    """Like `map(Place, bases, checksums)`, without a call of Python code for each block."""
+    return map(tuple.__new__, repeat(Place), zip(bases, checksums, strict=False))
 
 
 def origins_of(table: Table) -> Sequence[int]:
@@ -66,12 +70,15 @@ def layout_of(table: Table) -> Sources:
     most_used = sorted(uses, key=lambda name: (not is_pack(name), -uses[name], name))[:MAX_BASES]
     kept = sorted(most_used, key=lambda name: (not is_pack(name), name))
     numbers = {name: number for number, name in enumerate(kept, 1)}
-    return Sources(bytes([numbers.get(name, 0) for name in names]), tuple(kept))
+    sources = bytes(map(numbers.get, names, repeat(0))) if kept else bytes(BLOCKS_PER_OBJECT)
+    return Sources(sources, tuple(kept))
 
 
 def _foreign(table: Table) -> Counter[int]:
     oid = table.stat.name % SHELF
     # A peer with object files must not share a map, whose base goes on changing.
-    uses = Counter(() if is_map_object(oid) else table.sources)
+    if is_map_object(oid) or {0, layer_of(oid)}.issuperset(table.sources):
+        return Counter()
+    uses = Counter(table.sources)
     del uses[0], uses[layer_of(oid)]
     return uses

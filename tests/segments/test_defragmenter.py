@@ -218,7 +218,7 @@ async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
     store.relatives = relatives
     sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
     if step == "at_hand":
-        layout = Mock(packed=dict, names=lambda: table.sources)
+        layout = Mock(is_own=False, packed=dict, names=lambda: table.sources)
         assert await sharing.at_hand(oid(3), AsyncMock(return_value=layout)) == (sums, layout)
     elif step == "patch":
         patch = Patch(999, 0, sums, frozenset(), (), False, origins=table.sources)

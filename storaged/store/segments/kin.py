@@ -131,9 +131,15 @@ class Kin:
         return heirs
 
     def _find(self, oid: int, sought: Sought) -> Task[Found]:
-        origins = {origin for origin, _ in sought.values()}
+        origins = {each[0] for each in sought.values()}
         packs = set(filter(is_pack, origins))
-        left = {n: each for n, each in sought.items() if each[0] not in packs}
+        layers = origins - packs
+        # In this order: the sweeper turns retired blocks into owned ones.
+        retired = (yield from self._retired(place_of(oid))) if layers else set()
+        owners = yield from self._owners(place_of(oid))
+        if not retired and layer_of(oid) not in owners and layers == {layer_of(oid)}:
+            layers.clear()  # No other record can have blocks that this object's own layer wrote.
+        left = {n: each for n, each in sought.items() if each[0] in layers} if layers else {}
         held: dict[int, dict[int, Slot]] = {}
         tried = {oid}
 
@@ -150,9 +156,6 @@ class Kin:
                     if not len(tried) % _STEP:
                         yield from self._state.tasks.pause()
 
-        # In this order: the sweeper turns retired blocks into owned ones.
-        retired = (yield from self._retired(place_of(oid))) if left else set()
-        owners = yield from self._owners(place_of(oid))
         by_origin: dict[int, list[int]] = {}
         for n, (origin, _) in left.items():
             by_origin.setdefault(origin, []).append(n)

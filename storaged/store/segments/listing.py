@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
+from functools import lru_cache
 
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
 from storaged.store.rows import SHELF, Stat, Table
@@ -30,8 +31,14 @@ def stat_of(record: Record) -> Stat:
 def table_of(state: State, name: int) -> Table:
     """Return where an object's blocks are. Raises as `State.record`."""
     stat = stat_of(state.record(name))
-    fields = _FIELDS.unpack(lookup.run(state, name, 0, BLOCKS_PER_OBJECT))
-    return Table(stat, fields[::3], fields[1::3], fields[2::3])
+    return Table(stat, *_columns(bytes(lookup.run(state, name, 0, BLOCKS_PER_OBJECT))))
+
+
+@lru_cache(maxsize=8)
+def _columns(slots: bytes) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
+    """Decode slots. The steps of a resync or of packing ask for the same table many times."""
+    fields = _FIELDS.unpack(slots)
+    return fields[::3], fields[1::3], fields[2::3]
 
 
 class _Cursor:

@@ -21,6 +21,7 @@ from sheepfs.core.geometry import (
     layer_of,
     place_of,
 )
+from sheepfs.core.runs import bit_ranges, bits_of, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact
@@ -131,7 +132,10 @@ def _patch(draft: Draft, row: Patch) -> None:
     for holder, blocks in held.items():
         _share(draft, record, holder, blocks)
     draft.store(record, own)
-    _summarize(record, table := record.table(state.cache))
+    table = record.table(state.cache)
+    if row.packed:
+        _move_to_packs(draft, record, table, row.packed)
+    _summarize(record, table)
     for name in row.like:
         if name != row.name and (other := _drafted(draft, name)):
             _check_relative(row.name, name)
@@ -142,6 +146,22 @@ def _patch(draft: Draft, row: Patch) -> None:
         record.changed = int(state.clock())
     record.version, record.lineage = row.version, row.lineage
     draft.save(record)
+
+
+def _move_to_packs(
+    draft: Draft, record: Record, table: list[Slot], packed: Mapping[int, tuple[int, int]]
+) -> None:
+    """Give blocks a pack and a checksum, in the record and in its decoded `table`."""
+    _check_numbers(packed)
+    moved = bits_of(packed)
+    # This is `Draft.drop` for the private blocks, without a lookup for each.
+    for start, end in bit_ranges(record.private & moved):
+        draft.freed += [address for address, _, _ in table[start:end] if address]
+    record.private &= ~moved
+    draft.drop(record, set_bits(record.shared & moved))
+    for n, (pack, checksum) in packed.items():
+        table[n] = 0, checksum, pack
+        record.slots[n] = SLOT.pack(0, checksum, pack)
 
 
 def _name_packs(record: Record, table: list[Slot]) -> None:

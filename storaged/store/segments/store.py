@@ -22,8 +22,8 @@ from sheepfs.core.geometry import BLOCK_SIZE, place_of
 from sheepfs.core.wire import Buffer
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, disk_error, make_directory
-from storaged.store.rows import HIDDEN, SHELF, Contents, Row, Stat, Table, Usage
-from storaged.store.segments import listing, lost_segments, reading, startup
+from storaged.store.rows import HIDDEN, SHELF, Contents, Extract, Row, Stat, Table, Usage
+from storaged.store.segments import bulk_reads, listing, lost_segments, reading, startup
 from storaged.store.segments.admission import Admission
 from storaged.store.segments.audit import Audit
 from storaged.store.segments.checkpoints import Checkpoints
@@ -130,6 +130,12 @@ class StoreReader:
     ) -> None:
         """Read an object's table and some blocks as they are, good or not."""
         self._run(reading.contents(self._state, name, choose), reply)
+
+    def extract(
+        self, name: int, choose: Callable[[Table], Sequence[int]], reply: Reply[Extract | None]
+    ) -> None:
+        """Read some blocks into one buffer, if all are good; else `contents` tells more."""
+        self._run(bulk_reads.extract(self._state, name, choose), reply)
 
     def list(self, names: range, most: int, reply: Reply[builtins.list[Stat]]) -> None:
         """List the first objects in a range, such as `OBJECTS`, `QUARANTINE` or a layer's ids."""

@@ -1,0 +1,95 @@
+"""Reading many blocks of an object into one buffer, for a peer's resync or for a pack.
+
+Long runs are read past the page cache. Filling the cache takes several times as much processor time
+as the read itself, and a rebuild would push out everything that clients use.
+
+Always holds:
+- Every byte returned was checked against its slot's checksum (I11).
+- Table and data are of one moment, with every row accepted until then (S8).
+- This module judges no damage. After any failure the caller uses `reading.contents`, which does.
+"""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import compress
+
+from sheepfs import kernels
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.runs import ranges
+from sheepfs.kernels.block_reads import are_good
+from storaged.store import huge_pages
+from storaged.store.rows import HEADROOM, Extract, Table
+from storaged.store.segments.files import Files, extents
+from storaged.store.segments.listing import table_of
+from storaged.store.segments.state import State
+from storaged.store.segments.tasks import Task
+
+_LONG_RUN = 128
+"""In blocks. Shorter runs go through the page cache, which can read all of them at once."""
+_are_good = kernels.pick(are_good)
+
+
+def extract(
+    state: State, name: int, choose: Callable[[Table], Sequence[int]]
+) -> Task[Extract | None]:
+    """Read the chosen blocks, which ascend. None: one is packed, damaged or unreadable."""
+    table = yield from state.cache.one(table_of, state, name)
+    blocks, stored, entries = choose(table), table.addresses, table.checksums
+    if len(blocks) < len(stored):
+        stored, entries = (tuple([column[n] for n in blocks]) for column in (stored, entries))
+    addresses = list(compress(stored, entries))
+    if not all(addresses):
+        return None
+    holes = [n for n in blocks if not table.checksums[n]] if len(addresses) < len(blocks) else []
+    if not addresses:
+        return Extract(table.stat, blocks, holes, memoryview(bytearray(HEADROOM)))
+    unwritten, newer = state.cache.unwritten, {}
+    if unwritten:
+        newer = {n: unwritten[each] for n, each in enumerate(addresses) if each in unwritten}
+
+    def load() -> Extract | None:
+        try:
+            buffer = _read(state.files, addresses)
+        except OSError:
+            return None
+        data = buffer[HEADROOM:]
+        for n, block in newer.items():
+            data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE] = block
+        is_good = _are_good(data, array("Q", filter(None, entries)))
+        return Extract(table.stat, blocks, holes, buffer) if is_good else None
+
+    return (yield from state.tasks.read(load))
+
+
+def _read(files: Files, addresses: list[int]) -> memoryview:
+    """Return unverified blocks behind `HEADROOM`. A short read leaves zeros. Raises OSError."""
+    runs, size = ranges(addresses), len(addresses) * BLOCK_SIZE
+    is_direct = files.disk.pread is os.pread and len(addresses) >= _LONG_RUN * len(runs)
+    if is_direct:
+        buffer = huge_pages.buffer(size, HEADROOM)
+    else:
+        buffer = memoryview(bytearray(HEADROOM + size))
+        files.prefetch(extents(addresses))
+    at = HEADROOM
+    for start, end in runs:
+        fd, offset = files.segments[start // files.span][0], start % files.span * BLOCK_SIZE
+        piece = buffer[at : (at := at + (end - start) * BLOCK_SIZE)]
+        if not (is_direct and _read_direct(fd, piece, offset)):
+            piece[:] = files.disk.pread(fd, len(piece), offset).ljust(len(piece), b"\0")
+    return buffer
+
+
+def _read_direct(fd: int, into: memoryview, offset: int) -> bool:
+    """Read past the page cache; return False if that fails, as it does on some file systems."""
+    with suppress(OSError):
+        # Not kept open: a large drive has thousands of segments.
+        direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT)
+        try:
+            return os.preadv(direct, [into], offset) == len(into)
+        finally:
+            os.close(direct)
+    return False
