@@ -117,8 +117,17 @@ def test_commands_df_and_proxmox_follow_the_class(start, tmp_path):
     site.ask("vdi backup imported@s", tmp_path / "backup")
     site.ask("vdi restore", tmp_path / "backup", "restored", "--class=ssd")
     site.ask("vdi clone imported clone --class ssd")
+    site.ask("backup target add offsite", tmp_path / "target", "--key-file", tmp_path / "key")
+    site.ask("backup run offsite clone")
+    site.ask("backup restore offsite clone --name fetched --class hdd")
     shutil.copy(site.file("imported"), site.path / "fast/copy.raw")
-    wanted = {"imported": "hdd", "restored": "ssd", "clone": "ssd", "fast/copy": "ssd"}
+    wanted = {
+        "imported": "hdd",
+        "restored": "ssd",
+        "clone": "ssd",
+        "fast/copy": "ssd",
+        "fetched": "hdd",
+    }
     assert {d["name"][:-4]: d["device_class"] for d in site.json("vdi list")} == wanted
     assert all(site.read(name) == data for name in wanted)
     fast = shutil.disk_usage(site.path / "fast").total

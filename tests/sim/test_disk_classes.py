@@ -1,5 +1,7 @@
 """Stories about disks that choose SSDs or hard disks."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -14,6 +16,7 @@ from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.pools import make_pool
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs_csi.arguments import order_of
 from sim.class_moves import pools_named_by
 from sim.full_drives import fill
 from sim.stories import MIB, change, tell, write
@@ -201,7 +204,7 @@ async def test_new_disks_follow_their_folder_or_their_order(site, client):
         await completion(new.flush)
     await site.check_in(ON_SSD, source)
     await site.check_in(ON_HDD, await vdis.get(client, copy.id))
-    order = platform_volumes.Order(source="v.raw", device_class="hdd")
+    order = replace(order_of({"class": "hdd"}), source="v.raw")
     await site.check_in(
         ON_HDD, await platform_volumes.provision(client, "k.raw", order, 1, 1 << 30)
     )
