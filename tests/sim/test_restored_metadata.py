@@ -168,7 +168,7 @@ async def test_later_disks_stay_until_they_are_given_up(world, cold):
         await world.wait_whole()
         await cold.write(4096, noise(2, 2))
         await cold.check_reads()
-        assert "held" in str((await check_consistency(cold.mount, repair=True)).left_alone)
+        assert "not freed" in str((await check_consistency(cold.mount, repair=True)).left_alone)
         await trio.sleep(20)
         assert files(world, "objects/", "packs/") >= before
         assert "made later" in str(hold_lines(world.map())[0])
