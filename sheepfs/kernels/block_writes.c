@@ -131,20 +131,21 @@ static PyObject *find_page(const Write *write, const byte *slot) {
     return page;
 }
 
-/* 0: it has none, or there is an exception. */
-static u64 address_of(Write *write, const Record *record, size_t block) {
+/* NULL: its page is lost, or there is an exception. */
+static const byte *find_slot(Write *write, const Record *record, size_t block) {
     const byte *slot = slot_of(record, block);
-    if (slot) return get64(slot);
-    if (!(slot = slot_of(record, BLOCKS + block / PAGE_SLOTS))) return 0;
+    if (slot) return slot;
+    if (!(slot = slot_of(record, BLOCKS + block / PAGE_SLOTS))) return zeros;
     PyObject **page = &write->pages[block / PAGE_SLOTS];
     if (!*page) *page = find_page(write, slot);
-    if (!*page || *page == Py_None || !(slot = block_of(*page))) return 0;
-    return get64(slot + block % PAGE_SLOTS * SLOT);
+    if (!*page || *page == Py_None || !(slot = block_of(*page))) return NULL;
+    return slot + block % PAGE_SLOTS * SLOT;
 }
 
-/* Fills `old` and `checksums`. 0: it is not, or there is an exception. */
+/* Fills `old`, `checksums` and `staging` in one pass. 0: it is not, or there is an exception. */
 static int is_plain(Write *write, const Record *record) {
     Py_ssize_t left = PyList_Size(write->pool) - PyList_Size(write->taken);
+    char *staged = write->staging.buf;
     for (size_t i = 0; i < write->count; i++)
         if (has(record->shared, record->head[SHARED], write->first + i)) return 0;
     for (size_t i = 0, block = write->first; i < write->count; i++, block++) {
@@ -153,9 +154,13 @@ static int is_plain(Write *write, const Record *record) {
         if (checksum == zeros_digest) {
             if (write->freed == Py_None || memcmp(write->data + i * BLOCK, zeros, BLOCK)) return 0;
             checksum = write->checksums[i] = 0;
+        } else if (staged) {
+            memmove(staged, write->data + i * BLOCK, BLOCK);
+            staged += BLOCK;
         }
         int is_private = has(record->private, record->head[PRIVATE], block);
-        write->old[i] = is_private ? address_of(write, record, block) : 0;
+        const byte *slot = is_private ? find_slot(write, record, block) : NULL;
+        write->old[i] = slot ? get64(slot) : 0;
         if (is_private && !write->old[i]) return 0;
         if (checksum && (write->freed != Py_None || !is_private) && left-- <= 0) return 0;
     }
@@ -182,7 +187,6 @@ static PyObject *place(const Write *write, u64 old) {
 /* Returns the store's own copy of a block, when `copied` blocks of the write have theirs. */
 static PyObject *copy(const Write *write, const char *data, Py_ssize_t copied) {
     if (!write->staging.obj) return PyBytes_FromStringAndSize(data, BLOCK);
-    memmove((char *)write->staging.buf + copied * BLOCK, data, BLOCK);
     return PySequence_GetSlice(write->staging.obj, copied * BLOCK, (copied + 1) * BLOCK);
 }
 
@@ -260,6 +264,21 @@ static PyObject *store(PyObject *Py_UNUSED(module), PyObject *args) {
     for (size_t i = 0; i < PAGES; i++) Py_XDECREF(write.pages[i]);
     PyBuffer_Release(&write.staging);
     PyBuffer_Release(&data);
+    return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}
+
+static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *args) {
+    Write write = {0};
+    Record record;
+    PyObject *value;
+    Py_ssize_t block;
+    if (!PyArg_ParseTuple(args, "Sn(O!O!O):locate", &value, &block, &PyDict_Type, &write.unwritten,
+                          &PyDict_Type, &write.cached, &write.load))
+        return NULL;
+    if (block < 0 || block >= BLOCKS) return invalid("range");
+    const byte *slot = decode(value, &record) ? find_slot(&write, &record, (size_t)block) : NULL;
+    PyObject *result = slot ? Py_BuildValue("KK", get64(slot), get64(slot + 8)) : NULL;
+    Py_XDECREF(write.pages[block / PAGE_SLOTS]);
     return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
 }
 
@@ -403,6 +422,7 @@ static PyObject *write_blocks(PyObject *Py_UNUSED(module), PyObject *args) {
 
 static PyMethodDef methods[] = {
     {"store", store, METH_VARARGS, NULL},
+    {"locate", locate, METH_VARARGS, NULL},
     {"forget", forget, METH_VARARGS, NULL},
     {"surplus", surplus, METH_VARARGS, NULL},
     {"spilled", spilled, METH_VARARGS, NULL},

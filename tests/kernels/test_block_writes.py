@@ -102,6 +102,25 @@ def test_the_kernel_stays_within_bad_records_and_ranges(fast):
             fast.store(NEW, 1, 1, 0, DATA[:BLOCK_SIZE], 1, pages, ([5], {}, [], []), staging)
 
 
+def test_blocks_are_located_alike(fast):
+    def located(module, *arguments):
+        with suppress(KeyError):
+            return module.locate(*arguments)
+        return "cold"
+
+    rng, outcomes = random.Random(4), set()
+    for _ in range(100):
+        record, pages = record_and_pages(rng)
+        for block in (0, 1023, *rng.sample(range(1024), 8)):
+            found = located(fast, record, block, pages)
+            assert found == located(twin, record, block, pages)
+            outcomes.add(found)
+    assert outcomes > {None, "cold", (0, 0)}
+    for bad, block in ((NEW, -1), (NEW, 1024), (NEW[1:], 0)):
+        with pytest.raises(ValueError, match="invalid"):
+            fast.locate(bad, block, pages)
+
+
 def test_only_blocks_without_newer_data_are_forgotten(fast):
     rng, equal = random.Random(3), [bytearray(1), bytearray(1)]
     for module in (fast, twin) * 20:

@@ -16,20 +16,21 @@ from typing import TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs import kernels
+from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sheepfs.core.segment_view import PLACED_SIZE, positions_in
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels import block_writes
 from storaged.store.format import ZERO_BLOCK
-from storaged.store.rows import Slot
-from storaged.store.segments import lookup
-from storaged.store.segments.cache import Cache, ColdError
+from storaged.store.segments.cache import ColdError
 from storaged.store.segments.files import extents
-from storaged.store.segments.record import FIRST_PAGE, LOST_PAGE, PAGE_SLOTS, SLOT
+from storaged.store.segments.keys import record_key
 from storaged.store.segments.state import State
 
 LoadedEdges: TypeAlias = dict[tuple[int, int], bytes]
 """Unverified blocks, by object and address."""
 _BATCHES_AFTER_MISS = 8
+_locate = kernels.pick(block_writes.locate)
 
 
 class Edges:
@@ -42,6 +43,7 @@ class Edges:
 
     def __init__(self, state: State) -> None:
         self._state = state
+        self._pages = state.cache.unwritten, state.cache.pages, state.cache.get
         self.batches_to_load = 0
         self._at_hand: LoadedEdges = {}
 
@@ -66,7 +68,9 @@ class Edges:
         self, name: int, record: bytes, number: int, drafted: Mapping[int, bytes]
     ) -> Buffer | None:
         cache = self._state.cache
-        address, checksum, _ = _slot_in(cache, record, number)
+        if not (slot := _locate(record, number, self._pages)):
+            return None
+        address, checksum = slot
         if not address:
             return None if checksum else ZERO_BLOCK
         try:
@@ -74,7 +78,7 @@ class Edges:
                 drafted.get(address)
                 or cache.unwritten.get(address)
                 or self._at_hand.get((name, address))
-                or cache.get((address, checksum))
+                or cache.get(slot)
             )
         except ColdError:
             self.batches_to_load = _BATCHES_AFTER_MISS
@@ -117,27 +121,15 @@ class Edges:
 
     def _owners(self, writes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
         """Return address -> object for the edges that have to be read from the files."""
-        edges = [
-            (name, at - at % BLOCK_SIZE)
-            for name, offset, length in writes
-            for at in (offset, offset + length)
-            if at % BLOCK_SIZE and at < OBJECT_SIZE
-        ]
-        unwritten = self._state.cache.unwritten
-        return {
-            address: edges[n][0]
-            for n, (address, _, _) in lookup.blocks(self._state, dict(enumerate(edges))).items()
-            if address and address not in unwritten
-        }
-
-
-def _slot_in(cache: Cache, record: bytes, block: int) -> Slot:
-    """Like `Record.slot`, without decoding the record."""
-    slots = lookup.slots_in(record)
-    has = positions_in(len(slots)).unpack(slots)
-    if block in has:
-        return SLOT.unpack_from(slots, has.index(block) * PLACED_SIZE + 2)
-    if (position := FIRST_PAGE + block // PAGE_SLOTS) not in has:
-        return 0, 0, 0
-    page = cache.get(SLOT.unpack_from(slots, has.index(position) * PLACED_SIZE + 2)[:2])
-    return SLOT.unpack_from(page or LOST_PAGE, block % PAGE_SLOTS * SLOT.size)
+        owners, index, unwritten = {}, self._state.index, self._state.cache.unwritten
+        for name, offset, length in writes:
+            try:
+                record = index.get(record_key(name))
+                for at in (offset, offset + length):
+                    if record and at % BLOCK_SIZE and at < OBJECT_SIZE:
+                        slot = _locate(record, at // BLOCK_SIZE, self._pages)
+                        if slot and slot[0] and slot[0] not in unwritten:
+                            owners[slot[0]] = name
+            except (ColdError, SheepError):
+                pass  # The write meets it again when it is planned.
+        return owners
