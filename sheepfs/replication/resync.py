@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 
 import trio
 
@@ -31,7 +32,7 @@ from sheepfs.core.majority import majority
 from sheepfs.core.wire import Header, Op, prepare
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
-from sheepfs.replication.object_writes import EQUAL, ObjectState, Replicas
+from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite, Replicas
 from sheepfs.replication.stalls import why_silent
 from sheepfs.replication.unflushed import Unflushed
 
@@ -234,6 +235,10 @@ class Resyncer:
         sources = [node for node in copies if copies[node] == best]
         source = next((node for node in sources if node not in damaged), None)
         if not behind:
+            if write := next((each for each in state.queue if each.damaged == best[0] != 0), None):
+                await self._repair_edges(write, group.sync)
+                if router.map is not cluster_map:
+                    return False
             if state.is_uneven and source is not None:
                 # Members that join have no say, but may have a newer copy.
                 for node in group.joining:
@@ -253,6 +258,20 @@ class Resyncer:
         # Copy and source may still be in the page cache of their nodes.
         self._unflushed.add(state)
         return False
+
+    async def _repair_edges(self, write: ObjectWrite, nodes: tuple[int, ...]) -> None:
+        """Let the members repair the damage for which none of them has accepted a write.
+
+        A misaligned write needs two blocks, and each member may have a good copy of only one. The
+        members take turns, because a member under repair is no source for the others.
+        """
+        for link in filter(None, map(self._router.link, nodes)):
+            fields = self._fields(write.state.oid)
+            written = {**fields, "offset": write.offset, "span": write.span}
+            with suppress(SheepError):  # A read that meets damage starts the repair.
+                await link.call(Op.READ, b"", timeout_s=STAT_TIMEOUT_S, **written)
+            with suppress(SheepError):  # The member answers when the repair has ended.
+                await link.call(Op.STAT, b"", timeout_s=REPAIR_TIMEOUT_S, **fields)
 
     async def _stat(
         self,
