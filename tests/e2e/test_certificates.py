@@ -104,7 +104,7 @@ def test_another_authority_takes_over_under_a_writer(
         assert "systemctl restart etcd" in refused
         restart_etcd()
         assert rotate() == ("renew", everybody)
-        assert "another authority takes over" in cluster.sheepctl("cluster", "status").stdout
+        assert "authority is being replaced" in cluster.sheepctl("cluster", "status").stdout
         renew_all(cluster)
         assert rotate() == ("forget", everybody)
         renew_all(cluster)

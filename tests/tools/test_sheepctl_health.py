@@ -188,7 +188,7 @@ def test_a_certificate_that_ends_soon_is_named() -> None:
         cluster(*THREE),
         {n: answer(certificates={"node host1": until} if n < 3 else {}) for n in (1, 2, 3)},
     )
-    assert [reason for reason in health.reasons if "node host1 ends on 2027-01-" in reason]
+    assert [reason for reason in health.reasons if "node host1 expires on 2027-01-" in reason]
     assert len(health.reasons) == 1
 
 
@@ -222,7 +222,7 @@ def test_etcd_that_stands_still_with_the_next_failure_is_told() -> None:
     dead = two._replace(answers=False)
     assert "etcd on host2 does not answer; 2 of 3 members are left" in told(one, dead, three)
     assert told(one, dead._replace(is_asked=False), three) == "", "no endpoint leads to it"
-    assert "2 members, and stands still if either fails" in told(one, three)
+    assert "2 members, and stops if either fails" in told(one, three)
 
 
 def test_etcd_is_named_before_it_is_full_and_when_it_is() -> None:

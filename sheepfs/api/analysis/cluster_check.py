@@ -265,7 +265,7 @@ class ClusterCheck:
             absent = {data for data in added if not any(self._versions(found, data).values())}
             # A map in quarantine keeps no object from being deleted.
             if not absent <= quarantine.keys():
-                raise CorruptError("it names data that is deleted")
+                raise CorruptError("it refers to data that is deleted")
             for data in sorted(absent):
                 await bring_back(data, quarantine.pop(data))
             await bring_back(oid, [copy])

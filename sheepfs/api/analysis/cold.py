@@ -50,7 +50,9 @@ def weaknesses(code: Code, nodes: Mapping[int, AnyCandidate]) -> list[str]:
     warnings = []
     if found.zones < 2:
         text = f"{code} survives the loss of only {Protection(found.zones, found.nodes)}"
-        warnings.append(text + (", and then not one bad block" if code.parity == 1 else ""))
+        warnings.append(
+            text + (", and after that any bad block loses data" if code.parity == 1 else "")
+        )
     of_zone = racks_of_zones((node.zone, node.rack) for node in nodes.values())
     racks = {n: of_zone.get(node.zone, "") for n, node in nodes.items()}
     if len({*of_zone.values()}) > 1 and vital_racks(place(nodes, code.shards, 1), racks, code.data):

@@ -56,7 +56,7 @@ def cold_health(cluster_map: ClusterMap, answers: Answers, settings: ColdSetting
     gaps = ShardGaps.of(answers)
     found.down.extend(gaps.outages())
     if gaps.lost_packs:
-        found.advice.append("see which disks and snapshots are hit: sheepctl cluster damage")
+        found.advice.append("see which disks and snapshots are damaged: sheepctl cluster damage")
     if gaps.waiting:
         found.advice.append(
             "start the nodes that are down; for one that never comes back:"

@@ -77,8 +77,8 @@ def _about_metadata(
     address = next((m.hosts[0] for m in members if m not in left and m.hosts), leaving.address)
     if not left:
         yield (
-            "it alone keeps the metadata, in etcd, and the other hosts look for it nowhere else."
-            " Copy the disks to another cluster (sheepctl vdi backup)"
+            "it alone keeps the metadata: it is the only host that runs etcd. Copy the disks to"
+            " another cluster (sheepctl vdi backup)"
         )
     elif answering < needed:
         yield (
@@ -88,7 +88,7 @@ def _about_metadata(
         )
     elif len(left) < SAFE <= len(members) and heirs:
         yield (
-            f"it keeps metadata, which would stand still with the next host that fails. Another"
-            f" one is to keep it: print a line with `sheepctl cluster token`, and type it on"
+            "it runs etcd, which could not survive another host's failure without it. Hand etcd"
+            " over first: print a join command with `sheepctl cluster token`, and type it on"
             f" {' or '.join(heirs)} with --replaces {address}"
         )

@@ -279,8 +279,8 @@ def _all_advice(
             lines.append(drive.remedy)
         elif sickness(cluster_map, node, status):
             lines.append(
-                f"check the drive and the network of node {node.id}; it returns by itself once"
-                f" probes find it well. To replace it: sheepctl node drain {node.id}"
+                f"check the drive and the network of node {node.id}; it returns by itself once it"
+                f" passes its probes. To replace it: sheepctl node drain {node.id}"
             )
         else:
             lines.append(_advice(node, status, drive))
@@ -395,8 +395,8 @@ def _metadata_reasons(members: Sequence[EtcdMember]) -> list[str]:
         ]
     if len(members) == 2:
         return [
-            "etcd has 2 members, and stands still if either fails: a third host keeps metadata if"
-            " it joins with --replaces and the address of the one that left"
+            "etcd has 2 members, and stops if either fails: to add a third, let a host join with"
+            " --replaces and the address of the member that left"
         ]
     return []
 
@@ -405,9 +405,9 @@ def _certificate_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
     """Name the certificates that expire soon: their hosts would be locked out."""
     ending = {whose: until for a in answers for whose, until in a.get("certificates", {}).items()}
     return [
-        f"the certificate of the {whose} ends on"
-        f" {time.strftime('%Y-%m-%d', time.localtime(until))}:"
-        " `sheepctl identity renew` there says why it does not renew itself"
+        f"the certificate of the {whose} expires on"
+        f" {time.strftime('%Y-%m-%d', time.localtime(until))}: `sheepctl identity renew` there"
+        " says why it does not renew itself"
         for whose, until in sorted(ending.items())
     ]
 
@@ -418,8 +418,8 @@ def _authority_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
     if ends > time.time() + AUTHORITY_ENDS_SOON_S:
         return []
     return [
-        "the authority that signs all certificates ends on"
-        f" {time.strftime('%Y-%m-%d', time.localtime(ends))}, and the cluster with it:"
+        "the authority that signs all certificates expires on"
+        f" {time.strftime('%Y-%m-%d', time.localtime(ends))}, and the cluster then stops working:"
         " `sheepctl identity rotate --begin` replaces it"
     ]
 
@@ -427,7 +427,10 @@ def _authority_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
 def _rotation_advice(answers: list[Mapping[str, Any]]) -> str:
     if not any(answer.get("rotation") for answer in answers):
         return ""
-    return "another authority takes over: `sheepctl identity rotate` tells who has yet to follow"
+    return (
+        "the certificate authority is being replaced: `sheepctl identity rotate` lists the hosts"
+        " that it waits for"
+    )
 
 
 def _expected_s(answers: list[Mapping[str, Any]]) -> dict[int, float]:
@@ -447,7 +450,9 @@ def _node_reasons(
             # A reachable host without a daemon refuses the connection at once.
             down += ", and silent: it hangs, or it cannot be reached"
         if held_until(node):
-            down += f", and held out for a while as it came back {node.returns} times"
+            down += (
+                f", and held out for a while, because it failed and came back {node.returns} times"
+            )
         elif node.id in expected_s:
             down += f"; it is expected back within {format_duration(expected_s[node.id])}"
         return [down]
@@ -456,8 +461,8 @@ def _node_reasons(
     reasons = [] if node.state is NodeState.ACTIVE else [f"node {node.id} is {node.state}"]
     if status.get("behind"):
         reasons.append(
-            f"node {node.id} is behind: its data directory has less than it acknowledged, so its"
-            " copies count only once they are resynced"
+            f"node {node.id} is behind: its data directory has lost writes that it had"
+            " acknowledged, so its copies count only once they are resynced"
         )
     if count := int(status.get("diverged") or 0):
         reasons.append(

@@ -81,7 +81,7 @@ def _overloads(cluster_map: ClusterMap, racks: Mapping[int, str]) -> Iterator[st
     if small:
         yield (
             f"rack {_some(small)} will fill up first, as keeping copies apart gives it more than"
-            " its share: add disks there"
+            " its share: add drives there"
         )
 
 

@@ -20,9 +20,9 @@ def etcd_refusals(statuses: Mapping[int, Mapping[str, Any] | str]) -> list[str]:
     if not count:
         return []
     return [
-        f"etcd was restored from older data, and is refused by {count} of {len(statuses)} nodes, so"
-        " a node that stops is not voted out and cannot start again. Stop all mounts and nodes,"
-        " then bring newer data back or run: sheepctl metadata accept"
+        f"etcd was restored from older data, and is refused by {count} of {len(statuses)} nodes."
+        " If a node stops now, writes to it wait, and it cannot start again. Stop all mounts and"
+        " nodes, then bring newer data back or run: sheepctl metadata accept"
     ]
 
 
@@ -44,8 +44,8 @@ def hold_lines(cluster_map: ClusterMap) -> tuple[list[str], list[str]]:
     if restore is None or not (why := reasons_to_hold(cluster_map)):
         return [], []
     line = (
-        f"collection is held since the metadata was restored, so no space is freed:"
-        f" {'; '.join(why)}. Rescue what is missing, then: {RELEASE}"
+        f"no space is freed, because the metadata was restored: {'; '.join(why)}. Rescue what is"
+        f" missing, then: {RELEASE}"
     )
     is_urgent = restore.seen.layer > restore.known.layer or any(
         node.state is NodeState.DOWN or node.up_since < time.time() - FORGOTTEN_S for node in nodes

@@ -58,8 +58,8 @@ def node_shortages(node: int, status: Mapping[str, Any]) -> list[str]:
         inodes = status["inodes"]
         what = "few inodes" if inodes["free"] else "no inodes, so new objects are refused"
         reasons.append(
-            f"node {node} has {what} ({inodes['free']} of {inodes['total']} are free): remove other"
-            " files from its file system, grow it, or add disks"
+            f"node {node} has {what} ({inodes['free']} of {inodes['total']} are free): remove"
+            " other files from its file system, grow it, or add drives"
         )
     files = status.get("descriptors") or {}
     if _is_above(files.get("open", 0), files.get("limit", 0), FEW_FILES_LEFT):

@@ -392,7 +392,7 @@ class Story:
                 area = "snapshot" if disk == SNAPSHOT else "vdi"
                 if (await self.admin.run(f"{area} delete {disk} --now"))[0] == 0:
                     guest.disks.remove(disk)
-            is_worn = re.search(f"disk of node {self._id(self.victim)} .*: replace it", complaints)
+            is_worn = re.search(f"drive of node {self._id(self.victim)} .*: replace it", complaints)
             await (self._action_drain() if is_worn and not self.leaving else self._remove())
         raise AssertionError(f"no way back to ok: {complaints}")
 

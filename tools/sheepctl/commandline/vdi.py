@@ -316,7 +316,7 @@ AREA = Area(
     Command(
         "class",
         """
-        Move a disk to SSDs or hard disks, or show its class.
+        Move a disk to SSDs or HDDs, or show its class.
 
           sheepctl vdi class vm1 hdd
 

@@ -52,8 +52,8 @@ async def cluster_security(arguments: Namespace) -> int:
         strangers = _without_certificate(statuses)
         if arguments.require and strangers and not arguments.force:
             raise TerminalError(
-                f"not required, as these would be shut out: {'; '.join(strangers)}."
-                " --force does it anyway"
+                "certificates are still optional, because these programs would be shut out:"
+                f" {'; '.join(strangers)}. --force does it anyway"
             )
         if arguments.limit_etcd:
             await _limit_etcd(session, statuses, is_forced=arguments.force)
@@ -71,7 +71,7 @@ async def cluster_security(arguments: Namespace) -> int:
         else "programs without a certificate may do everything: this network must be private",
         "etcd lets each certificate do what its role needs"
         if setting.etcd_users
-        else "whoever reaches etcd, with a certificate if it wants one, may do everything there",
+        else "every client that etcd admits may do everything there",
         *(f"without a certificate: {stranger}" for stranger in strangers),
     )
 
@@ -88,8 +88,9 @@ async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -
     unknown += await unregistered(session, statuses)
     if unknown and not is_forced:
         raise TerminalError(
-            f"not limited, as these are not in `sheepctl identity list`: {', '.join(unknown)}."
-            " `sheepctl identity renew --force` there puts them in; --force shuts them out"
+            "access to etcd is not limited, because these certificates are not in `sheepctl"
+            f" identity list`: {', '.join(unknown)}. `sheepctl identity renew --force` there puts"
+            " them in; --force shuts them out"
         )
     await identities.limit_etcd()
 
@@ -161,7 +162,7 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
     print_facts(
         (
             ("cluster", f"{cluster}, epoch {found.epoch}"),
-            ("VDIs", found.vdis),
+            ("disks", found.vdis),
             (
                 "space",
                 f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
@@ -235,27 +236,29 @@ async def cluster_check(arguments: Namespace) -> int:
             print("sheepctl cluster check --repair restores from quarantine")
         elif findings.diverged:
             print(
-                "What is still diverged is in use, or was written on both sides. Close these disks"
-                " and repeat; to choose a side, add --keep current or --keep quarantined"
+                "The remaining diverged objects are in use, or were written on both sides. Close"
+                " these disks and repeat; to choose a side, add --keep current or --keep"
+                " quarantined"
             )
         if is_unfinished:
             print(
-                "What is still listed was not restored. Close these disks and repeat. Copies that"
-                " an earlier release has listed as overruled need --keep overruled"
+                "The objects that are still listed were not restored. Close these disks and"
+                " repeat. Copies that an earlier release has listed as overruled need --keep"
+                " overruled"
             )
         if findings.orphans and not arguments.repair:
-            print("sheepctl cluster check --repair removes what no map names")
+            print("sheepctl cluster check --repair removes the data that no disk or snapshot uses")
     return 0 if findings.clean and not (report.damaged or is_unfinished) else 1
 
 
 def _print_findings(findings: CheckFindings) -> None:
     rows = [
-        *_rows("named, and no node has it", findings.dangling),
+        *_rows("in use, but no node has it", findings.dangling),
         *_rows("in quarantine on nodes", findings.quarantined),
         *_rows("diverged, kept in quarantine", findings.diverged),
         *_rows("newer copy in quarantine", findings.overruled),
         *_rows("missing on nodes", findings.missing),
-        *_rows("named by no map, on nodes", findings.orphans),
+        *_rows("unused, on nodes", findings.orphans),
         *_rows("on nodes that are not members", findings.misplaced),
     ]
     if rows:
