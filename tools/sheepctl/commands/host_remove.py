@@ -63,6 +63,8 @@ async def host_remove(arguments: Namespace) -> int:
         await _check(client.session, remains)
         steps = list(_steps(client, where, remains))
         ask_first(arguments, *_warnings(remains))
+        # The host may have come back while the question was open. Its VMs need its certificate.
+        await _check(client.session, await _find(client.session, arguments.host))
         await perform(steps, dry_run=arguments.dry_run)
         can_invite = TCP.identity and await client.session.store.get(client.session.keys.authority)
     if arguments.dry_run:

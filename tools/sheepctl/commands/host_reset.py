@@ -30,7 +30,7 @@ from sheepfs.api.session import Address, open_session
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.host_settings import read_file
 from sheepfs.net.transport import TCP
-from sheepfs.service import DEFAULT_CLUSTER, SETTINGS_FILE
+from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD, SETTINGS_FILE
 
 STATE = (Path("/var/lib/sheepfs-alerts"), Path("/var/lib/sheepfs-metadata"))
 """The services' own directories: cached receivers of alerts, and exports of the metadata."""
@@ -55,7 +55,9 @@ async def host_reset(arguments: Namespace) -> int:
 async def _cluster_hosts() -> list[Host] | None:
     """Return the hosts of the cluster in this host's settings; None if it does not answer."""
     settings = read_file(SETTINGS_FILE).values
-    if not (etcd := settings.get("SHEEPFS_ETCD")):
+    # Without the setting, this host's storage daemons use the default address.
+    default = DEFAULT_ETCD if host_disks.has_drives() else ""
+    if not (etcd := settings.get("SHEEPFS_ETCD") or default):
         return []
     with suppress(SheepError), trio.move_on_after(ASK_CLUSTER_S):
         if identity := settings.get("SHEEPFS_IDENTITY"):

@@ -4,6 +4,7 @@ Always holds:
 - Only a directory with a superblock is erased. The superblock goes last, so that a command that
   was interrupted finds the same node there again.
 - A drive with the data of another cluster is refused, never erased.
+- The directory of a running storage daemon is never erased.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from sheepctl.setup import host_plan
@@ -87,11 +89,15 @@ def erase(place: Path) -> None:
     if not host_plan.has_node(place):
         return
     try:
+        with suppress(FileNotFoundError):
+            os.close(ReadOnlyDisk(place).lock(superblock.LOCK))
         for entry in place.iterdir():
             if entry.name not in (superblock.NAME, "lost+found"):
                 run("rm", "-rf", "--one-file-system", "--preserve-root=all", entry)
         sync(place)
         (place / superblock.NAME).unlink()
+    except BlockingIOError as error:
+        raise TerminalError(f"a storage daemon still uses {place}: stop it first") from error
     except OSError as error:
         raise TerminalError(f"cannot erase {place}: {error.strerror}") from error
     sync(place)
