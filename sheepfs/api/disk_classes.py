@@ -12,12 +12,12 @@ from dataclasses import replace
 from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.device_classes import check_class, class_shortfall
 from sheepfs.core.errors import NoSpaceError, NotAFolderError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
-from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, make_pool
+from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, describe_pool, make_pool
 from sheepfs.core.quoting import command, excerpt
 from sheepfs.core.records import EntryRecord, SnapshotRecord, VdiRecord
 from sheepfs.core.room import portions, writable
@@ -99,12 +99,23 @@ async def prepare(client: Client, pool: int, size: int) -> None:
 
 
 async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chosen: str) -> None:
-    """Like `prepare`, for data that exists. Raises NoSpaceError if it clearly does not fit."""
+    """Like `prepare`, for data that exists.
+
+    Raises:
+        NoSpaceError: the data clearly does not fit.
+        TerminalError: too many drives of the class are down.
+    """
     pool = make_pool(record.copies, chosen)
+    found = await client.session.cluster_map()
+    check_class(found, pool)
+    # A move redirects the VM's writes at once, and cannot be taken back while they wait.
+    if not _takes_writes(found, pool):
+        raise TerminalError(
+            f"the pool of {describe_pool(pool)} takes no writes now, so the disk would stall"
+            " there: too few of its drives are up. See sheepctl cluster status"
+        )
     # After an interruption, an unknown part of the data is there already.
     if record.allocated and record.pool != pool and not record.is_moving:
-        found = await client.session.cluster_map()
-        check_class(found, pool)
         statuses = await client.session.statuses(found)
         rooms = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
         if (room := writable(found, pool, rooms)) < record.allocated:
@@ -113,6 +124,14 @@ async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chose
                 f" {chosen or ANY} has room for {format_size(room)}: add drives, or free space"
             )
     await prepare(client, pool, record.size)
+
+
+def _takes_writes(found: ClusterMap, pool: int) -> bool:
+    """Return whether all groups of a pool take writes; for an unused pool, whether they could."""
+    up = {node.id for node in found.nodes.values() if node.state is not NodeState.DOWN}
+    if groups := found.used_pools.get(pool):
+        return all(len(up.intersection(group.sync)) >= found.needed(pool) for group in groups)
+    return sum(found.may_use(pool, node) for node in up) >= found.needed(pool)
 
 
 async def _enable(client: Client, found: ClusterMap, pool: int) -> None:

@@ -244,6 +244,10 @@ class ClusterMap:
         """Return the device class on which a replicated pool is placed; empty: any."""
         return class_of_pool(pool) or self.hot_class
 
+    def may_use(self, pool: int, node: int) -> bool:
+        """Return whether a node's class suits a replicated pool. An unknown node may suit any."""
+        return node not in self.nodes or self.nodes[node].is_of(class_of_pool(pool))
+
     def cold_class(self, pool: int) -> str:
         """Return the device class of a cold pool; empty: any."""
         return self.class_rules.get(str(pool), "")

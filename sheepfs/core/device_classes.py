@@ -78,12 +78,14 @@ def hot_shortfall(cluster_map: ClusterMap, device_class: str, copies: int) -> st
 def class_shortfall(cluster_map: ClusterMap, pool: int) -> str:
     """Return why a pool's own class cannot keep its copies apart, for people; empty if it can.
 
-    Nodes that are down count, so that disks can be created while a host reboots.
+    Nodes that are down count, so that disks can be created while a host reboots. Draining nodes
+    do not, because they take no copies.
     """
     device_class, copies = class_of_pool(pool), copies_in(pool)
     if not device_class:
         return ""
-    nodes = [node for node in cluster_map.nodes.values() if node.weight > 0]
+    staying = (node for node in cluster_map.nodes.values() if node.state is not NodeState.DRAINING)
+    nodes = [node for node in staying if node.weight > 0]
     there = Counter(node.zone for node in nodes)
     have = Counter(node.zone for node in nodes if node.is_of(device_class))
     if not have:

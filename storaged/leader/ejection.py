@@ -192,7 +192,8 @@ def ejected(
                 len(others.intersection(group.sync)) >= current.needed(copies)
                 for copies, group in groups
                 # A group that is short of nodes would take this one, even if it has given it up.
-                if node in (places := group.members + group.away) or len(places) < copies_in(copies)
+                if node in (places := group.members + group.away)
+                or (len(places) < copies_in(copies) and current.may_use(copies, node))
             )
         ):
             out.add(node)

@@ -167,10 +167,13 @@ def _needed(current: ClusterMap, entering: Collection[int], staying: Collection[
     needed: set[int] = set()
     for copies, groups in current.used_pools.items():
         enough = current.needed(copies)
+        suitable = {node for node in entering if current.may_use(copies, node)}
         for pg, group in enumerate(groups):
             if len(up.intersection(group.sync)) < enough:
                 places = group.members + group.away
                 if len(places) < copies_in(copies):
-                    return set(entering)  # It has given nodes up, and takes any.
+                    needed |= suitable  # It has given nodes up, and takes any of its class.
+                    if len(suitable) == len(entering):
+                        return suitable
                 needed.update(places, current.mark(copies, pg).nodes)
     return needed.union(*(stripe.nodes for _, stripe in unreadable(current, up)))

@@ -50,8 +50,10 @@ def data_objections(
         yield problem
     known = {node: status for node, status in statuses.items() if not isinstance(status, str)}
     rooms = {node: room_of(status) for node, status in known.items()}
-    # With a hot class, data moves only to nodes of the class that it is on.
-    for peers in rooms_by_class(cluster_map, rooms):
+    # Data stays in its class if there is a hot class, or if disks have chosen that class.
+    classes = {cluster_map.nodes[node].device_class for node in nodes}
+    stays_in_class = cluster_map.hot_class or classes & cluster_map.chosen_classes
+    for peers in rooms_by_class(cluster_map, rooms) if stays_in_class else [rooms]:
         yield from _about_room(nodes, {node: known[node] for node in peers})
 
 

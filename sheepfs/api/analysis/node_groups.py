@@ -11,7 +11,7 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.outage import awaited
-from sheepfs.core.pools import class_of_pool, copies_in
+from sheepfs.core.pools import class_of_pool, copies_in, describe_pool
 from sheepfs.core.stripe_layouts import shortfall
 from sheepfs.core.stripe_placement import unreadable
 from sheepfs.core.stripes import Stripe
@@ -184,6 +184,21 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
     return ""
 
 
+def _stuck_in_class(after: ClusterMap, leaving: set[int]) -> str:
+    """Name a pool on these nodes whose class has too few other drives that are up; or nothing."""
+    for pool, groups in sorted(after.used_pools.items()):
+        if not (device_class := class_of_pool(pool)):
+            continue
+        places = len(candidates(after, device_class))
+        count = sum(not leaving.isdisjoint(group.sync) for group in groups)
+        if count and places < copies_in(pool):
+            return (
+                f"{count} groups of {describe_pool(pool)} have nowhere to go: only {places} other"
+                f" {device_class} drives are up and take data. Start or add such a drive first"
+            )
+    return ""
+
+
 def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return why these nodes cannot be drained; empty if they can."""
     after = changed(cluster_map, leaving, weight=0.0)
@@ -204,7 +219,7 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
         if places < copies and (count := sum(not nodes.isdisjoint(g.sync) for g in groups))
     ]
     if not stuck:
-        return leaving_problem(cluster_map, leaving)
+        return leaving_problem(cluster_map, leaving) or _stuck_in_class(after, nodes)
     return (
         f"{' and '.join(stuck)} copies have nowhere to go: without it there are {places} nodes that"
         " take data. Add a drive or a host first. If fewer copies will do, stop the daemon, and"
