@@ -245,6 +245,9 @@ class LocalFiles(Testbed):
     def serving(self, disk: Path) -> list[ManagedProcess]:
         return []
 
+    def wait_idle(self) -> None:
+        pass
+
     def _snapshot(self, path: Path) -> None:
         pass
 
