@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 
 Handler: TypeAlias = Callable[[], bool]
 """Reads some of what is there, which may be nothing; returns whether to be called again."""
+Wait: TypeAlias = Callable[[float, int], list[tuple[int, int]]]
+"""Like `select.epoll.poll`."""
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
 
@@ -47,8 +49,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
     """Trio's clock, which is asked when trio would sleep, and an instrument that sees its turns."""
 
     def __init__(self) -> None:
-        self._epoll = select.epoll()
-        self._wait: Callable[[float, int], list[tuple[int, int]]] = self._epoll.poll
+        self._epoll = self.epoll = select.epoll()
+        self._wait: Wait = self._epoll.poll
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
         self._soon: deque[Callable[[], object]] = deque()
@@ -84,6 +86,16 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._watch(fd, handler)
         self._tasks[fd] = trio.lowlevel.current_task()
         await trio.lowlevel.wait_task_rescheduled(abort)
+
+    def replace_wait(self, old: Wait, new: Wait) -> bool:
+        """Change how it waits for events while trio is idle; return False if `old` is not in use.
+
+        At first that is `epoll.poll`. The read lane puts itself in its place.
+        """
+        if self._wait != old:
+            return False
+        self._wait = new
+        return True
 
     def notify_closing(self, fd: int) -> None:
         """Raise ClosedResourceError in the task that waits for a descriptor, if one does."""

@@ -144,6 +144,29 @@ class Lane:
         party.used += cost * party.price
         return True
 
+    def room(self) -> int | None:
+        """Return the cost that the read lane may add to what is in flight, without asking again.
+
+        None: the party has yet to be ranked, or a request waits for the end of its turns.
+        """
+        scheduler, party = self.scheduler, self.party
+        if self.waiting or party not in scheduler.active or (party.gives_way and scheduler.is_full):
+            return None
+        window = WIDE_WINDOW
+        if party.gives_way:
+            now, share = scheduler.now(), min(party.window, SHARED_WINDOW / len(scheduler.active))
+            is_open = scheduler.shared_room_at(party, now) <= now
+            window = max(SMALL_COST, int(share) if is_open else 0)
+        return window - self.in_flight
+
+    def charge(self, cost: int) -> None:
+        """Charge for work that was started within `room`."""
+        scheduler, party = self.scheduler, self.party
+        now = party.active_at = scheduler.now()
+        party.used += cost * party.price
+        if now >= scheduler.rank_at or party not in scheduler.active:
+            scheduler.rank(party, now)
+
     def wait(self, cost: int, start: Callable[[], None]) -> None:
         """Queue a request. It is charged for when `start` is called, which must not raise."""
         self.waiting.append((cost, start))

@@ -125,6 +125,10 @@ class DiskQueues:
         disk = self._disks.get(vdi) or self._add_disk(vdi)
         return Turn(disk.reads, reads * REQUEST_COST + size_bytes)
 
+    def read_queue(self, vdi: int) -> Lane:
+        """Return where a disk's reads wait for their turn."""
+        return (self._disks.get(vdi) or self._add_disk(vdi)).reads
+
     def pause_for_flush(self, vdi: int, answer: _Answer) -> _Answer:
         """See `Scheduler.pause_for_flush`."""
         scheduler = self._sharing.scheduler

@@ -73,7 +73,7 @@ class Seal:
         self, sending: bytes, receiving: bytes, payloads: PayloadKey, peer_payloads: bytes
     ) -> None:
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
-        self._sent, self._received = count(), count()
+        self._sent, self._received = count(), 0
         self._payloads = payloads
         self._peer_payloads = AESGCM(peer_payloads)
         self._opened = bytearray()
@@ -97,7 +97,26 @@ class Seal:
         Raises:
             ProtocolError: the frame is forged, replayed or out of order.
         """
-        nonce = next(self._received).to_bytes(12, "little")
+        header, payload = self._decrypt(frame)
+        self._received += 1
+        return Header._make(HEADER.unpack(header)), payload
+
+    def peek(self, frame: memoryview) -> bytes | None:
+        """Return the next frame decrypted, or None if `open` would refuse it.
+
+        It stays the next frame until `skip` or `open` is called.
+        """
+        try:
+            return b"".join(self._decrypt(frame))
+        except ProtocolError:
+            return None
+
+    def skip(self) -> None:
+        """Count the frame that `peek` has returned as received."""
+        self._received += 1
+
+    def _decrypt(self, frame: memoryview) -> tuple[bytes, memoryview]:
+        nonce = self._received.to_bytes(12, "little")
         length = frame[:_LENGTH_SIZE]
         size = len(frame) - _SEALED_HEADER
         payload = memoryview(b"")
@@ -113,5 +132,4 @@ class Seal:
                 )
         except (InvalidTag, ValueError) as error:
             raise ProtocolError("a frame was not sealed by the other side") from error
-        plain = (HEADER_SIZE + len(payload)).to_bytes(_LENGTH_SIZE, "little") + rest
-        return Header._make(HEADER.unpack(plain)), payload
+        return (HEADER_SIZE + len(payload)).to_bytes(_LENGTH_SIZE, "little") + rest, payload

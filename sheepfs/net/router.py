@@ -93,6 +93,9 @@ class Router:
         """The nodes that are always linked and pinged: the heartbeat peers first."""
         self.heard: dict[tuple[int, int], float] = {}
         """(node, incarnation) -> when it last answered a ping; of watched nodes that are up."""
+        self.read_sources: dict[tuple[int, int], tuple[Link, ...]] = {}
+        """The links on which the read lane may read each (pool, group). Readers fill it, and it is
+        emptied whenever the map changes or a link ends."""
         self.client = uuid4().hex
         self.epochs = EpochProofs()
         self.on_map: list[Callable[[ClusterMap, ClusterMap], object]] = []
@@ -187,6 +190,7 @@ class Router:
         if new.cluster != old.cluster or new.epoch <= old.epoch:
             return
         self.map = new
+        self.read_sources.clear()
         self._map_event.set()
         self._map_event = trio.Event()
         self._keep_links()
@@ -304,6 +308,7 @@ class Router:
         if self._contacts.get(contact.link.node) is contact:
             del self._contacts[contact.link.node]
             self.links.pop(contact.link.node, None)
+            self.read_sources.clear()
         contact.scope.cancel()
         contact.link.give_up()
 
@@ -400,6 +405,7 @@ class Router:
             finally:
                 if self.links.get(link.node) is link:
                     del self.links[link.node]
+                    self.read_sources.clear()
                 link.close()
                 for lost in list(self.on_lost):
                     lost(link)

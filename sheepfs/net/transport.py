@@ -141,7 +141,7 @@ class TcpTransport:
             sock.setsockopt(stdlib_socket.SOL_SOCKET, option, _SOCKET_BUFFER)
         self.peer = "{}:{}".format(*sock.getpeername()[:2])
         self.is_local = sock.getpeername()[0] == sock.getsockname()[0]
-        self._fd = sock.detach()
+        self._fd = self.fd = sock.detach()
         self._sock = stdlib_socket.socket(fileno=self._fd)
         self._sock.setblocking(False)
         # The socket's own methods, which saves each frame two calls.

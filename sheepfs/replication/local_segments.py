@@ -16,7 +16,7 @@ import mmap
 import os
 import resource
 from array import array
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -49,7 +49,7 @@ RETRY_S = 5.0
 """No file is opened for so long after one could not be."""
 _FILES = 1 << 16
 
-Answer: TypeAlias = Callable[[Served, Iterable[int]], None]
+Answer: TypeAlias = Callable[[Served, Collection[int]], None]
 """Gets the data of some reads by their keys, and the keys of those that need the general path."""
 _read_ranges = kernels.pick(local_blocks.read_ranges)
 _Reader = kernels.pick(local_blocks.Reader)
@@ -198,7 +198,9 @@ class LocalSegments:
         served: Served = {}
         # If several nodes show an object, the drive with the shortest queue reads it.
         for node in sorted(self.nodes.values(), key=_queue_length):
-            if ranges and not node.overdue:
+            if not ranges:
+                break
+            if not node.overdue:
                 if cold := _read_ranges(node.open, epoch, ranges, served):
                     ranges |= node.start(epoch, cold, answer) if answer else cold
                 if node.open.wanted:

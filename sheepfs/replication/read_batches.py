@@ -15,6 +15,7 @@ from sheepfs import poller
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import MAX_READS, READS_ROW, Header, Op
+from sheepfs.net.link import Answer as LinkAnswer
 from sheepfs.net.link import Link, next_request
 from sheepfs.replication.local_segments import Answer
 
@@ -45,6 +46,15 @@ class _Frame:
             _READS, self._request, self._answer, b"".join(self.rows),
             flags=flags, epoch=epoch, vdi=vdi, token=token, span=unreported,
         )  # fmt: skip
+
+    def resume(self, request: int, left: int) -> LinkAnswer:
+        """Return what takes the replies to a frame that the read lane has sent.
+
+        Args:
+            left: the mask of the rows that have no answer yet.
+        """
+        self._request, self._left = request, left
+        return self._answer
 
     def _answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         served, declined = 0, self._left
@@ -77,7 +87,8 @@ class Burst(_Frame):
     ) -> None:
         keys = compress(self._keys, map(served.__and__, _BITS))
         data = dict(zip(keys, map(payload.__getitem__, _BLOCKS), strict=False)) if served else {}
-        self._reply(data, compress(self._keys, map(declined.__and__, _BITS)) if declined else ())
+        left = list(compress(self._keys, map(declined.__and__, _BITS))) if declined else ()
+        self._reply(data, left)
 
 
 class _Batch(_Frame):

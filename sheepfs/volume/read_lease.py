@@ -86,6 +86,11 @@ class ReadLease(Lease):
         else:
             self._waiting.append(read)
 
+    @property
+    def free_until(self) -> float:
+        """Until this time, `admit` would do nothing but let a read begin."""
+        return self.ends_at if self._is_renewing else self.renew_at
+
     async def confirm(self) -> None:
         """Check the token now; if it was replaced, the holder is fenced on return."""
         checked = trio.Event()

@@ -15,6 +15,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Mapping
 from functools import partial
+from time import monotonic_ns
 from typing import Any
 
 import trio
@@ -33,6 +34,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.local_blocks import Ranges, Served
+from sheepfs.kernels.mount_lane import MapLease, ObjectLease
 from sheepfs.replication.local_segments import Answer
 from sheepfs.replication.object_reader import STREAMS, ObjectReader
 from sheepfs.replication.stalls import StallWatch
@@ -151,9 +153,21 @@ class MapReader:
             else:
                 served[key] = _ZEROS[:length]
             ends.append(offset + length)
-        objects.read_many(ranges, served, left, answer)
+        if ranges:
+            objects.read_many(ranges, served, left, answer)
         if served or left:
             answer(served, left)
+
+    def lease(
+        self, until: float, size: int, unstored: Container[int]
+    ) -> tuple[MapLease, ObjectLease] | None:
+        """Let one run of the read lane do what `read_many` does, up to trio's time `until`."""
+        # The lane's clock is read first, so that a pause between the two shortens the lease.
+        until_ns = monotonic_ns() + int(max(until - trio.current_time(), -1) * 1e9)
+        if (objects := self.objects.lease()) is None:
+            return None
+        pages, creating, ends = self.map.pages, self.map.creating, self._ends
+        return MapLease(until_ns, size, pages, creating, unstored, self._stream_end, ends), objects
 
     def _read_ahead(self, index: int) -> None:
         """A node reads ahead only within an object: the next one may be on another node."""

@@ -81,6 +81,8 @@ class FastPath:
         """Call back when the earlier changes of some layers are durable."""
         self.append = segments.append
         """Start one write to the log for all commits that were told not to start their own."""
+        self.place_finder = segments.place_finder
+        """Return what finds the usual blocks of READS; `locate` sees to the rows that it skips."""
         self.pin = segments.pin
         """Keep the blocks that `locate` has just found in place, until the result is called."""
         self.open_view: Callable[[], View] = segments.open_view

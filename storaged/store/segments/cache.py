@@ -67,6 +67,13 @@ class Cache:
                 self.pages.popitem(last=False)
         return found
 
+    def get_if_cached(self, reference: Reference) -> Any:
+        """Like `get`, but return None if that needs the drive."""
+        try:
+            return self.get(reference)
+        except ColdError:
+            return None
+
     def each(
         self,
         call: Callable[[_Item], _Result],

@@ -22,14 +22,14 @@ class Index:
         self.root = root
         self.changes: dict[bytes, bytes] = {}
         """Since the last `freeze`. No key ever leaves it."""
-        self._frozen: dict[bytes, bytes] = {}
+        self.frozen: dict[bytes, bytes] = {}
         self._cache = cache
         self._sorted: list[bytes] = []
-        """The keys of `_frozen` and the first of `changes`; only scans pay for their order."""
+        """The keys of `frozen` and the first of `changes`; only scans pay for their order."""
 
     def get(self, key: bytes) -> bytes:
         """Return a key's value."""
-        value = self.changes.get(key, self._frozen.get(key))
+        value = self.changes.get(key, self.frozen.get(key))
         if value is not None or not self.root.address:
             return value or b""
         cache, reference = self._cache, self.root[:2]
@@ -52,7 +52,7 @@ class Index:
         if first + _SCAN_CHANGES < len(changed):
             end = min(end, changed[first + _SCAN_CHANGES])
         for key in changed[first : bisect_left(changed, end)]:
-            found[key] = self.changes[key] if key in self.changes else self._frozen[key]
+            found[key] = self.changes[key] if key in self.changes else self.frozen[key]
         return sorted([item for item in found.items() if item[1] and start <= item[0] < end]), end
 
     def path(self, key: bytes, end: bytes = b"") -> tuple[list[Reference], bytes]:
@@ -68,17 +68,17 @@ class Index:
 
     def freeze(self) -> dict[bytes, bytes]:
         """Return the changes for a checkpoint; they stay visible until `advance`."""
-        self._frozen, self.changes, self._sorted = self.changes, {}, []
-        return self._frozen
+        self.frozen, self.changes, self._sorted = self.changes, {}, []
+        return self.frozen
 
     def advance(self, root: Root) -> None:
         """Take the tree that has the frozen changes."""
-        self.root, self._frozen, self._sorted = root, {}, []
+        self.root, self.frozen, self._sorted = root, {}, []
 
     def _changed_keys(self) -> list[bytes]:
         if not self._sorted:
-            self._sorted = sorted([*self._frozen, *self.changes])
-        new = len(self._frozen) + len(self.changes) - len(self._sorted)
+            self._sorted = sorted([*self.frozen, *self.changes])
+        new = len(self.frozen) + len(self.changes) - len(self._sorted)
         for key in islice(reversed(self.changes), new):
             self._sorted.insert(bisect_left(self._sorted, key), key)
         return self._sorted

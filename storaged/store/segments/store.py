@@ -13,13 +13,15 @@ import builtins
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from sheepfs import kernels
 from sheepfs.core.errors import DiskError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, place_of
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels import block_places
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, disk_error, make_directory
 from storaged.store.rows import HIDDEN, SHELF, Contents, Extract, Row, Stat, Table, Usage
@@ -50,6 +52,7 @@ OBJECTS = range(SHELF)
 QUARANTINE = range(SHELF, HIDDEN)
 TICK_S = 0.1
 _CHECKPOINT_TICKS = 50
+_find_places = kernels.pick(block_places.find_places)
 
 
 def create(disk: Disk, sizes: Sizes) -> None:
@@ -84,6 +87,10 @@ class StoreReader:
         manifest = manifests.load()
         sizes, files.span = Sizes(*manifest[:3], *sizes[3:]), manifest.segment
         self._state = State(files, tasks, sizes, manifest, nonce, clock)
+        cache = self._state.cache
+        self._tables = block_places.Tables(
+            cache.pages, cache.get_if_cached, cache.unwritten, files.segments, files.span
+        )
         self._run, self.packed = tasks.run, self._state.packed
         is_gone = not files.is_read_only and "log" not in files.disk.listdir("")
         return manifests, Ring(files, sizes.log, manifest.nonce, is_gone), manifest.tail
@@ -110,6 +117,15 @@ class StoreReader:
     ) -> tuple[dict[int, bytes], dict[int, bytes], dict[int, tuple[int, int]]]:
         """See `reading.locate`. The places hold within this step, or while they are pinned."""
         return reading.locate(self._state, wanted)
+
+    def place_finder(
+        self, serving: Container[tuple[int, int]]
+    ) -> Callable[[bytes], tuple[bytes, int]]:
+        """Return `block_places.find_places` for these groups. It is valid within this step only."""
+        index = self._state.index
+        if self._state.files.health.failed:
+            serving = ()
+        return partial(_find_places, serving, self._tables, index.changes, index.frozen, index.root)
 
     def pin(self) -> Callable[[], None]:
         """Keep all blocks in their places until the result is called (S5)."""

@@ -1,0 +1,230 @@
+/* What both sides of the read lane share: the loop, and frames on sockets. See the twin, lane.py.
+ *
+ * Unless they say otherwise, functions that return an int return 1 if the lane has done the work,
+ * 0 if that is left to Python, and -1 with an exception.
+ */
+#define PY_SSIZE_T_CLEAN
+#include "integers.h"
+
+#include <xxhash.h>
+
+#include <errno.h>
+#include <stddef.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { RUN_NS = 50000000, ROUND = 16, MOST_LEASES = 64, SEAL_BYTES = 32 };
+/* As in sheepfs/core/wire.py. */
+enum { BLOCK = 4096, MAX_READS = 64, READS = 34, REPLY = 128, FLAG_READER = 8 };
+typedef struct {
+    uint32_t length;
+    uint8_t op, flags;
+    uint16_t status;
+    uint64_t checksum;
+    uint32_t request, epoch, vdi;
+    uint8_t pool, padding;
+    uint16_t pg;
+    uint64_t token, oid;
+    uint32_t offset, span;
+    uint64_t prev, version;
+} Header;
+typedef struct {
+    uint64_t oid;
+    uint8_t pool, padding;
+    uint16_t pg;
+    uint32_t offset;
+} Row;
+_Static_assert(sizeof(Header) == 72 && sizeof(Row) == 16, "no padding is added");
+
+typedef struct {
+    int fd;
+    PyObject *lease; /* NULL if it was refused. It keeps `owner` and `seal` alive. */
+    PyObject *owner, *seal, *unsent;
+    Py_buffer buffer;
+    uint64_t session, last_request, received_bytes, start, end;
+} Stream;
+typedef struct {
+    PyObject *side;
+    int is_ending, stream_count;
+    Stream streams[MOST_LEASES];
+} Run;
+/* Gets a checked frame: its header, and all its bytes. */
+typedef int (*Take)(Run *run, Stream *stream, const Header *header, const char *frame);
+
+static int64_t now_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
+}
+
+static uint64_t mask_of(size_t rows) { return rows < 64 ? (UINT64_C(1) << rows) - 1 : UINT64_MAX; }
+
+/* For something that was not found. */
+static int missing(void) { return PyErr_Occurred() ? -1 : 0; }
+
+/* For the result of a call that only has to succeed. */
+static int succeeded(PyObject *result) {
+    if (!result) return -1;
+    Py_DECREF(result);
+    return 1;
+}
+
+/* Appends a new reference, which may be NULL, and gives it up. */
+static int append_new(PyObject *list, PyObject *item) {
+    int status = item && PyList_Append(list, item) == 0 ? 1 : -1;
+    Py_XDECREF(item);
+    return status;
+}
+
+static int set_number(PyObject *list, Py_ssize_t index, uint64_t value) {
+    PyObject *number = PyLong_FromUnsignedLong(value);
+    return number && PyList_SetItem(list, index, number) == 0 ? 1 : -1;
+}
+
+/* Returns a connection if Python leases it; else NULL, perhaps with an exception. */
+static Stream *stream_of(Run *run, int fd, PyObject *link) {
+    Stream *stream = run->streams;
+    for (; stream < run->streams + run->stream_count; stream++)
+        if (stream->fd == fd) return stream->lease ? stream : NULL;
+    if (run->stream_count == MOST_LEASES) return NULL;
+    run->stream_count++;
+    *stream = (Stream){.fd = fd};
+    PyObject *lease = PyObject_CallMethod(run->side, "lease_stream", "iO", fd, link);
+    if (lease && lease != Py_None &&
+        PyArg_ParseTuple(lease, "Ow*kOk", &stream->owner, &stream->buffer, &stream->session,
+                         &stream->seal, &stream->last_request)) {
+        stream->lease = lease;
+        return stream;
+    }
+    Py_XDECREF(lease);
+    return NULL;
+}
+
+static uint64_t checksum_of(const Stream *stream, const Header *header, const char *payload) {
+    const char *bytes = (const char *)header;
+    size_t size = header->length - sizeof *header, rest = offsetof(Header, request);
+    uint64_t seed = load_number(bytes, 8) ^ stream->session ^ (size ? XXH3_64bits(payload, size) : 0);
+    return XXH3_64bits_withSeed(bytes + rest, sizeof *header - rest, seed);
+}
+
+static int offer_sealed(Run *run, Stream *stream, size_t length, Take take) {
+    Py_ssize_t start = (Py_ssize_t)stream->start;
+    PyObject *sealed = PySequence_GetSlice(stream->buffer.obj, start, start + (Py_ssize_t)length);
+    PyObject *frame = sealed ? PyObject_CallMethod(stream->seal, "peek", "N", sealed) : NULL;
+    if (!frame) return -1;
+    Header header;
+    int status = 0;
+    if (PyBytes_Check(frame) && (size_t)PyBytes_Size(frame) >= sizeof header) {
+        memcpy(&header, PyBytes_AsString(frame), sizeof header);
+        if (header.length == PyBytes_Size(frame))
+            status = take(run, stream, &header, PyBytes_AsString(frame));
+    }
+    Py_DECREF(frame);
+    return status == 1 ? succeeded(PyObject_CallMethod(stream->seal, "skip", NULL)) : status;
+}
+
+static int receive(Run *run, Stream *stream, size_t largest, Take take) {
+    if (stream->start == stream->end) stream->start = stream->end = 0;
+    size_t capacity = (size_t)stream->buffer.len;
+    char *space = (char *)stream->buffer.buf + stream->end;
+    ssize_t size = recv(stream->fd, space, capacity - stream->end, MSG_DONTWAIT);
+    if (size <= 0) return 0;
+    stream->end += (size_t)size;
+    stream->received_bytes += (size_t)size;
+    Header header;
+    for (size_t left; (left = stream->end - stream->start) >= sizeof header;) {
+        const char *frame = (char *)stream->buffer.buf + stream->start;
+        memcpy(&header, frame, sizeof header);
+        size_t length = header.length;
+        if (length < sizeof header || length > sizeof header + SEAL_BYTES + largest) return 0;
+        if (length > left) return stream->start + length <= capacity;
+        int status = 0;
+        if (stream->seal != Py_None) status = offer_sealed(run, stream, length, take);
+        else if (header.checksum == checksum_of(stream, &header, frame + sizeof header))
+            status = take(run, stream, &header, frame);
+        if (status < 1) return status;
+        stream->start += length;
+    }
+    return stream->start == stream->end;
+}
+
+static int send_parts(Run *run, Stream *stream, struct iovec parts[2]) {
+    struct msghdr message = {.msg_iov = parts, .msg_iovlen = 2};
+    ssize_t result = stream->unsent ? 0 : sendmsg(stream->fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
+    size_t sent = result < 0 ? 0 : (size_t)result;
+    for (struct iovec *part = parts; part < parts + 2; part++) {
+        size_t gone = Py_MIN(sent, part->iov_len);
+        sent -= gone;
+        if (gone == part->iov_len) continue;
+        run->is_ending = 1;
+        PyObject *rest = PyBytes_FromStringAndSize((char *)part->iov_base + gone,
+                                                   (Py_ssize_t)(part->iov_len - gone));
+        if (stream->unsent) PyBytes_ConcatAndDel(&stream->unsent, rest);
+        else stream->unsent = rest;
+        if (!stream->unsent) return -1;
+    }
+    return 1;
+}
+
+static int send_frame(Run *run, Stream *stream, Header *header, void *payload, size_t size) {
+    struct iovec parts[] = {{header, sizeof *header}, {payload, size}};
+    header->length = (uint32_t)(sizeof *header + size);
+    if (stream->seal == Py_None) {
+        header->checksum = checksum_of(stream, header, payload);
+        return send_parts(run, stream, parts);
+    }
+    PyObject *sealed =
+        PyObject_CallMethod(stream->seal, "seal", "y#y#", header, sizeof *header, payload, size);
+    int status = -1;
+    if (sealed && PyArg_ParseTuple(sealed, "y#y#", &parts[0].iov_base, &parts[0].iov_len,
+                                   &parts[1].iov_base, &parts[1].iov_len))
+        status = send_parts(run, stream, parts);
+    Py_XDECREF(sealed);
+    return status;
+}
+
+static void return_streams(Run *run) {
+    for (Stream *stream = run->streams; stream < run->streams + run->stream_count; stream++) {
+        if (!stream->lease) continue;
+        PyBuffer_Release(&stream->buffer);
+        if (!PyErr_Occurred() && (stream->unsent || (stream->unsent = PyBytes_FromString(""))))
+            succeeded(PyObject_CallMethod(run->side, "return_stream", "ikkkOk", stream->fd,
+                                          stream->received_bytes, stream->start, stream->end,
+                                          stream->unsent, stream->last_request));
+        Py_XDECREF(stream->unsent);
+        Py_DECREF(stream->lease);
+    }
+}
+
+/* Offers readable descriptors to `serve`; returns the events that it has left to Python. */
+static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(Run *, int)) {
+    int fd = PyObject_AsFileDescriptor(epoll), count;
+    PyObject *left = fd < 0 ? NULL : PyList_New(0);
+    int64_t now = now_ns(), until = now + (int64_t)(Py_MAX(0, Py_MIN(timeout_s, 3600)) * 1e9);
+    run->is_ending = run->stream_count = 0;
+    while (left && !run->is_ending) {
+        struct epoll_event events[ROUND];
+        Py_BEGIN_ALLOW_THREADS
+        count = epoll_wait(fd, events, ROUND, (int)((until - now + 999999) / 1000000));
+        Py_END_ALLOW_THREADS
+        /* io_uring interrupts the wait for each completion. A signal also wakes trio's descriptor. */
+        if (count < 0 && errno != EINTR) {
+            PyErr_SetFromErrno(PyExc_OSError);
+            break;
+        }
+        for (int i = 0, status = 0; i < count && status >= 0; i++) {
+            status = events[i].events == EPOLLIN ? serve(run, events[i].data.fd) : 0;
+            if (status < 1) run->is_ending = 1;
+            if (!status)
+                status = append_new(left, Py_BuildValue("iI", events[i].data.fd, events[i].events));
+        }
+        now = now_ns();
+        until = Py_MIN(until, now + RUN_NS);
+        if (!count || now >= until) break;
+    }
+    return_streams(run);
+    if (PyErr_Occurred()) Py_CLEAR(left);
+    return left;
+}

@@ -1,0 +1,139 @@
+"""What the read lane may do in a node, and the accounts of what it has done.
+
+Always holds:
+- The lane serves only clients whose READS Python has accepted before, and only groups that the gate
+  has approved in the present epoch (I8).
+- When a run has ended, its requests in the ring are adopted before the store can go on. So their
+  blocks are pinned before any could be reused (S5).
+Source: docs/internals/read-lane.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any, NamedTuple
+
+from sheepfs import kernels
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.traffic import Meter
+from sheepfs.kernels import node_lane
+from sheepfs.kernels.block_reads import Ring
+from sheepfs.kernels.lane import Events, StreamLease
+from sheepfs.kernels.node_lane import CLIENT, LEFT, VDI, DiskLease
+from sheepfs.net.lane_switch import LaneSwitch
+from sheepfs.poller import Poller
+from sheepfs.scheduler import REQUEST_COST, Turn
+from storaged.client import Client
+from storaged.replica.replica import Replica
+
+_COST = REQUEST_COST + BLOCK_SIZE
+_serve = kernels.pick(node_lane.serve)
+
+
+class Adopted(NamedTuple):
+    """What a request holds while it waits for the drive. It also counts as the drive's work."""
+
+    unpin: Callable[[], None]
+    turn: Turn
+
+
+class ReadLane:
+    """The `node_lane.Side` of a node.
+
+    Args:
+        meter: returns where this node's reads are counted.
+        finish: takes a result of the ring that the lane has collected, but could not answer.
+    """
+
+    def __init__(
+        self,
+        poller: Poller,
+        replica: Replica,
+        ring: Ring,
+        meter: Callable[[], Meter],
+        finish: Callable[[Any, int], None],
+    ) -> None:
+        self._epoll = poller.epoll
+        self._replica = replica
+        self._meter = meter
+        self._finish = finish
+        self._shared = node_lane.Shared(
+            ring.fileno(), ring.start, ring.collect, count(), {}, [], []
+        )
+        self._clients: dict[int, Client] = {}
+        """Those that the lane serves, by descriptor."""
+        self._adopted: dict[int, Adopted] = {}
+        """The flights that have outlasted a run."""
+        self.switch = LaneSwitch(poller, self._run, self._clients.clear)
+
+    def invite(self, client: Client) -> None:
+        """Let the lane take a client's next READS."""
+        self.switch.turn_on()
+        if self.switch.is_on:
+            self._clients[client.connection.fd] = client
+
+    def lease_disk(self, fd: int, vdi: int) -> DiskLease | None:
+        """See `node_lane.Side`."""
+        if (room := self._clients[fd].queues.read_queue(vdi).room()) is None:
+            return None
+        replica, gate = self._replica, self._replica.gate
+        find_places = replica.store.fast.place_finder(gate.serving)
+        least_token = replica.fences.tokens.get(vdi, 0)
+        return DiskLease(room // _COST, gate.map.epoch, least_token, find_places)
+
+    def lease_stream(self, fd: int, link: None) -> StreamLease | None:
+        """See `lane.Streams`."""
+        client = self._clients.get(fd)
+        if client is None or client.has_unsent_acks:
+            return None
+        return client.connection.lend(client, client.last_request)
+
+    def return_stream(
+        self, fd: int, received_bytes: int, start: int, end: int, unsent: bytes, last: int
+    ) -> None:
+        """See `lane.Streams`."""
+        client = self._clients[fd]
+        client.last_request = last
+        client.connection.take_back(received_bytes, start, end, unsent)
+
+    def hand_over(self, ticket: int) -> tuple[list[Any], Adopted]:
+        """Give up a flight that the ring has ended, for Python to answer."""
+        flight, adopted = self._shared.flights.pop(ticket), self._adopted.pop(ticket)
+        adopted.turn.lane.charge(flight[LEFT].bit_count() * _COST)
+        return flight, adopted
+
+    def _run(self, timeout_s: float, _: int) -> Events:
+        shared = self._shared
+        events = _serve(self._epoll, timeout_s, self, shared)
+        replies = len(shared.done)
+        if replies or len(shared.flights) != len(self._adopted):
+            self._settle()
+        while shared.returned:
+            self._finish(*shared.returned.pop(0))
+        self.switch.count_run(replies)
+        return events
+
+    def _settle(self) -> None:
+        """Adopt the flights that a run has left, and count the reads that it has answered."""
+        flights, adopted, work = self._shared.flights, self._adopted, self._replica.local.disk
+        for ticket, flight in flights.items():
+            if ticket not in adopted:
+                cold = flight[LEFT].bit_count()
+                turn = flight[CLIENT].queues.read_turn(flight[VDI], cold, cold * BLOCK_SIZE)
+                adopted[ticket] = Adopted(self._replica.store.fast.pin(), turn)
+                work.begin_read()
+        meter = self._meter()
+        counts: dict[tuple[int, int], int] = {}
+        for fd, vdi, blocks, took_ns in self._shared.done:
+            meter.add_many(blocks, took_ns, blocks * BLOCK_SIZE)
+            counts[fd, vdi] = counts.get((fd, vdi), 0) + blocks
+        for (fd, vdi), blocks in counts.items():
+            self._clients[fd].queues.read_queue(vdi).charge(blocks * _COST)
+        self._shared.done.clear()
+        # Last, because the store may go on as soon as a pin ends.
+        for ticket in [each for each in adopted if each not in flights]:
+            unpin, turn = adopted.pop(ticket)
+            turn.end()
+            work.end_read()
+            unpin()

@@ -1,0 +1,162 @@
+"""Both forms of the read lane do the same with any input, and nothing that their leases forbid."""
+
+import random
+
+import pytest
+
+from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
+from kernels.lane_rigs import EPOCH, LAYERS, SESSION, TOKEN, MountRig, NodeRig, drain
+from sheepfs import kernels
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, pg_of, pool_of
+from sheepfs.core.wire import FLAG_READER, FLAG_SHOW, READS_ROW, REPLY, Op, encode
+from sheepfs.kernels import lane, mount_lane, node_lane
+from sheepfs.mount import protocol
+from sim.planted_packs import edit
+
+pytestmark = slow
+
+
+def mostly(rng, usual, *others):
+    return rng.choice(others) if rng.random() < 0.06 else usual
+
+
+def blocks_of(rows, mask):
+    return b"".join(rows[16 * i :][:16] * 256 for i in range(64) if mask >> i & 1)
+
+
+def send_read(rng, rig, unique):
+    """Return the block that the lane may answer with; None if it must leave the request."""
+    op, fh = mostly(rng, 15, 16, 20), mostly(rng, rng.choice([1, 2**64 - 1]), 3, 4)
+    index = rng.choice([rng.randrange(rig.PLAIN)] * 6 + [rng.randrange(100, 108)])
+    index, within = mostly(rng, index, 0, 600, 2**42 - 1), rng.choice([0, 1, 1023]) * BLOCK_SIZE
+    within, size = mostly(rng, within, 512), mostly(rng, BLOCK_SIZE, 0, 512, 8192)
+    header = protocol.IN_HEADER.pack(80, op, unique, *[0] * 6)
+    body = protocol.TRANSFER.pack(fh, index * OBJECT_SIZE + within, size, 0, 0, 0, 0)
+    rig.kernel.send(header + body[: mostly(rng, 40, 0, 39)])
+    if op != 15 or fh in (3, 4) or index >= rig.PLAIN or within == 512 or size != BLOCK_SIZE:
+        return None
+    oid = data_object(LAYERS[index % 8], index)
+    return READS_ROW.pack(oid, pool_of(oid), pg_of(oid, 300), within) * 256
+
+
+def send_reply(rng, rig, number, peer, rows):
+    left = rig.shared.flights[number][mount_lane.LEFT]
+    mask = mostly(rng, rng.choice([left, left & rng.getrandbits(32)]), 1, 2**63)
+    sender, status = mostly(rng, peer, *rig.peers.values()), mostly(rng, 0, 3)
+    data = blocks_of(rows, mask) if sender is peer and not status else b""
+    data = data.ljust(mask.bit_count() * BLOCK_SIZE)[: mostly(rng, None, -1, 0)]
+    sender.owner = mostly(rng, {}, {number: "sampled"})
+    op, number = mostly(rng, Op.READS | REPLY, Op.READS), mostly(rng, number, 1)
+    sender.send(rng, op, number, data, version=mask, status=status, prev=mostly(rng, 0, 2))
+
+
+def fuzz_mount(module, is_sealed=False, keeps=False):
+    rng, wanted, sent, answered = random.Random(1), {}, {}, 0
+    with MountRig(module, is_sealed, keeps) as rig:
+        for step in range(1200):
+            rig.room = mostly(rng, 40, 0, 1, -1)
+            if rig.shared.flights and rng.random() < 0.7:
+                number = rng.choice(list(rig.shared.flights))
+                send_reply(rng, rig, number, *sent[number])
+            else:
+                for unique in range(step << 50, (step << 50) + rng.choice([1, 8])):
+                    wanted[unique] = send_read(rng, rig, unique)
+            for peer, frames in rig.run().items():
+                for header, rows in frames:
+                    assert (header.epoch, header.vdi, header.token) == (EPOCH, 5, TOKEN)
+                    assert len(rows) // READS_ROW.size <= rig.room
+                    assert all(peer in rig.sources(*r[1:3]) for r in READS_ROW.iter_unpack(rows))
+                    sent[header.request] = peer, rows
+            for reply in drain(rig.kernel):
+                size, code, unique = protocol.OUT_HEADER.unpack_from(reply)
+                assert (size, code, reply[16:]) == (len(reply), 0, wanted.pop(unique, None))
+                answered += 1
+    return answered, rig.log
+
+
+def send_request(rng, peer, number):
+    """Return its rows; nothing if the lane must leave the request."""
+    rows = rng.randbytes(mostly(rng, 16 * rng.choice([1, 1, 5]), 0, 17, 1024, 1024, 1040))
+    rows, op = mostly(rng, rows, bytes(16)), mostly(rng, Op.READS, Op.READ, Op.WRITES)
+    epoch, vdi = mostly(rng, EPOCH, EPOCH - 1, EPOCH + 1), mostly(rng, 5, 4, 6)
+    token, flags = mostly(rng, TOKEN, 0, TOKEN - 1), mostly(rng, 0, FLAG_READER, FLAG_SHOW)
+    fields = {"epoch": epoch, "vdi": vdi, "token": token, "flags": flags, "span": mostly(rng, 0, 1)}
+    peer.send(rng, op, mostly(rng, number, peer.last), rows, **fields)
+    is_allowed = op == Op.READS and epoch == EPOCH and vdi != 4 and token != TOKEN - 1
+    return rows if is_allowed and any(rows) else b""
+
+
+def fuzz_node(module, is_sealed=False):
+    rng, wanted, answered = random.Random(2), {}, 0
+    with NodeRig(module, is_sealed, rng) as rig:
+        for step in range(2, 1200, 2):
+            peer, rig.room = rng.choice(list(rig.peers.values())), mostly(rng, 40, 0, 1)
+            peer.owner = mostly(rng, peer.owner, object())  # A new client has the descriptor.
+            if rng.random() < 0.3:
+                rig.bell.send(b"!")
+            else:
+                for number in range(step, step + rng.choice([1, 2])):
+                    wanted[number] = peer.owner, send_request(rng, peer, number)
+            for peer, frames in rig.run().items():
+                for header, data in frames:
+                    owner, rows = wanted.get(header.request, (None, b""))
+                    assert owner is peer.owner
+                    assert data == blocks_of(rows, header.version) != b""
+                    answered += 1
+    return answered, rig.log
+
+
+@pytest.mark.parametrize(("is_sealed", "keeps"), [(False, False), (True, True)])
+def test_the_mounts_side_agrees_with_its_twin(is_sealed, keeps):
+    answered, log = fuzz_mount(kernels.compiled("mount_lane"), is_sealed, keeps)
+    assert answered > 200
+    for ours, twins in zip(log, fuzz_mount(mount_lane, is_sealed, keeps)[1], strict=True):
+        assert ours == twins
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_the_nodes_side_agrees_with_its_twin(is_sealed):
+    answered, log = fuzz_node(kernels.compiled("node_lane"), is_sealed)
+    assert answered > 150
+    for ours, twins in zip(log, fuzz_node(node_lane, is_sealed)[1], strict=True):
+        assert ours == twins
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_frame_may_arrive_in_pieces(monkeypatch, is_compiled):
+    module, row = kernels.compiled("node_lane") if is_compiled else node_lane, b"r" * 16
+    sent = b"".join(encode(SESSION, Op.READS, n, row, epoch=EPOCH) + row for n in (1, 2))
+    monkeypatch.setattr(lane, "RUN_S", DEADLINE_S)
+    with NodeRig(module, False, random.Random(0)) as rig:
+        peer, lease_disk = next(iter(rig.peers.values())), rig.lease_disk
+        rig.shared = rig.shared._replace(collect=list)
+        # The rest is sent while the first frame is served. Its extra byte ends the run.
+        rig.lease_disk = lambda *disk: peer.socket.send(sent[-5:] + b"!") and lease_disk(*disk)
+        peer.socket.send(sent[:-5])
+        rig.run(DEADLINE_S)
+        assert rig.log[0] == (len(sent) + 1, len(sent), len(sent) + 1, 2)
+
+
+@pytest.mark.parametrize(
+    ("owner", "function", "check"),
+    [
+        (mount_lane._Disk, "object_at", "monotonic_ns() > until_ns"),
+        (mount_lane._Disk, "object_at", "index in creating"),
+        (mount_lane._Disk, "object_at", "index in unstored"),
+        (mount_lane._Disk, "object_at", "offset + BLOCK_SIZE > size"),
+        (mount_lane._Disk, "object_at", "state.early"),
+        (mount_lane._Disk, "object_at", "state.replicas is not self.objects.equal"),
+        (mount_lane._Mount, "_take_reply", "flight[FD] != stream.fd"),
+        (lane.Stream, "_open", "wire.decode(self._session, frame)"),
+        (node_lane._Node, "_take", "header.epoch != disk.epoch"),
+        (node_lane._Node, "_take", "0 < header.token < disk.least_token"),
+        (node_lane._Node, "_take", "header.request <= stream.last_request"),
+        (node_lane._Node, "_finish", "flight[LEFT] & ~good"),
+        (node_lane._Node, "_finish", "stream.owner is not flight[CLIENT]"),
+    ],
+)
+def test_a_missing_check_is_noticed(monkeypatch, owner, function, check):
+    edit(monkeypatch.setattr, owner, function, check, "False")
+    with pytest.raises(AssertionError):
+        fuzz_node(node_lane) if owner is node_lane._Node else fuzz_mount(mount_lane)
