@@ -212,40 +212,67 @@ def end_the_cluster(writer, reset, purged):
         assert_nothing_is_left(system)
 
 
-def start_over(reset, purged):
-    join = typed(reset, "sheepctl cluster init 10.0.0.2 --drive /dev/sdc").splitlines()[-1]
+def hand_over_and_only_run_vms(leaving, heir, join):
+    heir.boot()
+    typed(heir, f"{join} --drive /dev/sdb --replaces 10.0.0.1")
+    typed(leaving, "sheepctl leave; sheepctl host reset --yes")
+    typed(leaving, heir.type("sheepctl cluster token --no-storage"))
+    leaving.type("test -e /mnt/vdis/host3.raw; systemctl is-active sheepfs-scheduler")
+    reboot(leaving)
+
+
+def start_over(reset, witness, purged):
+    init = "sheepctl cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --drive /dev/sdb"
+    join = typed(reset, init).splitlines()[-1]
+    typed(witness, f"{join} --witness")
     purged.type("dpkg -i /root/sheepctl_*.deb /root/sheepfs_*.deb")
     for command in (join, "sheepctl cluster init 10.0.0.4"):
         assert "another sheepfs cluster" in refused(purged, f"{command} --drive /dev/sdb")
     typed(purged, "wipefs --all /dev/sdb; sheepctl cluster init 10.0.0.4 --drive /dev/sdb")
 
 
-def test_each_job_takes_the_commands_of_the_manual(trees):
+@pytest.fixture
+def site(trees):
     with empty_hosts(trees, ("host1", "host2", "host3", "host4")) as site:
-        first, second, third, spare = site.systems.values()
-        join = set_up(first, second, third)
-        writer = Writer(third, GUEST)
-        assert_well(writer, nodes=3)
-        move_off_the_root_file_system(third, join)
-        assert_well(writer, nodes=3)
-        replace_a_failed_drive(site, second)
+        yield site
+
+
+def test_drives_are_added_replaced_taken_back_and_removed(site):
+    first, second, third, spare = site.systems.values()
+    join = set_up(first, second, third)
+    writer = Writer(third, GUEST)
+    assert_well(writer, nodes=3)
+    move_off_the_root_file_system(third, join)
+    assert_well(writer, nodes=3)
+    replace_a_failed_drive(site, second)
+    assert_well(writer, nodes=4)
+    reboot(second)
+    assert_well(writer, nodes=4)
+    second = reinstall(site, second.name, join)
+    assert_well(writer, nodes=4)
+    remove_a_drive_and_use_it_again(second)
+    assert_well(writer, nodes=4)
+    hand_over_and_only_run_vms(first, spare, join)
+    assert_well(writer, nodes=4)
+    for system in (second, third):
+        reboot(system)
         assert_well(writer, nodes=4)
-        reboot(second)
-        assert_well(writer, nodes=4)
-        second = reinstall(site, second.name, join)
-        assert_well(writer, nodes=4)
-        remove_a_drive_and_use_it_again(second)
-        assert_well(writer, nodes=4)
-        replace_a_dead_host(first, third, spare)
-        assert_well(writer, nodes=4)
-        typed(third, "sheepctl host ok-to-stop host2")
-        for system in (second, third):
-            reboot(system)
-            assert_well(writer, nodes=4)
-        lose_power_with_a_guest_that_stays_off(spare, third)
-        assert_well(writer, nodes=4)
-        end_the_cluster(writer, second, spare)
-        start_over(second, spare)
+
+
+def test_a_dead_host_is_replaced_and_the_cluster_is_ended(site):
+    first, second, third, spare = site.systems.values()
+    set_up(first, second, third)
+    writer = Writer(third, GUEST)
+    assert_well(writer, nodes=3)
+    replace_a_dead_host(first, third, spare)
+    assert_well(writer, nodes=3)
+    typed(third, "sheepctl host ok-to-stop host2")
+    reboot(second)
+    assert_well(writer, nodes=3)
+    lose_power_with_a_guest_that_stays_off(spare, third)
+    assert_well(writer, nodes=3)
+    end_the_cluster(writer, second, spare)
+    start_over(second, third, spare)
 
 
 def test_each_setting_works_under_the_shipped_units(trees):
