@@ -77,8 +77,9 @@ def after_its_question(system, command):
 
 
 def nodes_on(system):
+    """Return the class of each node of a host."""
     drives = json.loads(system.type("sheepctl drive list --json"))
-    return [drive["node"] for drive in drives if drive["host"] == system.name]
+    return {each["node"]: each["device_class"] for each in drives if each["host"] == system.name}
 
 
 def reboot(system):
@@ -131,11 +132,12 @@ def replace_a_failed_drive(site, system):
     wait_until(system, "sheepctl status | grep 'drive replace'")
     (advice,) = re.findall("`(.*) DEVICE`", typed(system, "sheepctl drive list"))
     assert "is in host2" in refused(site.systems["host1"], f"{advice} /dev/sdc")
-    after_its_question(system, f"{advice} /dev/sdc")
+    said = after_its_question(system, f"{advice} /dev/sdc")
     assert "disk1" not in system.type(SETUP)
     assert system.type("systemctl --failed --no-legend") == ""
     # The next drive gets the old one's directory, which a repeated command must leave alone.
-    assert "of class ssd" in typed(system, "sheepctl drive add /dev/sdd --class ssd")
+    other = "class hdd" if "class ssd" in said else "class ssd"
+    assert other in typed(system, f"sheepctl drive add /dev/sdd --{other}")
     system.type(f"sheepctl drive remove {old} --yes; systemctl is-active sheepfs-storaged@disk1")
 
 
@@ -148,7 +150,7 @@ def reinstall(site, name, join):
     wait_until(site.systems["host3"], "sheepctl node list | grep -c ' down ' | grep 2")
     assert "had a drive" in refused(system, join)
     assert "sheepctl drive add" in typed(system, f"{join} --drive /dev/sdc")
-    assert "class ssd. It keeps the data" in typed(system, "sheepctl drive add /dev/sdd")
+    assert "keeps the data" in typed(system, "sheepctl drive add /dev/sdd")
     assert nodes_on(system) == nodes
     assert system.type("sheepctl identity list").count(name) == 1
     return system

@@ -16,6 +16,7 @@ from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS, put
 from sheepctl.commands import drive_changes, host_remove, host_reset
 from sheepctl.setup import departure, host_disks, host_plan, steps
+from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.token import Token
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.session import Session
@@ -159,6 +160,18 @@ def test_only_a_dead_host_is_removed(site, sheepctl, monkeypatch):
     assert "sheepctl host remove host4" in sheepctl("status --json").json["advice"][0]
     sheepctl.good("host remove host4 --yes")
     assert "removed already" in sheepctl.bad(2, "host remove host4 --yes")
+
+
+def test_a_new_member_of_etcd_also_asks_the_host_that_it_replaces(tmp_path, monkeypatch):
+    """Only etcd's leader promotes a member, and that host may be the leader."""
+    members = [
+        {"ID": n, "peerURLs": [f"https://h{n}:2380"], "isLearner": n == 3} for n in (1, 2, 3)
+    ]
+    heir, asked = HostEtcd("h3", tmp_path), []
+    monkeypatch.setattr(heir, "list", lambda _: members)
+    monkeypatch.setattr(heir, "_ask_each", lambda hosts, *_: asked.extend(hosts))
+    heir._promote(["h2"])
+    assert asked == ["h1", "h2"]
 
 
 def test_a_host_that_running_vms_depend_on_is_not_reset(site):

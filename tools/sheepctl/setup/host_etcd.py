@@ -223,9 +223,13 @@ class HostEtcd:
 
     def _promote(self, others: Sequence[str]) -> None:
         """Promote this member to a voter. Raises TerminalError: it is not in sync yet."""
-        for member in self.list(others):
+        members = self.list(others)
+        # Not only `others`: etcd's leader may be the live host that this one is going to replace.
+        urls = (member["peerURLs"][0] for member in members if not member.get("isLearner"))
+        voters = [urlsplit(url).hostname or "" for url in urls]
+        for member in members:
             if self._peer in member["peerURLs"] and member.get("isLearner"):
-                self._ask_each(others, "member", "promote", f"{member['ID']:x}")
+                self._ask_each(voters, "member", "promote", f"{member['ID']:x}")
 
     def _ask_each(self, hosts: Sequence[str], *arguments: str) -> None:
         """Try each host in turn until one succeeds. Raises TerminalError: none does.
