@@ -35,3 +35,14 @@ async def test_a_lone_read_is_a_batch_too(nursery, monkeypatch):
         burst(tap, read(2, handle.fh, 7))
         assert replies == {2: 0}
         assert handle.node.traffic.read.bytes == 7
+
+
+async def test_lone_reads_in_sequence_skip_the_batch(nursery, monkeypatch):
+    async with writing(nursery, monkeypatch) as (tap, handle, replies):
+        batched = []
+        handle.node.volume.read_many = lambda reads, answer: batched.extend(reads)
+        for unique, offset in (2, 0), (3, 1), (4, 9):
+            tap._replies.answered = tap._asked
+            burst(tap, request(Op.READ, unique, handle.fh, offset, b"a")[: protocol.WRITE_DATA])
+        assert batched == [2, 4]
+        await wait_until(lambda: 3 in replies)
