@@ -25,7 +25,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, to_errno
 from sheepfs.journal import Journal, create_file
-from sheepfs.mount import protocol
+from sheepfs.mount import bursts, protocol
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.namespace import Directory
@@ -103,6 +103,9 @@ class _Process(Replies):
             address = (request.op, request.unique, request.node)
             header = protocol.IN_HEADER.pack(size, *address, 0, 0, _PID, 0, 0)
             message, requests = memoryview(header + request.body), self._requests
+            if request.op == Op.READ and bursts.add(message, size, requests.burst):
+                requests.read_gathered()
+                return
             if request.op == Op.WRITE:
                 # Four of five writes take the way of a burst.
                 if request.unique % 5 and requests.gather_write(request.unique, message, size):
