@@ -103,7 +103,10 @@ class ReadLane:
         adopted.turn.lane.charge(flight[LEFT].bit_count() * _COST)
         return flight, adopted
 
-    def _run(self, timeout_s: float, _: int) -> Events:
+    def _run(self, timeout_s: float, most_events: int) -> Events:
+        # A run ends its pins only when it returns, which may be long after their reads have ended.
+        if self._adopted and self._replica.store.fast.awaits_reads():
+            return self._epoll.poll(timeout_s, most_events)
         shared = self._shared
         events = _serve(self._epoll, timeout_s, self, shared)
         replies = len(shared.done)

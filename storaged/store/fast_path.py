@@ -85,6 +85,8 @@ class FastPath:
         """Return what finds the usual blocks of READS; `locate` sees to the rows that it skips."""
         self.pin = segments.pin
         """Keep the blocks that `locate` has just found in place, until the result is called."""
+        self.awaits_reads = segments.awaits_reads
+        """Return whether write-back or a checkpoint waits for pinned blocks."""
         self.open_view: Callable[[], View] = segments.open_view
         """Return what lets mounts on this host read without the daemon. Raises OSError."""
 

@@ -8,6 +8,7 @@ import os
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -22,7 +23,7 @@ from mount.tapped import request, tap_with_a_disk
 from sheepfs import poller
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
 from sheepfs.core.wire import READS_ROW, Op
-from sheepfs.kernels import block_reads
+from sheepfs.kernels import block_reads, node_lane
 from sheepfs.mount import protocol
 from sheepfs.mount.read_lane import ReadLane as MountLane
 from sheepfs.mount.unanswered import Unanswered
@@ -298,6 +299,30 @@ async def tell(story, *arguments):
 )
 def test_reads_stay_right(tmp_path, monkeypatch, story, side):
     poller.run(tell, story, tmp_path, monkeypatch, side)
+
+
+def test_the_store_goes_on_as_soon_as_the_read_that_it_awaits_has_ended(tmp_path, monkeypatch):
+    async def story(host):
+        await host.hold_a_read()
+        tasks, loop = host.node.store._segments._state.tasks, poller.current()
+        went_on, needless_waits = trio.Event(), []
+
+        def poll(timeout_s, most):
+            if not host.ring.started and not went_on.is_set():
+                needless_waits.append(timeout_s)
+            return loop.epoll.poll(timeout_s, most)
+
+        host.reads._lane._epoll = SimpleNamespace(poll=poll)
+        tasks.run(tasks.after_reads(), lambda _: went_on.set())
+        loop.call_later(0.001, host.ring.release)
+        assert await host.answer() == OLD
+        await went_on.wait()
+        assert not needless_waits
+        await host.read_in_lane(OLD)
+
+    # Only the twin's waits can be observed.
+    monkeypatch.setattr("storaged.replica.read_lane._serve", node_lane.serve)
+    poller.run(tell, story, tmp_path, monkeypatch, "node")
 
 
 BUGS = [

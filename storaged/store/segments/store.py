@@ -131,6 +131,10 @@ class StoreReader:
         """Keep all blocks in their places until the result is called (S5)."""
         return self._state.tasks.pin()
 
+    def awaits_reads(self) -> bool:
+        """Return whether write-back or a checkpoint waits for pinned blocks."""
+        return self._state.tasks.awaiting_reads > 0
+
     def stat(self, names: Sequence[int], reply: Reply[builtins.list[Stat | SheepError]]) -> None:
         """Look objects up; an absent one gets ObjectNotFoundError."""
         state = self._state

@@ -51,6 +51,8 @@ class Tasks:
         self._arrivals = count()
         self._is_running = False
         self._reads: set[object] = set()
+        self.awaiting_reads = 0
+        """How many tasks wait in `after_reads`."""
 
     def run(
         self, task: Task[_Result], reply: Reply[_Result], error: SheepError | None = None
@@ -106,7 +108,11 @@ class Tasks:
     def after_reads(self) -> Task[None]:
         """Wait for the reads that have begun (S5)."""
         if self._reads:
-            yield partial(self._reads.isdisjoint, set(self._reads))
+            self.awaiting_reads += 1
+            try:
+                yield partial(self._reads.isdisjoint, set(self._reads))
+            finally:
+                self.awaiting_reads -= 1
 
     def pause(self) -> Task[None]:
         """Let the loop do other work (I16)."""
