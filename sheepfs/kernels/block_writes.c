@@ -8,6 +8,9 @@
 #include <stdint.h>
 #include <string.h>
 #include <sys/uio.h>
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 #define BLOCK 4096
 #define BLOCKS 1024
@@ -142,6 +145,26 @@ static const byte *find_slot(Write *write, const Record *record, size_t block) {
     return slot + block % PAGE_SLOTS * SLOT;
 }
 
+/* Copies a block past the processor's caches. Usually only the drive reads the copy, and caching
+   it would evict the interpreter's code and data. `end_staging` must follow. */
+static void stage(char *to, const char *from) {
+#ifdef __SSE2__
+    if ((uintptr_t)to % sizeof(__m128i) == 0) {
+        for (size_t at = 0; at < BLOCK; at += sizeof(__m128i))
+            _mm_stream_si128((void *)(to + at), _mm_loadu_si128((const void *)(from + at)));
+        return;
+    }
+#endif
+    memmove(to, from, BLOCK);
+}
+
+/* Makes the staged blocks visible to other threads, and to the drive. */
+static void end_staging(void) {
+#ifdef __SSE2__
+    _mm_sfence();
+#endif
+}
+
 /* Fills `old`, `checksums` and `staging` in one pass. 0: it is not, or there is an exception. */
 static int is_plain(Write *write, const Record *record) {
     Py_ssize_t left = PyList_Size(write->pool) - PyList_Size(write->taken);
@@ -155,7 +178,7 @@ static int is_plain(Write *write, const Record *record) {
             if (write->freed == Py_None || memcmp(write->data + i * BLOCK, zeros, BLOCK)) return 0;
             checksum = write->checksums[i] = 0;
         } else if (staged) {
-            memmove(staged, write->data + i * BLOCK, BLOCK);
+            stage(staged, write->data + i * BLOCK);
             staged += BLOCK;
         }
         int is_private = has(record->private, record->head[PRIVATE], block);
@@ -262,6 +285,7 @@ static PyObject *store(PyObject *Py_UNUSED(module), PyObject *args) {
     else if (decode(value, &record) && is_plain(&write, &record))
         result = apply(&write, &record);
     for (size_t i = 0; i < PAGES; i++) Py_XDECREF(write.pages[i]);
+    if (write.staging.obj) end_staging();
     PyBuffer_Release(&write.staging);
     PyBuffer_Release(&data);
     return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);

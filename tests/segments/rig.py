@@ -160,7 +160,8 @@ def audit(state):
             start = (space._first + index) * state.files.span
             used.update(range(start + space._head, start + state.files.span))
             used.difference_update(*space.free_runs(index))
-        out = set().union(*space._out.values()) - used
+        runs = [run for index in space._out for run in space._runs(index, space._claimed(index))]
+        out = set().union(*runs) - used
         assert sorted(space.pool + space.gap_pool + space.spare) == sorted(out), "a pool leaks"
     assert sorted(owned + private) == sorted(used), "a block has two owners, or none"
     assert used >= named.keys(), "a free block is named"

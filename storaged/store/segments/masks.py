@@ -25,6 +25,50 @@ class Runs:
         return at % 2 == 1 or (at < len(self._edges) and self._edges[at] < end)
 
 
+class SparseMask:
+    """A changing set of the blocks of one file. A long run costs little more than one block."""
+
+    _CHUNK = 1024
+
+    def __init__(self, span: int) -> None:
+        self._span = span
+        self._chunks: dict[int, int] = {}
+        """The first block of a chunk -> a bit for each of its blocks. No value is 0."""
+
+    def __bool__(self) -> bool:
+        return bool(self._chunks)
+
+    def add(self, runs: Iterable[Sequence[int]]) -> None:
+        """Add the runs [start, end) of addresses."""
+        for first, bits in self._split(runs):
+            self._chunks[first] = self._chunks.get(first, 0) | bits
+
+    def discard(self, runs: Iterable[Sequence[int]]) -> None:
+        """Remove the runs [start, end) of addresses, as far as they are in the set."""
+        for first, bits in self._split(runs):
+            if left := self._chunks.get(first, 0) & ~bits:
+                self._chunks[first] = left
+            else:
+                self._chunks.pop(first, None)
+
+    def mask(self) -> int:
+        """Return a bit for each block of the file. Any thread may ask."""
+        size = self._CHUNK // 8
+        whole = bytearray(self._span // 8 + size)
+        for first, bits in self._chunks.copy().items():
+            whole[first // 8 : first // 8 + size] = bits.to_bytes(size, "little")
+        return int.from_bytes(whole, "little")
+
+    def _split(self, runs: Iterable[Sequence[int]]) -> Iterator[tuple[int, int]]:
+        for address, end in runs:
+            while address < end:
+                block = address % self._span
+                within = block % self._CHUNK
+                count = min(end - address, self._CHUNK - within)
+                yield block - within, ((1 << count) - 1) << within
+                address += count
+
+
 def mask_of(runs: Iterable[Sequence[int]], span: int) -> int:
     """Return a bit for each block of one file, set within the runs [start, end) of addresses."""
     bits = bytearray(span // 8 + 1)

@@ -27,7 +27,14 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.store.disk import copies_on_write, fits, is_full
 from storaged.store.segments.bitmaps import Bitmap, Bitmaps
 from storaged.store.segments.files import PIECE, TABLES, Files, extents
-from storaged.store.segments.masks import Runs, first_blocks, mask_of, pieces_of, runs_in
+from storaged.store.segments.masks import (
+    Runs,
+    SparseMask,
+    first_blocks,
+    mask_of,
+    pieces_of,
+    runs_in,
+)
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.tasks import Task, Tasks
 
@@ -82,7 +89,7 @@ class Space:
             self.stored.first,
             self.stored.head,
         )
-        self._out: dict[int, set[int]] = {}
+        self._out: dict[int, SparseMask] = {}
         """By file: free by the bitmaps, but in a pool, taken from it, or not yet released."""
         self._gaps = Counter[int]()
         """By file."""
@@ -230,7 +237,7 @@ class Space:
     def claim(self, taken: Iterable[int]) -> None:
         """Keep addresses out of the pools, such as those that a replayed log has taken."""
         for index, some in self.stored.by_file(taken).items():
-            self._out.setdefault(index, set()).update(some)
+            self._out.setdefault(index, SparseMask(self._files.span)).add(extents(some))
 
     def find_leftovers(self) -> None:
         """Estimate the gaps of earlier runs, their pools included. `give_back` then counts them."""
@@ -377,7 +384,7 @@ class Space:
             files.open_segment(number, create=True)
             self.bitmaps.append(Bitmap())
         bitmap = self.bitmaps[index]
-        is_taken = bitmap.used + len(self._out.get(index, ())) == files.span - self._head
+        is_taken = bitmap.used + self._claimed(index).bit_count() == files.span - self._head
         if is_taken or (only_long and not bitmap.has_long_run):
             return ()
         if not bitmap.used:
@@ -507,21 +514,22 @@ class Space:
 
     def _empty_pieces(self, index: int, candidates: int) -> Iterator[int]:
         """Yield the candidates that can be punched, and recall those that `gap_pool` pins."""
-        bitmap, piece, out = self.stored.load(index), self.piece, self._out.get(index, set())
+        bitmap, piece = self.stored.load(index), self.piece
+        claimed = self._claimed(index).to_bytes(len(bitmap), "little")
         empty = bytes(piece // 8)
         for number in range(-(-self._head // piece), candidates.bit_length()):
             if candidates >> number & 1 and bitmap.startswith(empty, number * piece // 8):
                 start = index * self._files.span + number * piece
                 if self._are_fragments and self.is_vacating(start, piece):
                     continue
-                if out.isdisjoint(range(start, start + piece)):
+                if claimed.startswith(empty, number * piece // 8):
                     yield number
                 elif start in self._pooled_pieces:
                     self._recalled.add(start)
 
     def _unclaim(self, index: int, addresses: Iterable[int]) -> None:
         if out := self._out.get(index):
-            out.difference_update(addresses)
+            out.discard(extents(addresses))
             if not out:
                 del self._out[index]
 
@@ -535,9 +543,13 @@ class Space:
         body = (1 << self._files.span) - (1 << self._head)
         return body & ~int.from_bytes(self.stored.load(index), "little")
 
+    def _claimed(self, index: int) -> int:
+        out = self._out.get(index)
+        return out.mask() if out else 0
+
     def _idle(self, index: int) -> int:
         """Return a mask of the blocks of a file that may be handed out."""
-        return self._free(index) & ~mask_of(extents(self._out.get(index, ())), self._files.span)
+        return self._free(index) & ~self._claimed(index)
 
     def _find_gaps(self, index: int) -> int:
         """Return a mask of the gaps of a file that rows may have, and count all of them anew."""
@@ -557,8 +569,9 @@ class Space:
         span, piece = self._files.span, self.piece
         gaps = mask_of(self._files.layout(index), span)
         # The bitmap still shows blocks as free that were written since the last checkpoint.
-        if taken := set(self._out.get(index, ())):
-            gaps &= ~mask_of(extents(taken.difference(self.gap_pool)), span)
+        if claimed := self._claimed(index):
+            pooled = [at for at in self.gap_pool.copy() if at // span == index]
+            gaps &= ~claimed | mask_of(extents(pooled), span)
         if bitmap := self.stored.read(index):
             gaps &= ~int.from_bytes(bitmap, "little")
             digits = f"{gaps:b}"[::-1]
