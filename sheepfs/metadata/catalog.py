@@ -79,8 +79,10 @@ class Catalog:
         if found is None:
             await refuse_half_done(self.store, self.keys)
             raise UsageError(
-                f"there is no cluster called {self.keys.cluster_name!r} in this etcd: "
-                "start a storage daemon first (sheepfs-storaged DATA_DIR)"
+                f"there is no cluster called {self.keys.cluster_name!r} in this etcd. "
+                "If etcd has lost its data, restore it before you start any storage daemon: see "
+                "docs/operation/runbooks/lost-etcd.md. Otherwise check the name, or create a new "
+                "cluster by starting its first storage daemon (sheepfs-storaged DATA_DIR)"
             )
         return found
 

@@ -41,9 +41,9 @@ async def refuse_older_daemons(store: Store, keys: Keys, patience_s: float = 0.0
         older = await _older_daemons(store, keys)
     if named := name_some(older):
         raise UsageError(
-            f"this version cannot work with storage daemons older than 64228979 ({named})."
+            f"this version cannot work with storage daemons older than release 0.3 ({named})."
             " Stop all storage daemons, then start them with this version. To keep VMs running,"
-            " upgrade all hosts to 64228979 first. See docs/operation/upgrade.md"
+            " upgrade all hosts to release 0.3 first. See docs/operation/upgrade.md"
         )
 
 
@@ -71,7 +71,7 @@ async def refuse_older_mounts(store: Store, keys: Keys) -> None:
                 owners.add(holder.owner)
     if named := name_some(sorted(owners)):
         raise UsageError(
-            f"mounts older than 64228979 hold disks ({named}), and their VMs would"
+            f"mounts older than release 0.3 hold disks ({named}), and their VMs would"
             " stall. Upgrade and restart these mounts first. If one is dead, free its disks with"
             " sheepctl vdi unlock --force"
         )

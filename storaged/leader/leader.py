@@ -353,7 +353,7 @@ class Leader:
         # An accepted loss is used up by the next map, so a decision must come first.
         if seen.map.level >= OLDEST_LEVEL or seen.accepted_revision:
             return False
-        log.info("versions of sheepfs before 64228979 are refused from now on")
+        log.info("versions of sheepfs before release 0.3 are refused from now on")
         following = replace(seen.map, requires=seen.map.requires | REQUIRED).with_changes()
         if await self._commit(seen, following, None):
             self._publish(following)

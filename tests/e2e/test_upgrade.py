@@ -135,7 +135,7 @@ def test_an_earlier_release_is_upgraded_only_with_all_stopped(release, tmp_path)
 
         cluster.nodes[1].stop()
         superblock = cluster.node_directory(1) / "sheepfs.json"
-        before, cause = superblock.read_bytes(), "older than 64228979 (node 2, node 3). Stop all"
+        before, cause = superblock.read_bytes(), "older than release 0.3 (node 2, node 3). Stop all"
         assert cause in refusal(cluster, OURS, *daemon, superblock.parent)
         assert superblock.read_bytes() == before
         assert cause in refusal(cluster, OURS, *mount)

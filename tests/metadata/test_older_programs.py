@@ -49,7 +49,7 @@ async def test_only_older_daemons_are_named(fake_etcd, autojump_clock):
     await put(fake_etcd, KEYS.alive_plain(1), replace(OF_64228979, features=""))
     await refuse_older_daemons(fake_etcd, KEYS)
     await put(fake_etcd, KEYS.alive_node(2), OF_31FF734B)
-    with pytest.raises(UsageError, match=r"\(node 2\). Stop all .* to 64228979 first"):
+    with pytest.raises(UsageError, match=r"\(node 2\). Stop all .* to release 0.3 first"):
         await refuse_older_daemons(fake_etcd, KEYS, patience_s=20)
 
 

@@ -99,7 +99,7 @@ def test_a_class_that_is_too_small_for_a_pool_in_use_is_refused(sheepctl, status
 def test_older_daemons_are_named(sheepctl):
     sheepctl.put(KEYS.alive_node(8), AliveRecord(8, 8, "h8:1", "z8", 9.0).encode())
     refusal = sheepctl.bad(1, "cluster hot-class hdd")
-    assert "older than 64228979 (node 8)" in refusal
+    assert "older than release 0.3 (node 8)" in refusal
     put_map(sheepctl, state=NodeState.DOWN)
     new = AliveRecord(8, 9, "h8:1", "z8", 9.0, features=FEATURES)
     sheepctl.put(KEYS.alive_node(8), new.encode())

@@ -220,7 +220,7 @@ AREA = Area(
 
         Install the new version here first. This command names the next host as soon
         as the cluster can spare it, and continues once its storage daemons are back
-        with the new version. Ctrl-C is safe at any time. Versions from 64228979 on work
+        with the new version. Ctrl-C is safe at any time. Releases from 0.3 on work
         side by side, so there is no hurry. For earlier ones, see docs/operation/upgrade.md.
         """,
         module="cluster_upgrade",

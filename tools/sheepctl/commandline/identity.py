@@ -35,8 +35,8 @@ AREA = Area(
 
           sheepctl identity adopt /root/sheepfs-authority
 
-        From then on certificates renew themselves, hosts join with tokens, and
-        the directory is not needed any more.
+        From then on certificates renew themselves, and hosts join with tokens.
+        Keep a copy of the directory away from the cluster, in case etcd loses its data.
         """,
         Argument("directory", metavar="DIR", completer=files, help="holds the authority"),
     ),

@@ -58,7 +58,8 @@ async def identity_adopt(arguments: Namespace) -> int:
     return answer(
         arguments,
         {"directory": arguments.directory},
-        f"the cluster has its authority now: {arguments.directory} is not needed any more",
+        f"the cluster has its authority now. Keep a copy of {arguments.directory} away from the "
+        "cluster: you need it again if etcd loses its data",
     )
 
 
