@@ -80,7 +80,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
     add("--splitting", action="store_true", help="double the placement groups as faults begin")
-    add("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
+    either = parser.add_mutually_exclusive_group().add_argument
+    either("--secure", action="store_true", help="use certificates, and encrypt all traffic")
+    either("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
     add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
     add("--json", action="store_true", help="print the result as JSON")
     return parser
@@ -106,6 +108,8 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
     def work() -> None:
         trial = Trial(root / filesystem, remotes[0], recorder, rng)
         vms = dict(zip(options.moves, remotes[1:], strict=True))
+        if options.secure:
+            trial.do(Testbed.use_certificates)
         trial.start(
             filesystem,
             vms,

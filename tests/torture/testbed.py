@@ -7,7 +7,6 @@ it calls the methods of `Testbed` through a `Remote`.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import multiprocessing
 import os
@@ -16,11 +15,8 @@ import signal
 import subprocess
 import threading
 import time
-from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
-from http.client import HTTPConnection
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,6 +30,7 @@ from sheepctl.quickstart.local_cluster import is_mounted
 from sheepctl.quickstart.processes import ManagedProcess, StartError
 from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.keys import Keys
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from torture.disk_model import Violation
 
 NODES = ("node1", "node2", "node3")
@@ -67,6 +64,10 @@ class Testbed:
         self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
         self._disks: dict[str, LosableDisk] = {}
         self._took_s: dict[Sequence[str], float] = {}
+
+    def use_certificates(self) -> None:
+        """Encrypt all traffic between the hosts. Call it before `build`."""
+        self._cluster.secure = True
 
     def build(self, filesystem: str, light: bool, groups: int = 0) -> None:
         """Make the nodes' disks, and start everything."""
@@ -123,21 +124,14 @@ class Testbed:
 
     def has_requests(self) -> bool:
         """Return whether etcd has a request to the holder of a disk."""
-        prefix = Keys(self._cluster.cluster).requests.encode()
-        keys = {"key": prefix, "range_end": prefix + b"\xff"}
-        query = json.dumps({name: b64encode(key).decode() for name, key in keys.items()})
-
-        def ask() -> bool:
-            with self._cluster.admin_network.open() as namespace:
-                assert not ctypes.CDLL(None).setns(namespace.fileno(), 0)
-            with closing(HTTPConnection(self._cluster.address(ETCD), timeout=DEADLINE_S)) as etcd:
-                etcd.request("POST", "/v3/kv/range", query)
-                reply = etcd.getresponse()
-                assert reply.status == 200, reply.read()
-                return "kvs" in json.load(reply)
-
-        with ThreadPoolExecutor(1) as thread:  # Only that thread enters the hosts' network.
-            return thread.submit(ask).result()
+        cluster = self._cluster
+        etcdctl = [*cluster.enter("sheepctl"), "etcdctl", f"--endpoints={cluster.etcd_address}"]
+        if cluster.secure:
+            files = {"cacert": AUTHORITY, "cert": CERTIFICATE, "key": KEY}
+            etcdctl += [f"--{option}={cluster.identity / name}" for option, name in files.items()]
+        query = ["get", "--prefix", "--keys-only", Keys(cluster.cluster).requests]
+        patience = [f"--{step}-timeout={DEADLINE_S}s" for step in ("dial", "command")]
+        return bool(subprocess.check_output([*etcdctl, *patience, *query]).strip())
 
     def is_healthy(self) -> bool:
         """Return whether all groups have all their copies. Every process must be running."""

@@ -255,7 +255,8 @@ class LocalCluster:
         """Create the certificate; programs started from now on use it."""
         authority = Authority.create(self.cluster)
         authority.save(self.directory / "authority")
-        authority.issue(new_id(Role.NODE), "this host", self.identity, addresses=["127.0.0.1"])
+        hosts = [self.address("etcd").partition(":")[0]]
+        authority.issue(new_id(Role.NODE), "this host", self.identity, addresses=hosts)
         self._describe()
 
     # What others need to know ---------------------------------------------------------------
