@@ -13,7 +13,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.device_classes import check_class, class_shortfall
+from sheepfs.core.device_classes import candidates, check_class, class_shortfall
 from sheepfs.core.errors import NoSpaceError, NotAFolderError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
@@ -131,7 +131,7 @@ def _takes_writes(found: ClusterMap, pool: int) -> bool:
     up = {node.id for node in found.nodes.values() if node.state is not NodeState.DOWN}
     if groups := found.used_pools.get(pool):
         return all(len(up.intersection(group.sync)) >= found.needed(pool) for group in groups)
-    return sum(found.may_use(pool, node) for node in up) >= found.needed(pool)
+    return len(candidates(found, class_of_pool(pool))) >= found.needed(pool)
 
 
 async def _enable(client: Client, found: ClusterMap, pool: int) -> None:

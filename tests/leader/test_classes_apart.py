@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from sheepfs.api.analysis.classes import changed, leaving_problem
 from sheepfs.api.analysis.decommission import data_objections
 from sheepfs.api.analysis.node_groups import nowhere_to_go
+from sheepfs.api.disk_classes import _takes_writes
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.pools import make_pool
 from storaged.leader.ejection import ejected
@@ -37,6 +38,15 @@ def test_the_last_hard_disk_may_leave_if_no_disk_has_chosen_its_class():
     found = cluster_with({ON_SSD: (1, 2, 3), 3: (1, 2, 5)})
     statuses = {n: {"total": 100 << 30, "free": 90 << 30, "used": 10 << 30} for n in found.nodes}
     assert not list(data_objections([5], found, statuses))
+    assert not list(data_objections([1, 5], found, statuses))
+    statuses[1]["used"] = 260 << 30
+    assert "would fill" in " ".join(data_objections([1], found, statuses))
+
+
+def test_a_drive_without_weight_lets_no_disk_move_to_its_class():
+    found = changed(cluster_with({ON_SSD: (1, 2, 3)}), [4], device_class="hdd")
+    assert _takes_writes(found, ON_HDD)
+    assert not _takes_writes(changed(found, [4], weight=0), ON_HDD)
 
 
 def test_a_stopped_class_keeps_no_sick_drive_of_the_other_in():

@@ -51,10 +51,14 @@ def data_objections(
     known = {node: status for node, status in statuses.items() if not isinstance(status, str)}
     rooms = {node: room_of(status) for node, status in known.items()}
     # Data stays in its class if there is a hot class, or if disks have chosen that class.
-    classes = {cluster_map.nodes[node].device_class for node in nodes}
-    stays_in_class = cluster_map.hot_class or classes & cluster_map.chosen_classes
-    for peers in rooms_by_class(cluster_map, rooms) if stays_in_class else [rooms]:
-        yield from _about_room(nodes, {node: known[node] for node in peers})
+    sets = [set(peers) for peers in rooms_by_class(cluster_map, rooms)]
+    if not cluster_map.hot_class:
+        chosen = {n for name in cluster_map.chosen_classes for n in cluster_map.of_class(name)}
+        sets = [*(peers for peers in sets if peers <= chosen), set(known)]
+    for peers in sets:
+        if reasons := list(_about_room(nodes, {node: known[node] for node in peers})):
+            yield from reasons
+            return
 
 
 def _about_room(nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]]) -> Iterator[str]:
