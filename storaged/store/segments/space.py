@@ -235,7 +235,7 @@ class Space:
     # -- at a start -------------------------------------------------------------------------
 
     def claim(self, taken: Iterable[int]) -> None:
-        """Keep addresses out of the pools, such as those that a replayed log has taken."""
+        """Keep distinct addresses out of the pools, such as those that a replayed log took."""
         for index, some in self.stored.by_file(taken).items():
             self._out.setdefault(index, SparseMask(self._files.span)).add(extents(some))
 
@@ -384,8 +384,9 @@ class Space:
             files.open_segment(number, create=True)
             self.bitmaps.append(Bitmap())
         bitmap = self.bitmaps[index]
-        is_taken = bitmap.used + self._claimed(index).bit_count() == files.span - self._head
-        if is_taken or (only_long and not bitmap.has_long_run):
+        if only_long and not bitmap.has_long_run:
+            return ()
+        if bitmap.used + self._claimed(index).bit_count() == files.span - self._head:
             return ()
         if not bitmap.used:
             files.allocate(number * files.span, number * files.span + self._head)
