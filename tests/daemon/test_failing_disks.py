@@ -44,7 +44,7 @@ async def test_a_node_does_not_leave_because_of_the_disk_of_a_peer_that_it_learn
     monkeypatch.setattr(resync, "PATIENCE_S", 0.1)
     async with holding(tmp_path) as (cluster, router, holder):
         await holder.create(OID, b"a" * BLOCK)
-        cluster.nodes[2].store.contents = failed
+        cluster.nodes[2].store.extract = failed
         link = router.link(1)
         assert link is not None
         with pytest.raises(RetryableError, match="node 2 leaves: Input/output error"):

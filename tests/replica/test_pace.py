@@ -1,5 +1,7 @@
 """Background work takes turns with disks."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 from segments.rig import SMALL
@@ -9,6 +11,7 @@ from sheepfs.core.records import RecoveryRecord
 from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler
 from storaged.replica.pacing import BUSY_PIECE, PIECE, TERMS, Pacer, Work
 from storaged.store.disk import DiskHealth
+from storaged.store.fast_path import FastPath
 from storaged.store.segments import store
 from storaged.store.workers import Inline
 
@@ -18,7 +21,8 @@ MIB = 1 << 20
 @pytest.fixture
 async def pacer(nursery):
     store.create(disk := FaultyDisk(), SMALL)
-    return Pacer(Scheduler(nursery), store.SegmentStore(disk, DiskHealth(), Inline(), SMALL))
+    segments = store.SegmentStore(disk, DiskHealth(), Inline(), SMALL)
+    return Pacer(Scheduler(nursery), FastPath(Mock(), segments, Mock()))
 
 
 async def guest(pacer, cost=4096, requests=10**9):
