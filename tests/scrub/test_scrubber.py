@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.bad_sectors import BadSectors
 from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd
@@ -30,6 +31,8 @@ from storaged.scrub.schedule import Kind
 from storaged.scrub.scrubber import Scrubber
 from storaged.settings import Setting
 from storaged.store.segments.record import PAGE_SLOTS
+
+pytestmark = slow
 
 pytestmark = pytest.mark.usefixtures("short_pieces")
 

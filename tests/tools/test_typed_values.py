@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from e2e.soak import slow
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
 from sheepfs import units
@@ -14,6 +15,8 @@ from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NameRecord, SnapshotRecord
 from sheepfs.feedback import SHOW_NOTE
+
+pytestmark = slow
 
 SEEDED = settings(derandomize=True, max_examples=300, deadline=None)
 NOW = 1_800_000_000.0
