@@ -30,6 +30,7 @@ class SelfCheck:
 
     def __init__(self, replica: Replica, findings: Findings) -> None:
         self.findings = findings
+        self._repairing: set[int] = set()
         self._replica = replica
 
     def is_mine(self, pool: int, pg: int) -> bool:
@@ -42,6 +43,8 @@ class SelfCheck:
         Raises DiskError: the disk failed; the daemon must end.
         """
         findings = self.findings
+        if oid in self._repairing:
+            return 0  # A retry must not repeat a slow repair, and count it twice.
         try:
             found = await self._check_twice(oid)
             if found is None:
@@ -102,6 +105,7 @@ class SelfCheck:
             findings.found += 1
             replica.local.found_corrupt(oid, len(found.blocks))
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
+        self._repairing.add(oid)
         try:
             await replica.trust.repair(oid)
             await replica.durability.flush()
@@ -119,6 +123,8 @@ class SelfCheck:
             if replica.store.health.failed is not None:
                 raise
             log.info("%s: cannot be repaired yet: %s", describe_oid(oid), error)
+        finally:
+            self._repairing.discard(oid)
 
     def _note_attempt(self, oid: int) -> bool:
         """Record an attempt at a repair, so that it is retried; return whether it is a retry."""

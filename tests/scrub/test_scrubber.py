@@ -32,9 +32,7 @@ from storaged.scrub.scrubber import Scrubber
 from storaged.settings import Setting
 from storaged.store.segments.record import PAGE_SLOTS
 
-pytestmark = slow
-
-pytestmark = pytest.mark.usefixtures("short_pieces")
+pytestmark = [slow, pytest.mark.usefixtures("short_pieces")]
 
 BLOCK = 4096
 LAYER, MAP = make_layer(2, 2, 3), make_layer(3, 2, 3)
@@ -159,6 +157,22 @@ async def test_what_is_good_is_found_good(tmp_path: Path) -> None:
             told = whole.status(node)
             assert (told["found"], told["problems"], told["left_out"]) == (0, [], 0)
             assert told["checked_objects"] == 4
+
+
+async def test_a_retry_during_a_slow_repair_does_not_count_it_twice(tmp_path):
+    async with scrubbed(tmp_path) as whole:
+        trust, check = whole.nodes[2].replica.trust, whole.scrubbers[2]._selfcheck.check
+        repair = trust.repair
+
+        async def overtaken(oid):
+            trust.repair = repair
+            await check(oid)
+            await repair(oid)
+
+        trust.repair = overtaken
+        await whole.nodes[2].probe.spoil(OID, 0)
+        await check(OID)
+        assert whole.total("repaired") == 1
 
 
 async def test_a_bad_block_is_mended_durably_from_another_member(tmp_path: Path) -> None:
