@@ -270,6 +270,8 @@ def remote_testbed(
 
 def _run_testbed(kind: type[Testbed], directory: Path, pipes: Sequence[Connection]) -> None:
     os.setsid()  # Ctrl-C must not interrupt it between two steps of a mount.
+    # As under systemd, a mount waits for nodes that are still starting after a power cut.
+    os.environ["SHEEPFS_MOUNT_OPTIONS"] = f"--wait 600 {os.getenv('SHEEPFS_MOUNT_OPTIONS', '')}"
     with ExitStack() as cleanup:
         testbed = kind(directory, cleanup)
         for pipe in pipes[1:]:
