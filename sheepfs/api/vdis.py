@@ -216,9 +216,7 @@ async def create(
     check_vdi_name(name)
     check_whole(size=size, copies=copies)
     check_vdi_size(size)
-    if copies is None:
-        copies = await client.session.catalog.vdis.default_copies()
-    check_copies(copies)
+    copies = await _copies_or_default(client, copies)
     birth = born_with(birth, mode, attributes)
     policy, chosen = None, await disk_classes.class_for(client, name, device_class)
     if cold is not None:
@@ -244,6 +242,13 @@ async def create(
         return found
 
     return await make_or_find(make, find, exist_ok)
+
+
+async def _copies_or_default(client: Client, copies: int | None) -> int:
+    if copies is None:
+        copies = await client.session.catalog.vdis.default_copies()
+    check_copies(copies)
+    return copies
 
 
 def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:
