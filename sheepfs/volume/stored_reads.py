@@ -8,7 +8,7 @@ Always holds:
 - If the holder died, the replicas are resynced first (I2), but a reader never takes the VDI from a
   holder that may go on (I6).
 - Reads continue while etcd does not answer (I10), with the cached record, in groups that answer
-  in full.
+  in full. A read that fails then waits for etcd, because the VDI may have moved to a new map.
 """
 
 from __future__ import annotations
@@ -150,26 +150,37 @@ class StoredReads:
         """Somebody may have attached the VDI, or replaced what the map names, since reclaimed.
 
         Args:
-            tried: reads a fresh map without a token, so its errors are final.
+            tried: reads a fresh map without a token, so its errors are final, unless the record
+                of that map could not be refreshed.
         """
+        volume = self._volume
+        may_have_moved = tried is not None and self._is_cut_off and volume.attached is None
 
         def ended(code: int, buffers: Sequence[Buffer]) -> None:
             self._retries -= 1
             done(code, buffers)
 
         async def again() -> None:
+            if may_have_moved and self.reader.objects is tried:
+                await self._until_etcd_answers()
             await self._drop_cache()
             retrying = self._retrying(offset, length, ended, self.reader.objects)
             self._read_to_end(offset, length, retrying)
 
         def read(code: int, buffers: Sequence[Buffer]) -> None:
-            if code and self.reader.objects is not tried:
+            if code and (self.reader.objects is not tried or (may_have_moved and volume.handles)):
                 self._retries += 1
                 in_task(self._nursery, self._volume.name, again, failed(ended))
             else:
                 done(code, buffers)
 
         return read
+
+    async def _until_etcd_answers(self) -> None:
+        """Closing the VDI ends this wait too."""
+        with self.reader.objects.waiting_for(map_object(self.reader.map.layer, 0), or_etcd=True):
+            while self._is_cut_off:  # noqa: ASYNC110
+                await trio.sleep(TOKEN_CHECK_S)
 
     async def with_map(self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Do `work` on the map, and again if an attach fences its token meanwhile."""

@@ -224,3 +224,17 @@ def test_reads_that_fail_together_are_each_repeated_once(monkeypatch) -> None:
         assert len(tries) == 16
 
     on_two_hosts(story)
+
+
+def test_a_reader_without_etcd_waits_if_the_disk_has_moved_to_a_new_map():
+    @on_two_hosts
+    async def story(a, b, tool):
+        writer = await written(a)
+        reader = await b.open(DISK, os.O_RDONLY)
+        await reader.read(0, BLOCK)
+        b.world.clients[b.name].partition(silent=True)
+        await tool.change_copies(writer.vdi, 2)
+        await commit(writer, b"n")
+        await trio.sleep(60)  # The former map is freed meanwhile.
+        async with expecting(b.world, partial(reader.read, 0, BLOCK), b"n"):
+            await trio.sleep(10)
