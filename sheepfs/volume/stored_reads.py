@@ -8,7 +8,7 @@ Always holds:
 - If the holder died, the replicas are resynced first (I2), but a reader never takes the VDI from a
   holder that may go on (I6).
 - Reads continue while etcd does not answer (I10), with the cached record, in groups that answer
-  in full. A read that fails then waits for etcd, because the VDI may have moved to a new map.
+  in full. They then miss that the VDI has got a new map, so a read that fails waits for etcd.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol, TypeVar
 
 import trio
@@ -153,34 +154,41 @@ class StoredReads:
             tried: reads a fresh map without a token, so its errors are final, unless the record
                 of that map could not be refreshed.
         """
-        volume = self._volume
-        may_have_moved = tried is not None and self._is_cut_off and volume.attached is None
+        is_cached, tried_map = self._is_cut_off, self.reader.map.layer
 
         def ended(code: int, buffers: Sequence[Buffer]) -> None:
             self._retries -= 1
             done(code, buffers)
 
         async def again() -> None:
-            if may_have_moved and self.reader.objects is tried:
-                await self._until_etcd_answers()
             await self._drop_cache()
             retrying = self._retrying(offset, length, ended, self.reader.objects)
             self._read_to_end(offset, length, retrying)
 
         def read(code: int, buffers: Sequence[Buffer]) -> None:
-            if code and (self.reader.objects is not tried or (may_have_moved and volume.handles)):
+            if code and self.reader.objects is not tried:
                 self._retries += 1
                 in_task(self._nursery, self._volume.name, again, failed(ended))
+            elif code and is_cached:
+                decide = partial(self._fail_unless_moved, code, tried_map, offset, length, done)
+                in_task(self._nursery, self._volume.name, decide, failed(done))
             else:
                 done(code, buffers)
 
         return read
 
-    async def _until_etcd_answers(self) -> None:
-        """Closing the VDI ends this wait too."""
-        with self.reader.objects.waiting_for(map_object(self.reader.map.layer, 0), or_etcd=True):
-            while self._is_cut_off:  # noqa: ASYNC110
+    async def _fail_unless_moved(
+        self, code: int, tried_map: int, offset: int, length: int, done: ReadDone
+    ) -> None:
+        """Wait for etcd, and repeat a failed read if the VDI has another map by now."""
+        volume = self._volume
+        with self.reader.objects.waiting_for(map_object(tried_map, 0), or_etcd=True):
+            while self._is_cut_off and volume.handles and volume.attached is None:  # noqa: ASYNC110
                 await trio.sleep(TOKEN_CHECK_S)
+        if volume.record.map == tried_map:
+            done(code, ())
+        else:
+            volume.read(offset, length, done)
 
     async def with_map(self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Do `work` on the map, and again if an attach fences its token meanwhile."""

@@ -55,7 +55,7 @@ class SelfCheck:
             findings.checked_bytes += found.read_bytes
             if found.is_good:
                 findings.solved(oid, DAMAGED)
-            elif self._is_here(oid):
+            elif self._is_here(oid) and oid not in self._repairing:
                 await self._repair(oid, found)
             return found.read_bytes
         except DiskError as error:
