@@ -45,10 +45,10 @@ def imported_packages() -> list[Path]:
     return sorted({site / file.relative_to(site).parts[0] for file in inside})
 
 
-def copy(source: Path, target: Path) -> None:
+def copy(source: Path, target: Path, *left_out: str) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     if source.is_dir():
-        unneeded = shutil.ignore_patterns("test", "_tests", "config-*", "site-packages", "sitecus*")
+        unneeded = shutil.ignore_patterns("test", "_tests", "config-*", "site-packages", *left_out)
         shutil.copytree(source, target, ignore=unneeded, ignore_dangling_symlinks=True)
     else:
         shutil.copy2(source, target)
@@ -70,7 +70,7 @@ def build_initramfs(
     for package in imported_packages():
         copy(package, root / "src" / package.name)
     stdlib = Path(sysconfig.get_path("stdlib"))
-    copy(stdlib, root / stdlib.relative_to("/"))
+    copy(stdlib, root / stdlib.relative_to("/"), "sitecustomize*")
     busybox = shutil.which("busybox") or "/bin/busybox"
     copy(Path(busybox), root / "bin" / "busybox")
     programs = [Path(shutil.which(name, path=guest.PATH) or name) for name in PROGRAMS]
