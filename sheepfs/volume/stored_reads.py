@@ -182,8 +182,12 @@ class StoredReads:
     ) -> None:
         """Wait for etcd, and repeat a failed read if the VDI has another map by now."""
         volume = self._volume
-        with self.reader.objects.waiting_for(map_object(tried_map, 0), or_etcd=True):
-            while self._is_cut_off and volume.handles and volume.attached is None:  # noqa: ASYNC110
+        with self.reader.objects.waiting_for(None):
+            while volume.handles and volume.attached is None:
+                # Ask anew, because the answer that ended the outage may be older than the move.
+                if not self._is_cut_off and await self._ask_etcd() is not None:
+                    break
+                self._cut_off()
                 await trio.sleep(TOKEN_CHECK_S)
         if volume.record.map == tried_map:
             done(code, ())

@@ -238,3 +238,50 @@ def test_a_reader_without_etcd_waits_if_the_disk_has_moved_to_a_new_map():
         await trio.sleep(60)  # The former map is freed meanwhile.
         async with expecting(b.world, partial(reader.read, 0, BLOCK), b"n"):
             await trio.sleep(10)
+            volume = b.cluster.volumes.get(reader.vdi)
+            await until(lambda: volume.stalled)
+            assert volume.stalled == "a read waits: etcd does not say whether the disk has moved"
+
+
+def test_a_late_answer_of_etcd_from_before_a_move_fails_no_read(monkeypatch):
+    @on_two_hosts
+    async def story(a, b, tool):
+        writer = await written(a)
+        reader = await b.open(DISK, os.O_RDONLY)
+        attacher, arrives = b.cluster.volumes.get(reader.vdi)._stored._attacher, trio.Event()
+        ask = attacher.is_kept_in_order
+
+        async def ask_slowly(vdi):
+            found = await ask(vdi)
+            await arrives.wait()
+            return found
+
+        monkeypatch.setattr(attacher, "is_kept_in_order", ask_slowly)
+        await reader.read(0, BLOCK)
+        await trio.sleep(1)
+        b.world.clients[b.name].partition(silent=True)
+        await tool.change_copies(writer.vdi, 2)
+        await commit(writer, b"n")
+        await trio.sleep(60)  # The former map is freed meanwhile.
+        async with expecting(b.world, partial(reader.read, 0, BLOCK), b"n"):
+            await trio.sleep(10)
+            arrives.set()
+            await trio.sleep(1)
+
+
+def test_a_read_of_a_damaged_block_fails_even_if_etcd_is_always_slow(monkeypatch):
+    @on_two_hosts
+    async def story(a, b, tool):
+        await written(a)
+        reader = await b.open(DISK, os.O_RDONLY)
+        attacher = b.cluster.volumes.get(reader.vdi)._stored._attacher
+        read_record = attacher.read_record
+
+        async def read_slowly(vdi):
+            await trio.sleep(3)
+            return await read_record(vdi)
+
+        monkeypatch.setattr(attacher, "read_record", read_slowly)
+        monkeypatch.setattr(MapReader, "read", lambda self, at, size, done: done(errno.EIO, ()))
+        with trio.fail_after(15), fails(errno.EIO):
+            await reader.read(0, BLOCK)
