@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import ageing, family, segment_stores
+from sim import ageing, family, lanes, segment_stores
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
@@ -48,6 +48,7 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
+    size = replace(size, has_lanes=kind != "f")
     is_drawn = int(number) % 7 == 3 and not size.packs
     if not kind and (size.has_neighbour or is_drawn):
         # The tiny stores that other seeds draw have no room for the neighbour's writes.
@@ -158,6 +159,7 @@ def main() -> int:
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
     is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
+    is_untested |= _is_untested(seen, lanes.EXPECTED, are_enough)
     return int(bool(failed) or is_untested)
 
 

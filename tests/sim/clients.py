@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 import trio
@@ -17,6 +18,7 @@ from sim.registers import SECTOR, ZEROS, stamp
 from sim.registers import Volume as Model
 
 OBJECT_SECTORS = 8192
+BLOCK_SECTORS = 8
 MOST_VOLUMES = 6
 SPAN = 200
 """Writes go to so many sectors around each border of objects, so that they meet each other."""
@@ -154,10 +156,11 @@ class SimClient:
                 self.left -= 1
                 (operation,) = self._random.choices(
                     (
-                        self.write, self.burst, self.read, self.flush, self.commit, self.punch,
+                        self.write, self.burst, self.read, self.read_blocks,
+                        self.flush, self.commit, self.punch,
                         self.snapshot, self.read_snapshot, self.delete_snapshot, self.clone,
                     ),
-                    (40, 5, 30, 7, 6, 8, *self.shelf.weights),
+                    (40, 5, 22, 8, 7, 6, 8, *self.shelf.weights),
                 )  # fmt: skip
                 nursery.start_soon(one, operation)
         if problem:
@@ -185,17 +188,34 @@ class SimClient:
 
     async def burst(self, file: File, model: Model, name: str) -> None:
         """Issue several writes at once: the mount takes them as a batch."""
+        await self._at_once(self._random.randint(3, 8), partial(self.write, file, model, name))
+
+    async def read_blocks(self, file: File, model: Model, name: str) -> None:
+        """Read several single blocks at once, which is what the read lane carries."""
+
+        async def read() -> None:
+            is_recent = self._random.random() < 0.2
+            sector, _ = self._last_written if is_recent else self._range(model)
+            block = min(sector, model.sectors - BLOCK_SECTORS) // BLOCK_SECTORS
+            await self._read(file, model, name, block * BLOCK_SECTORS, BLOCK_SECTORS)
+
+        await read()  # It turns the lanes on, and renews the read lease.
+        await self._at_once(self._random.randint(1, 4), read)
+
+    async def _at_once(self, count: int, operation: Callable[[], Awaitable[None]]) -> None:
         errors: list[OSError] = []
 
-        async def write() -> None:
+        async def one() -> None:
             try:
-                await self.write(file, model, name)
+                await operation()
             except OSError as error:
                 errors.append(error)
+            except AssertionError as error:
+                self.world.fail(error)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(self._random.randint(3, 8)):
-                nursery.start_soon(write)
+            for _ in range(count):
+                nursery.start_soon(one)
         if errors:
             raise errors[0]
 

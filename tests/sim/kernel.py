@@ -13,9 +13,11 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
+from math import inf
 from typing import Any
 
 import trio
@@ -25,13 +27,18 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, to_errno
 from sheepfs.journal import Journal, create_file
+from sheepfs.kernels.mount_lane import Shared
 from sheepfs.mount import bursts, protocol
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.namespace import Directory
 from sheepfs.mount.protocol import RESENT, FallocateMode, LockType, Op
+from sheepfs.mount.read_lane import ReadLane
 from sheepfs.mount.replies import Replies
+from sheepfs.net.link import next_requests
+from sim.lanes import SimPoller
 from sim.machine import HOST
+from sim.network import DEVICE, SimHost
 from sim.world import CLUSTER, RESTART_S, World
 
 LEAVE_S = 10.0
@@ -62,6 +69,54 @@ class _Request:
     code: int = 0
     result: Any = None
 
+    def message(self) -> bytes:
+        """Return the request as /dev/fuse gives it."""
+        body = self.body if self.op else b""
+        size = protocol.IN_HEADER_SIZE + len(body)
+        return (
+            protocol.IN_HEADER.pack(size, self.op, self.unique, self.node, 0, 0, _PID, 0, 0) + body
+        )
+
+
+class _Device:
+    """/dev/fuse, as the read lane of one process uses it."""
+
+    def __init__(self, process: _Process, host: SimHost, requests: Requests) -> None:
+        self._process = process
+        self._poller = SimPoller(host)
+        self._unread: deque[_Request] = deque()
+        self._last: _Request
+        # A request that does not fit is no read, and Python takes it from `_unread`.
+        buffer = memoryview(bytearray(protocol.WRITE_DATA))
+        shared = Shared(DEVICE, buffer, None, None, next_requests(), {}, [])
+        self.lane = ReadLane(self._poller, shared, process.handles.by_fh, requests, self._after_run)
+        host.descriptors[DEVICE] = self
+
+    def offer(self, burst: Sequence[_Request]) -> list[_Request]:
+        """Let the lane take requests; return those that it leaves to Python."""
+        self._unread = deque(burst)
+        while self._unread and self._poller.offer(DEVICE):
+            pass
+        return list(self._unread)
+
+    def read(self, space: memoryview) -> int:
+        if not self._unread:
+            raise BlockingIOError
+        self._last = request = self._unread.popleft()
+        self._process.taken[request.unique] = request
+        message = request.message()[: len(space)]
+        space[: len(message)] = message
+        return len(message)
+
+    def write(self, parts: Sequence[bytes]) -> int:
+        if not self._process.send(parts):
+            raise _error(errno.ENOENT)
+        return sum(map(len, parts))
+
+    def _after_run(self, taken: int, answered: int, left_bytes: int) -> None:
+        if left_bytes:
+            self._unread.appendleft(self._last)
+
 
 class _Process(Replies):
     """One process of a mount, as the kernel sees it: it takes requests and replies."""
@@ -74,6 +129,7 @@ class _Process(Replies):
         self._mount = mount
         self._requests = Requests(self, handles, nursery)
         self._later: dict[int, list[_Request]] = {}
+        self.device = _Device(self, mount.host, self._requests) if mount.world.has_lanes else None
 
     async def go_on(self) -> None:
         """See `Tap.go_on`."""
@@ -99,11 +155,11 @@ class _Process(Replies):
         if request.node in self._later:
             self._later[request.node].append(request)
         elif request.op:
-            size = protocol.IN_HEADER_SIZE + len(request.body)
-            address = (request.op, request.unique, request.node)
-            header = protocol.IN_HEADER.pack(size, *address, 0, 0, _PID, 0, 0)
-            message, requests = memoryview(header + request.body), self._requests
+            message, requests = memoryview(request.message()), self._requests
+            size = len(message)
             if request.op == Op.READ and bursts.add(message, size, requests.burst):
+                if self.device and not self._later:
+                    self.device.lane.switch.turn_on()
                 requests.read_gathered()
                 return
             if request.op == Op.WRITE:
@@ -151,7 +207,8 @@ class SimMount:
 
     Attributes:
         cluster: of the process, once that has connected.
-        has_bursts: whether a write waits a moment, so that what follows it is taken with it.
+        has_bursts: whether a write waits a moment, so that what follows it is taken with it. In a
+            world with lanes, a read then waits too.
     """
 
     def __init__(self, world: World, name: str, *, has_bursts: bool = False) -> None:
@@ -206,7 +263,8 @@ class SimMount:
         """Send a request without waiting for its reply."""
         request = _Request(next(self.numbers), node, op, body)
         self._queue.append(request)
-        if self.has_bursts and op == Op.WRITE and not self._is_busy:
+        may_wait = op == Op.WRITE or (op == Op.READ and self.world.has_lanes)
+        if self.has_bursts and may_wait and not self._is_busy:
             self._is_busy = True
             self.world.nursery.start_soon(self._deliver_later)
         if not self._is_busy:
@@ -222,7 +280,8 @@ class SimMount:
         token = HOST.set(self.host)
         if self.process is not None and self.process.is_reading:
             burst, self._queue = self._queue, []
-            self.process.take(burst)
+            device = self.process.device
+            self.process.take(device.offer(burst) if device else burst)
         HOST.reset(token)
 
     # -- the process ------------------------------------------------------------------------
@@ -323,6 +382,8 @@ class SimMount:
             await process.handles.shut_down()
             return
         process.is_reading = False
+        if process.device:
+            process.device.lane.switch.turn_off(rest_s=inf)
         with trio.move_on_after(LEAVE_S):
             while process.taken:
                 await trio.sleep(0.01)

@@ -115,11 +115,13 @@ class ProcessDisk:
         may_spoil: ... provided that this says so then.
         is_evicted: whether the next read of a segment store misses the page cache.
         has_slow_punches: whether blocks of a segment take long to free.
+        has_lost_pages: whether a failed sync has undone writes.
         queue: is told of the calls that cost the drive time.
     """
 
     root = ""
     has_slow_punches = False
+    has_lost_pages = False
 
     def __init__(
         self,
@@ -164,6 +166,7 @@ class ProcessDisk:
             if name == "fdatasync":
                 # As Linux does: the pages count as clean then, whatever becomes of them.
                 self.disk.lose_dirty_pages()
+                self.has_lost_pages = True
                 self._on_loss()
             raise OSError(error, os.strerror(error))
 

@@ -13,6 +13,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import count
+from typing import Any
 from weakref import WeakValueDictionary
 
 import trio
@@ -27,6 +28,8 @@ from sheepfs.net.transport import Serve
 WINDOW = 4 << 20
 """Bytes on their way in one direction of a stream before its writer must wait."""
 FIRST_PORT = 7000
+DEVICE = 0
+"""The descriptor of a mount's /dev/fuse, or of a node's ring. All others are streams."""
 ACCEPT_S = 0.0001
 FIRST_REPEAT_S = 0.2
 LAST_REPEAT_S = 120.0
@@ -251,6 +254,11 @@ class SimHost:
         self.clock_s = 0.0
         """How far its clock is ahead."""
         self.listeners: dict[int, SimListener] = {}
+        self.descriptors: list[Any] = [None]
+        """What its program has open, by number."""
+        self.offer_to_lane: Callable[[int], bool] = lambda fd: False
+        """Returns whether the program's read lane has served a readable descriptor (lanes.py)."""
+        self._free_descriptors: list[int] = []
         self._shields: WeakValueDictionary[int, trio.CancelScope] = WeakValueDictionary()
         self._transports: dict[SimTransport, None] = {}
         self._ports = count(FIRST_PORT)
@@ -337,6 +345,7 @@ class SimHost:
         for scope in self._shields.values():
             scope.shield = False
         self.listeners.clear()
+        self.offer_to_lane = lambda fd: False
         self._go_on()
         for transport in list(self._transports):
             if silent:
@@ -349,7 +358,17 @@ class SimHost:
         self.alive, self.is_off = True, False
         self.network.retry()
 
+    def add_descriptor(self, transport: SimTransport) -> int:
+        """Return a number for a new stream. As in Linux, those of closed streams are reused."""
+        if not self._free_descriptors:
+            self._free_descriptors.append(len(self.descriptors))
+            self.descriptors.append(None)
+        self.descriptors[fd := self._free_descriptors.pop()] = transport
+        return fd
+
     def forget(self, transport: SimTransport) -> None:
+        self.descriptors[transport.fd] = None
+        self._free_descriptors.append(transport.fd)
         self._transports.pop(transport, None)
 
 
@@ -494,6 +513,7 @@ class SimTransport:
 
     def __init__(self, host: SimHost, peer: str) -> None:
         self.host = host
+        self.fd = host.add_descriptor(self)
         self.peer = peer
         self.is_local = peer.rpartition(":")[0] == host.name
         self.at_end = False
@@ -589,7 +609,7 @@ class SimTransport:
         """See Transport."""
         while True:
             await self.wait_readable()
-            if not handler():
+            if (self.closed or not self.host.offer_to_lane(self.fd)) and not handler():
                 return
 
     async def wait_writable(self) -> None:

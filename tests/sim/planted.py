@@ -20,6 +20,11 @@ from sheepfs.net import epoch_proofs, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim.planted_damage import IN_ENUMERATION
+from sim.planted_lanes import (
+    IN_LANES,
+    drop_adopted_reads_with_their_link,
+    lease_objects_with_cached_writes,
+)
 from sim.planted_outages import IN_OUTAGES
 from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
@@ -226,6 +231,7 @@ PLANTED: dict[str, Callable[[Put], None]] = {
         keep_the_leader_key, serve_before_caught_up, fence_for_every_pool,
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
         free_the_disks_of_a_dead_process, let_the_source_write_again, read_without_a_lease,
+        lease_objects_with_cached_writes, drop_adopted_reads_with_their_link,
     )
 }  # fmt: skip
 """What seeds find soon."""
@@ -252,7 +258,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
-ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES
+ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES | IN_LANES
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import class_moves, hangs, neighbour, segment_stores, splits
+from sim import class_moves, hangs, lanes, neighbour, segment_stores, splits
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -70,7 +70,7 @@ class Outcome:
     packing: Counter[str] = field(default_factory=Counter)
     """How often what happened to packs."""
     stores: Counter[str] = field(default_factory=Counter)
-    """Likewise in segment stores."""
+    """Likewise in segment stores and read lanes."""
     report: list[str] = field(default_factory=list)
     """Figures to print."""
 
@@ -93,6 +93,8 @@ class Size:
     bug: str = ""
     """Name of a planted one."""
     has_write_cache: bool = True
+    has_lanes: bool = False
+    """Mounts and nodes use the read lane (lanes.py)."""
     draws_sizes: bool = False
     """Segment stores may be too small for a full object."""
     packs: bool = False
@@ -180,6 +182,7 @@ def run(
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
+            lanes.installed(world, outcome.stores) if size.has_lanes else nullcontext(),
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

@@ -12,9 +12,11 @@ from sim.planted import PLANTED
 from sim.running import simulate
 
 FINDERS = {
+    "drop_adopted_reads_with_their_link": "0",
     "fence_for_every_pool": "4",
     "free_the_disks_of_a_dead_process": "27",
     "keep_the_leader_key": "6",
+    "lease_objects_with_cached_writes": "h0",
     "let_the_source_write_again": "0",
     "never_give_up_a_hung_disk": "4",
     "read_without_a_lease": "13",

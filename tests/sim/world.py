@@ -292,19 +292,7 @@ class World:
         self.rng = random.Random(seed)
         self.history = History()
         rng = self.rng
-        self.pg_count = rng.choice((2, 4, 8))
-        self.out_after_s = rng.choice((5.0, 60.0, 600.0))
-        self.parallel = rng.choice((1, 4))
-        self.knobs = {knob: rng.choice(values) for knob, values in KNOBS.items()}
-        scrub_rng = random.Random(f"scrub {seed}")
-        self.scrub_every_s = scrub_rng.choice((0.0, 5.0, 15.0))
-        """How often scrubbing looks at everything; 0: by its default, so never."""
-        self.knobs[agreement, "SECOND_LOOK_S"] = scrub_rng.choice((0.5, 10.0))
-        self.knobs[sending, "GATHER_S"] = random.Random(f"gather {seed}").choice((0.01, 0.3))
-        self.knobs[planner, "AT_ONCE"] = random.Random(f"plan {seed}").choice((0, planner.AT_ONCE))
-        self.knobs[FaultyDisk, "has_reliable_syncfs"] = seed % 4 != 3
-        self.hints = random.Random(f"hints {seed}").random() < 0.5
-        """Whether daemons push each new map to their clients, which nothing may depend on."""
+        self._draw_settings(seed)
         self.gone: set[int] = set()
         """Ids of nodes that never come back."""
         self.failed_reads = Counter[str]()
@@ -338,6 +326,8 @@ class World:
         """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
         """False: mounts run as with `--cache writethrough`."""
+        self.has_lanes = False
+        """Whether mounts and nodes use the read lane (lanes.py)."""
         self.sizes, self.cold_share = SMALL_STORE, 0.0
         self._cache_rng = random.Random(f"cache {seed}")
         self.narrow_serials: int | None = None
@@ -350,6 +340,22 @@ class World:
         self.keys = Keys(CLUSTER)
         self._map: tuple[KeyValue | None, ClusterMap | None] = None, None
         """What `map` decoded last."""
+
+    def _draw_settings(self, seed: int) -> None:
+        rng = self.rng
+        self.pg_count = rng.choice((2, 4, 8))
+        self.out_after_s = rng.choice((5.0, 60.0, 600.0))
+        self.parallel = rng.choice((1, 4))
+        self.knobs = {knob: rng.choice(values) for knob, values in KNOBS.items()}
+        scrub_rng = random.Random(f"scrub {seed}")
+        self.scrub_every_s = scrub_rng.choice((0.0, 5.0, 15.0))
+        """How often scrubbing looks at everything; 0: by its default, so never."""
+        self.knobs[agreement, "SECOND_LOOK_S"] = scrub_rng.choice((0.5, 10.0))
+        self.knobs[sending, "GATHER_S"] = random.Random(f"gather {seed}").choice((0.01, 0.3))
+        self.knobs[planner, "AT_ONCE"] = random.Random(f"plan {seed}").choice((0, planner.AT_ONCE))
+        self.knobs[FaultyDisk, "has_reliable_syncfs"] = seed % 4 != 3
+        self.hints = random.Random(f"hints {seed}").random() < 0.5
+        """Whether daemons push each new map to their clients, which nothing may depend on."""
 
     def is_evicted(self) -> bool:
         """Draw whether a read of a segment store misses the page cache."""

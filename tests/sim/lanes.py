@@ -1,0 +1,206 @@
+"""Stand-ins for epoll, descriptors and io_uring, on which the read lane's Python twins run.
+
+Always holds:
+- A run takes no simulated time, and serves the one descriptor that has become readable. So each
+  read that has to wait is adopted, and a later run or Python finishes it.
+- What a run leaves goes to the descriptor's handler in the same step, as with the real poller.
+Source: docs/internals/simulation.md.
+"""
+
+from __future__ import annotations
+
+import select
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import trio
+
+from sheepfs.kernels import lane, mount_lane, node_lane
+from sheepfs.kernels.block_reads import read_blocks
+from sheepfs.mount import read_lane as mount_side
+from sheepfs.net import lane_switch
+from sheepfs.poller import Handler, Poller, Wait
+from sheepfs.volume import reading
+from sim.machine import HOST, ProcessDisk
+from sim.network import DEVICE, SimHost
+from sim.world import SimNode, World
+from storaged.replica import batched_reads
+from storaged.replica import read_lane as node_side
+
+EXPECTED = tuple(
+    f"{side} lane {event}"
+    for side in ("mount", "node")
+    for event in ("replies", "adoptions", "handovers")
+)
+"""A handover is an adopted request that Python has to finish."""
+RING_BATCHES = 8
+"""So few that a ring is sometimes full."""
+
+
+class SimPoller:
+    """What a lane needs of its process's poller. It is also the epoll."""
+
+    replace_wait = Poller.replace_wait
+
+    def __init__(self, host: SimHost) -> None:
+        self.epoll = self
+        self._host = host
+        self._wait: Wait = self.poll
+        self._events: lane.Events = []
+        host.offer_to_lane = self.offer
+
+    def poll(self, timeout_s: float, most: int) -> lane.Events:
+        events, self._events = self._events, []
+        return events
+
+    def offer(self, fd: int) -> bool:
+        """Make a run if the lane is on; return False if the descriptor's handler is needed."""
+        self._events = [(fd, select.EPOLLIN)]
+        former = HOST.set(self._host)
+        try:
+            return not self._wait(0.0, lane.ROUND)
+        finally:
+            HOST.reset(former)
+
+
+class SimRing:
+    """A `block_reads.Ring`. It reads cold blocks only when the drive gets to them.
+
+    A block that changes while its read waits fails the seed (S5). No client could notice that,
+    because the block then has the wrong checksum and the node reads it again.
+    """
+
+    def __init__(self, node: SimNode) -> None:
+        self._node, self._world, self._process = node, node.world, node.process
+        self._nursery: trio.Nursery | None = None
+        self._ended: list[tuple[Any, int]] = []
+        node.host.descriptors[DEVICE] = self
+
+    def fileno(self) -> int:
+        return DEVICE
+
+    def start(self, rows: bytes, out: bytearray, key: object) -> int | None:
+        if self._nursery is None or len(self._nursery.child_tasks) >= RING_BATCHES:
+            return None
+        cached = read_blocks(self._process.pread_nowait, rows, out)
+        if (intact := self._intact(rows, len(out))) & ~cached:
+            self._nursery.start_soon(self._read_later, rows, out, key, intact)
+        else:
+            self._ended.append((key, cached))
+        return cached
+
+    def collect(self) -> list[tuple[Any, int]]:
+        ended, self._ended = self._ended, []
+        return ended
+
+    async def while_readable(self, handler: Handler) -> None:
+        """Serve the ring until cancelled."""
+        self.handler = handler
+        try:
+            async with trio.open_nursery() as self._nursery:
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    async def wait_for_drive(self, read: Callable[[], int]) -> int:
+        """Call `read` as a worker thread would, so that slow and hung drives delay it."""
+        return await self._world.threads.run_sync(read)
+
+    async def _read_later(self, rows: bytes, out: bytearray, key: object, intact: int) -> None:
+        def read() -> int:
+            good = read_blocks(partial(_read_into, self._process), rows, out)
+            is_damaged = self._node is self._world.spoiled or self._process.has_lost_pages
+            if not is_damaged and intact & ~self._intact(rows, len(out)):
+                self._world.fail(AssertionError(f"{self._node.name}: a block changed under a read"))
+            return good
+
+        good = await self.wait_for_drive(read)
+        await self._node.host.running()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._ended.append((key, good))
+        if not self._node.host.offer_to_lane(DEVICE):
+            self.handler()
+
+    def _intact(self, rows: bytes, size_bytes: int) -> int:
+        """Return the mask of the blocks that have their checksums now. No fault applies."""
+        return read_blocks(partial(_read_into, self._process.disk), rows, bytearray(size_bytes))
+
+
+def _read_into(disk: Any, fd: int, buffer: bytearray, offset: int) -> int:
+    data = disk.pread(fd, len(buffer), offset)
+    buffer[: len(data)] = data
+    return len(data)
+
+
+class _Os:
+    """The system calls of the twins, on the descriptors of the current host."""
+
+    def readv(self, fd: int, buffers: Sequence[memoryview]) -> int:
+        return HOST.get().descriptors[fd].read(*buffers)
+
+    def write(self, fd: int, data: bytes) -> int:
+        return HOST.get().descriptors[fd].write([data])
+
+
+def _counting(seen: Counter[str], side: str, owner: type, hand_over: str) -> dict[str, Any]:
+    """Return methods for a side's `ReadLane` that count the events of `EXPECTED`."""
+    settle, give = owner._settle, getattr(owner, hand_over)
+
+    def settling(self: Any) -> None:
+        before = set(self._adopted)
+        seen[f"{side} lane replies"] += len(self._shared.done)
+        settle(self)
+        seen[f"{side} lane adoptions"] += len(self._adopted.keys() - before)
+
+    def giving(*arguments: Any) -> Any:
+        seen[f"{side} lane handovers"] += 1
+        return give(*arguments)
+
+    return {"_settle": settling, hand_over: giving}
+
+
+@contextmanager
+def installed(world: World, seen: Counter[str]) -> Iterator[None]:
+    """Give lanes to the mounts and nodes that start in the block, and count `EXPECTED`."""
+
+    def open_ring() -> SimRing:
+        return SimRing(next(node for node in world.nodes if node.host is HOST.get()))
+
+    def node_poller() -> SimPoller | None:
+        """The third node has no io_uring, so that reading in threads stays tested."""
+        host = HOST.get()
+        has_ring = host.name != "n3" and any(node.host is host for node in world.nodes)
+        return SimPoller(host) if has_ring else None
+
+    def now_s() -> float:
+        return world.network.now
+
+    def now_ns() -> int:
+        return int(world.network.now * 1e9)
+
+    poller = SimpleNamespace(
+        current=node_poller,
+        while_readable=lambda fd, handler: HOST.get().descriptors[fd].while_readable(handler),
+    )
+    replaced: dict[Any, dict[str, Any]] = {
+        world: {"has_lanes": True},
+        lane: {"os": _Os(), "monotonic": now_s},
+        lane_switch: {"monotonic": now_s},
+        mount_lane: {"os": _Os(), "monotonic_ns": now_ns},
+        reading: {"monotonic_ns": now_ns},
+        mount_side: {"_serve": mount_lane.serve},
+        mount_side.ReadLane: _counting(seen, "mount", mount_side.ReadLane, "_take_over"),
+        node_lane: {"monotonic_ns": now_ns},
+        node_side: {"_serve": node_lane.serve},
+        node_side.ReadLane: _counting(seen, "node", node_side.ReadLane, "hand_over"),
+        batched_reads: {"FileDisk": ProcessDisk, "_Ring": open_ring, "poller": poller},
+    }
+    with ExitStack() as stack:
+        for owner, values in replaced.items():
+            stack.enter_context(patch.multiple(owner, **values))
+        yield
