@@ -22,7 +22,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
 from storaged.client import Client, check_number, dispatch
-from storaged.store.fast_path import Edges
+from storaged.store.fast_path import Edge, Edges, LoadedEdges
 
 REMOVAL_COST = 128 << 10
 """Of a PUNCH or a DELETE: it carries no data, but may free a thousand blocks."""
@@ -38,6 +38,8 @@ _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
 _VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
 _range_of = itemgetter(*map(Header._fields.index, ("oid", "offset", "span")))
 _Answer = Callable[[SheepError | None], None]
+LoadEdges = Callable[[Sequence[Edge], Callable[[], None]], LoadedEdges]
+"""See `EdgeReads.load`."""
 
 
 class Sharing:
@@ -48,6 +50,8 @@ class Sharing:
         self.write_delay_s: Callable[[int, int], float] = lambda writes, size_bytes: 0.0
         """Returns how long a disk pauses after so many writes, for the drive to catch up."""
         self.edges: Edges | None = None
+        self.load_edges: LoadEdges
+        """Needed only with `edges`."""
 
     def end_when_stored(self, turn: Turn) -> None:
         """End the turn of changes when their data is durable: flushes wait behind it until then."""
@@ -112,8 +116,8 @@ class DiskQueues:
         lane = disk.changes if writes else disk.reads
         if op == _WRITES and (edges := self._sharing.edges) and edges.batches_to_load:
             edges.batches_to_load -= 1
-            if _WRITE in self._client.handlers and (ranges := _misaligned(payload, writes)):
-                self._wait(disk, lane, cost, writes, header, payload, ranges)
+            if _WRITE in self._client.handlers and (to_load := _edges_of(payload, writes)):
+                self._wait(disk, lane, cost, writes, header, payload, to_load)
                 return
         if lane.admit(cost):
             self._carry_out(lane, cost, writes, header, payload)
@@ -159,16 +163,16 @@ class DiskQueues:
 
     def _wait(
         self, disk: _Disk, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview,
-        misaligned: Sequence[tuple[int, int, int]] = (),
+        to_load: Sequence[Edge] = (),
     ) -> None:  # fmt: skip
-        """Queue a request. A batch also waits until the edges of `misaligned` writes are read.
+        """Queue a request. A batch also waits until the edges of its misaligned writes are read.
 
         Otherwise each of those writes would leave the batch, to wait for the drive on its own.
         """
-        client, edges = self._client, self._sharing.edges if misaligned else None
+        client, edges = self._client, self._sharing.edges if to_load else None
         kept, received_ns = memoryview(bytes(payload)), client.received_ns
         held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
-        held_bytes += 2 * BLOCK_SIZE * len(misaligned)
+        held_bytes += BLOCK_SIZE * len(to_load)
         oids = _objects(header, kept, writes) if lane is disk.changes else set()
         disk.waiting_objects.update(oids)
 
@@ -193,7 +197,7 @@ class DiskQueues:
         client.hold(held_bytes)
         lane.wait(cost, start)
         if edges:
-            loaded = edges.load(misaligned, lane.defer(start))
+            loaded = self._sharing.load_edges(to_load, lane.defer(start))
 
     def _add_disk(self, vdi: int) -> _Disk:
         scheduler = self._sharing.scheduler
@@ -208,10 +212,14 @@ class DiskQueues:
         return disk
 
 
-def _misaligned(payload: memoryview, writes: int) -> list[tuple[int, int, int]]:
-    """Return object, offset and length of the writes in a batch that are not whole blocks."""
-    ranges = map(_range_of, HEADER.iter_unpack(payload[: writes * HEADER_SIZE]))
-    return [(oid, offset, span) for oid, offset, span in ranges if (offset | span) % BLOCK_SIZE]
+def _edges_of(payload: memoryview, writes: int) -> list[Edge]:
+    """Return the blocks that the writes of a batch cover only in part."""
+    return [
+        (oid, at // BLOCK_SIZE)
+        for oid, offset, span in map(_range_of, HEADER.iter_unpack(payload[: writes * HEADER_SIZE]))
+        for at in (offset, offset + span)
+        if at % BLOCK_SIZE and at < OBJECT_SIZE
+    ]
 
 
 def _objects(header: Header, payload: memoryview, writes: int) -> set[int]:

@@ -18,7 +18,9 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import Directory
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.segments.edges import Edge as Edge
 from storaged.store.segments.edges import Edges as Edges
+from storaged.store.segments.edges import LoadedEdges as LoadedEdges
 from storaged.store.segments.store import SegmentStore
 from storaged.store.streams import Streams
 
@@ -68,7 +70,7 @@ class FastPath:
         """Apply tuples with the fields of `rows.Write` until one needs `Store.write`; return how
         many were applied."""
         self.edges: Edges = segments.now.edges
-        """Reads ahead the blocks that a batch of writes covers only in part."""
+        """Takes the blocks that a batch of writes covers only in part, if they were read ahead."""
         self.has_room: Callable[[], bool] = partial(getattr, self._space, "has_room")
         """Return whether a mount may acknowledge a write before this node has it."""
         self.write_delay_s = segments.write_delay_s

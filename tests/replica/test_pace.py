@@ -22,7 +22,7 @@ MIB = 1 << 20
 async def pacer(nursery):
     store.create(disk := FaultyDisk(), SMALL)
     segments = store.SegmentStore(disk, DiskHealth(), Inline(), SMALL)
-    return Pacer(Scheduler(nursery), FastPath(Mock(), segments, Mock()))
+    return Pacer(Scheduler(nursery), FastPath(Mock(), segments, Mock()), Mock())
 
 
 async def guest(pacer, cost=4096, requests=10**9):

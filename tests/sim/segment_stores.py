@@ -9,6 +9,7 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
+from storaged.replica.edge_reads import EdgeReads
 from storaged.store.segments import draft, relocation, startup
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.checkpoints import Checkpoints
@@ -37,7 +38,7 @@ _EVENTS = {
     "large writes": (Journal, "_write_durably"),
     "staged writes": (Staging, "take"),
     "misaligned writes": (Edges, "widened"),
-    "loads of edges": (Edges, "load"),
+    "loads of edges": (EdgeReads, "load"),
     "checkpoints": (Checkpoints, "_checkpoint"),
     "moves": (relocation, "plan"),
     "replayed appends": (startup, "_redo"),
