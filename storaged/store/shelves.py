@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from threading import get_ident
 from typing import TypeAlias
@@ -24,6 +24,8 @@ Update: TypeAlias = tuple[int, int, int, int, tuple[int, ...]]
 """An object's id, and its new version, lineage, number of blocks and packs."""
 _VERSIONED = struct.Struct("<QQIH")
 """The first fields of an entry, which a write changes."""
+_VERSION = struct.Struct("<QQ")
+"""An entry's id and version."""
 _LAYER_IDS = data_object(1, 0)
 _SHELF_BITS = 12
 
@@ -100,6 +102,16 @@ class Shelves:
                     continue
             former.append(None)
         return former
+
+    def set_versions(self, versions: Mapping[int, int], buckets: set[tuple[int, int]]) -> None:
+        """Set the versions of objects that are here, and add their (pool, bucket) to `buckets`."""
+        for oid, version in versions.items():
+            shelf = self._layers[oid // _LAYER_IDS][oid >> _SHELF_BITS]
+            at = bisect_left(shelf.oids, oid) * ENTRY.size
+            found, _, _, _, bucket, pool, _, _ = ENTRY.unpack_from(shelf.records, at)
+            assert found == oid, "an object of the index is missing from the catalog"
+            _VERSION.pack_into(shelf.records, at, oid, version)
+            buckets.add((pool, bucket))
 
     def remove(self, oid: int) -> None:
         """Remove the record of an object that is there."""

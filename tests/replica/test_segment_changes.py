@@ -19,6 +19,7 @@ from sheepfs.core.wire import (
     encode,
     prepare_writes,
 )
+from sheepfs.net import connection
 from sheepfs.net.link import next_request
 from storaged.store.waiting import ask
 
@@ -145,5 +146,36 @@ def test_the_flushes_of_one_round_share_an_append(tmp_path, monkeypatch):
                 holder.flush()
             assert not any(await holder.answers())
             assert [len(call.args[2]) for call in ring.encode.call_args_list if call.args[2]] == [3]
+
+    poller.run(main)
+
+
+async def test_overwrites_change_only_the_version_in_the_catalog(tmp_path):
+    async with holder_of(tmp_path) as holder:
+        name, store = oid(1, 3), holder.node.store
+        group = 3, pg_of(name, PG_COUNT)
+        before = {entry.oid: entry for entry in store.list(*group)}
+        store.groups.take_written()
+        holder.write(row(name, 1), row(name, 2))
+        assert not any(await holder.answers())
+        after = {entry.oid: entry for entry in store.list(*group)}
+        assert after == before | {name: before[name]._replace(version=3)}
+        assert store.groups.take_written() == {group}
+
+
+def test_the_commits_that_one_append_ends_share_a_reply(tmp_path, monkeypatch):
+    monkeypatch.setattr(turns, "TURN_S", 600)
+
+    async def main():
+        async with holder_of(tmp_path) as holder:
+            encode_reply = Mock(wraps=connection.encode_reply)
+            monkeypatch.setattr(connection, "encode_reply", encode_reply)
+            for index in range(4):
+                holder.write(row(oid(1, index), 1))
+                holder.flush()
+            assert await holder.answers() == [Status.OK] * 8
+            ops = [call.args[1] for call in encode_reply.call_args_list]
+            assert Op.FLUSH not in ops
+            assert ops.count(Op.ACKS) <= 2  # A ping may make those of the writes go first.
 
     poller.run(main)

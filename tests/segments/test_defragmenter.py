@@ -60,10 +60,10 @@ def test_only_what_is_read_in_sequence_is_rewritten(rig):
     assert not rig.call("verify", BASE)
     idle(rig)
     assert addresses(rig, BASE) == before
-    wakes = []
-    rig.store.watch(wakes.append, Mock())
+    wake = Mock()
+    rig.store.watch(wake, Mock())
     rig.read(BASE, 0, 32)
-    assert wakes
+    assert wake.called
     idle(rig)
     assert (breaks(rig, BASE), rig.read(BASE, 0, COUNT)) == (0, data)
 
@@ -174,12 +174,12 @@ def test_nothing_moves_on_a_drive_that_is_nearly_full(rig):
 
 
 def test_a_long_pause_needs_no_ticks_and_its_end_asks_for_them(rig):
-    wakes = []
+    wake = Mock()
     with rig.store.keep_addresses():
         rig.read(BASE, 0, COUNT)
         assert not rig.store.tick()
-        rig.store.watch(wakes.append, Mock())
-    assert wakes
+        rig.store.watch(wake, Mock())
+    assert wake.called
     idle(rig)
     assert not breaks(rig, BASE)
 

@@ -82,7 +82,7 @@ class Defragmenter:
 
     def _wake(self) -> None:
         if self.has_work:
-            self._state.on_accept({})  # An idle store gets no ticks.
+            self._state.on_accept({}, None)  # An idle store gets no ticks.
 
     def tick(self) -> bool:
         """Count a tick; return whether a `step` is due."""

@@ -73,6 +73,8 @@ class Draft(Effects):
     """The record that it gives addresses of another."""
     bases: tuple[int, ...] | None = None
     """Of writes, the layers that they copy. None: it may depend on any record."""
+    versions: dict[int, int] | None = None
+    """Each object's new version, if all its rows only overwrite blocks in their places."""
 
     def __init__(self, state: State) -> None:
         super().__init__()

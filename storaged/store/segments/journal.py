@@ -42,6 +42,8 @@ from storaged.store.workers import Done
 _SPARE_BYTES = 10 * BLOCK_SIZE
 """Log space that rows may never take. It is for a header's padding and for the empty appends that
 confirm the last rows and begin the next run."""
+_KEY_BYTES = KEY.size + 8
+"""What a key takes in an append, with its own length and that of its value."""
 _MOST_RUNS = 4
 """Each direct write costs a flush of the drive's cache: more than so many share a sync instead."""
 _WORTH_AN_APPEND = 48
@@ -133,17 +135,19 @@ class Journal:
             return 0
         if state.unallocated.masks:
             state.unallocated.check(draft.logged)
-        header = OVERHEAD + sum(map(len, (*draft.puts.values(), *draft.spills)))
-        header += (KEY.size + 8) * len(draft.puts) + 16 * len(draft.logged)
-        header += 8 * (len(draft.taken) + len(draft.freed) + len(draft.spills))
-        size = 2 * header * BLOCK_SIZE // PIECE + len(draft.logged) * BLOCK_SIZE
+        keys, blocks = len(draft.puts), len(draft.logged)
+        header = OVERHEAD + sum(map(len, draft.puts.values())) + _KEY_BYTES * keys + 16 * blocks
+        if draft.taken or draft.freed or draft.spills:
+            header += sum(map(len, draft.spills))
+            header += 8 * (len(draft.taken) + len(draft.freed) + len(draft.spills))
+        size = 2 * header * BLOCK_SIZE // PIECE + blocks * BLOCK_SIZE
         if size + _SPARE_BYTES > sizes.log // 2 * BLOCK_SIZE:
             raise UsageError("a row is too large for the log")
         room = (self.tail + sizes.log - self.head) * BLOCK_SIZE - self._open_bytes - _SPARE_BYTES
         self._room = room = room - self._held_bytes - size
         if room < 0 or self._unplaced >= sizes.unplaced or len(state.freed) > 4 * sizes.pool:
             raise BacklogError
-        pages = state.index.root.pages_for(len(state.index.changes) + len(draft.puts))
+        pages = state.index.root.pages_for(len(state.index.changes) + keys)
         left = len(state.tables.pool) - len(draft.pages) - pages
         if left < sizes.pool // 4 and left < _pages_to_leave(draft, sizes.pool):
             raise NoSpaceError("the drive is full")
@@ -159,7 +163,7 @@ class Journal:
             self._audit.accepts(draft)
         if self._view.is_showing:
             self._view.follow(draft.puts, draft.pages, draft.logged, draft.bypassing)
-        state.on_accept(draft.puts)
+        state.on_accept(draft.puts, draft.versions)
         state.index.changes |= draft.puts
         state.cache.unwritten |= draft.logged
         state.objects += draft.objects

@@ -48,6 +48,7 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
     gap_count = len(space.gap_pool)
     in_runs, in_gaps = (space.pool, logged, draft.taken, None), (space.gap_pool, logged, gaps, None)
     count, changes, overfull, append = 0, index.changes, {}, sizes.append
+    versions: dict[int, int] = {}
     try:
         for name, offset, data, prev, version, parent in rows:
             if isinstance(data, int) or not 0 < (size := len(data)) < large:
@@ -76,6 +77,7 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
             if not (new := _store(old or NEW, version, now, first, data, layer, pages, addresses)):
                 break
             puts[key], slots = new
+            versions[name] = version
             if parent:
                 draft.add_name(name)
             if slots > most:
@@ -88,6 +90,8 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
         draft.from_gaps = len(gaps)
     if draft.taken:
         draft.new_blocks = len(draft.taken)
+    else:
+        draft.versions = versions
     for key, name in overfull.items():
         draft.save_encoded(name, puts[key])
     if count:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
+from typing import TypeAlias
 
 from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.geometry import format_oid
@@ -19,6 +20,9 @@ from storaged.store.segments.space import Space
 from storaged.store.segments.staging import Staging
 from storaged.store.segments.tasks import Tasks
 from storaged.store.segments.unallocated import Unallocated
+
+OnAccept: TypeAlias = Callable[[dict[bytes, bytes], dict[int, int] | None], None]
+"""Gets the `puts` and the `versions` of a draft."""
 
 
 class State:
@@ -44,7 +48,7 @@ class State:
         self.unallocated = Unallocated(files, self.data, sizes.reserve)
         self.packed = PackedBlocks()
         self.staging = Staging()
-        self.on_accept: Callable[[dict[bytes, bytes]], None] = lambda puts: None
+        self.on_accept: OnAccept = lambda puts, versions: None
         self.on_scattered: Callable[[int], None] = lambda name: None
         self.objects = manifest.objects
         self.taken: list[int] = []

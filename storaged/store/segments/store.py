@@ -38,7 +38,7 @@ from storaged.store.segments.pairs import even_out, restore_pairs
 from storaged.store.segments.planning import PLANS
 from storaged.store.segments.ring import Ring
 from storaged.store.segments.sizes import Sizes
-from storaged.store.segments.state import State
+from storaged.store.segments.state import OnAccept, State
 from storaged.store.segments.summaries import Walk
 from storaged.store.segments.sweeper import Sweeper
 from storaged.store.segments.tasks import Reply, Task, Tasks
@@ -284,9 +284,7 @@ class SegmentStore(StoreReader):
         """Share the drive by these rules from now on."""
         self._state.tasks.pacing = pacing
 
-    def watch(
-        self, on_accept: Callable[[dict[bytes, bytes]], None], on_bequest: Callable[[int], None]
-    ) -> None:
+    def watch(self, on_accept: OnAccept, on_bequest: Callable[[int], None]) -> None:
         """Have each change of the index reported as it takes effect (keys.py).
 
         An empty one only says that `tick` has work. `on_bequest` is told of each heir that takes
