@@ -184,7 +184,7 @@ class StoredReads:
         volume = self._volume
         with self.reader.objects.waiting_for(None):
             while volume.handles and volume.attached is None:
-                # Ask anew, because the answer that ended the outage may be older than the move.
+                # Ask anew: the answer that ended the outage may be older than the new map.
                 if not self._is_cut_off and await self._ask_etcd() is not None:
                     break
                 self._cut_off()

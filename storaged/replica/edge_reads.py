@@ -26,8 +26,9 @@ from storaged.store.disk import FileDisk, prefetcher
 from storaged.store.fast_path import Edge, LoadedEdges
 
 _Ring = kernels.pick(block_reads.Ring)
-_ANY_GROUP = 0, 0
-"""No client gets these blocks, so their groups need no check. The writes pass the gate later."""
+_DUMMY_GROUP = 0, 0
+"""Stands in for each edge's (pool, group), so that `place_finder` accepts all of them. No client
+gets these blocks, and the writes pass the gate later."""
 
 
 @dataclass(slots=True)
@@ -72,10 +73,10 @@ class EdgeReads:
     def load(self, edges: Sequence[Edge], done: Callable[[], None]) -> LoadedEdges:
         """Start to read edges. The result is complete when `done` is called, now or later."""
         batch, ring = _Batch({}, done), self._ring
-        find_places = self._fast.place_finder((_ANY_GROUP,))
+        find_places = self._fast.place_finder((_DUMMY_GROUP,))
         for first in range(0, len(edges), MOST_ROWS):
             some = edges[first : first + MOST_ROWS]
-            rows = [READS_ROW.pack(oid, *_ANY_GROUP, block * BLOCK_SIZE) for oid, block in some]
+            rows = [READS_ROW.pack(oid, *_DUMMY_GROUP, block * BLOCK_SIZE) for oid, block in some]
             places, skipped = find_places(b"".join(rows))
             self._start(_Part(batch, some, places, bytearray(len(some) * BLOCK_SIZE)), skipped)
         if batch.waiting_parts:
@@ -128,7 +129,7 @@ class EdgeReads:
 
     def _collect(self, ring: block_reads.Ring) -> bool:
         for part, good in ring.collect():
-            if part.unpin:
+            if part.unpin:  # Otherwise all of it was cached, and `_start` has delivered it.
                 part.good = good
                 self._work.end_read()
                 self._finish(part)

@@ -92,6 +92,16 @@ def test_a_lost_log_leaves_the_checkpoint_which_has_all_after_a_stop(rig, how, i
     assert rig.used() == 10 + is_stopped
 
 
+def test_a_stop_takes_its_checkpoint_although_a_read_has_not_ended(rig):
+    commit(rig)
+    rig.rest()
+    rig.store.pin()
+    rig.store.stop()
+    lose(rig, "log", "missing")
+    assert losses(rig) == set()
+    assert rig.read(B, 0) == block(2)
+
+
 @pytest.mark.parametrize("path", ["log", "segments/0"])
 def test_a_loss_that_was_not_recorded_is_found_again(rig, path):
     lose(rig, path, "missing")

@@ -240,7 +240,7 @@ def test_a_reader_without_etcd_waits_if_the_disk_has_moved_to_a_new_map():
             await trio.sleep(10)
             volume = b.cluster.volumes.get(reader.vdi)
             await until(lambda: volume.stalled)
-            assert volume.stalled == "a read waits: etcd does not say whether the disk has moved"
+            assert volume.stalled == "a read waits: etcd does not say where the disk's data is now"
 
 
 def test_a_late_answer_of_etcd_from_before_a_move_fails_no_read(monkeypatch):

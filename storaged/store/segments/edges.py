@@ -49,7 +49,9 @@ class Edges:
     def widened(
         self, name: int, record: bytes, offset: int, data: Buffer, drafted: Mapping[int, bytes]
     ) -> bytes | None:
-        """Return a write as whole blocks; None if an edge is damaged or packed. Raises ColdError.
+        """Return a write as whole blocks. Raises ColdError.
+
+        Returns None if an edge is damaged or packed, or has changed since it was loaded.
 
         Args:
             record: the object's record, after the earlier writes of the batch.

@@ -91,6 +91,7 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
     if draft.taken:
         draft.new_blocks = len(draft.taken)
     else:
+        # `_store` has refused zeros and shared blocks, so no object has gained or lost a block.
         draft.versions = versions
     for key, name in overfull.items():
         draft.save_encoded(name, puts[key])

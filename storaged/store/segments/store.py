@@ -324,7 +324,8 @@ class SegmentStore(StoreReader):
         self.serve(Inline())
         self.pace(Unpaced())
         self._journal.hear(stops=True)
-        # Also if the checkpoint waits for a read that was never started.
+        # Reads that are in io_uring, or still wait for a thread, will never end now.
+        self._state.tasks.abandon_reads()
         self._journal.drain()
         self._run(self._checkpoints.take(), _report)
         self._state.files.health.check()

@@ -89,7 +89,7 @@ class Tasks:
         try:
             return (yield from self._call(self.workers.start_read, call))
         finally:
-            self._reads.remove(call)
+            self._reads.discard(call)
 
     def read_unpinned(self, work: Callable[[], _Result]) -> Task[_Result]:
         """Like `read`, for work that relies on no block, so `after_reads` does not wait for it."""
@@ -99,11 +99,15 @@ class Tasks:
         """Like `read`, for one that the caller makes itself; it calls the result at its end."""
 
         def end() -> None:
-            self._reads.remove(token)
+            self._reads.discard(token)
             self.go_on()
 
         self._reads.add(token := object())
         return end
+
+    def abandon_reads(self) -> None:
+        """Wait no longer for the reads that have begun. Nobody may use their results afterwards."""
+        self._reads.clear()
 
     def after_reads(self) -> Task[None]:
         """Wait for the reads that have begun (S5)."""
