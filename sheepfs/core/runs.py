@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, groupby, starmap
 from typing import Any, TypeVar, overload
 
 _Value = TypeVar("_Value")
 _Key = TypeVar("_Key")
+_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
 @overload
@@ -54,9 +55,21 @@ def bits_of(numbers: Iterable[int]) -> int:
     return bits
 
 
+def bits_where(flags: Iterable[int]) -> int:
+    """Return the number whose bit n is flag n. Each flag is a bool, 0 or 1."""
+    return int(bytes(flags).translate(_DIGITS)[::-1] or b"0", 2)
+
+
+def bits_equal(values: Sequence[int], wanted: int) -> int:
+    """Return the number whose bit n says whether value n is the wanted one."""
+    if (count := values.count(wanted)) in (0, len(values)):
+        return (1 << count) - 1
+    return bits_where([value == wanted for value in values])
+
+
 def set_bits(bits: int) -> Iterator[int]:
     """Yield the positions of bits that are set, the lowest first."""
-    return (position for start, end in bit_ranges(bits) for position in range(start, end))
+    return chain.from_iterable(starmap(range, bit_ranges(bits)))
 
 
 def bit_ranges(bits: int) -> Iterator[tuple[int, int]]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
 
@@ -33,17 +33,16 @@ from storaged.cold.pack_reader import PackReader
 from storaged.replica import comparison
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
-from storaged.replica.segment_sharing import Check
+from storaged.replica.segment_sharing import Check, Places
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
 from storaged.store.packed import PackLostError
 from storaged.store.patch import Difference, Patch, PatchBuilder
+from storaged.store.rows import Packed
 from storaged.store.tables import places_of
 
 log = logging.getLogger(__name__)
-
-Places = Mapping[int, Place]
 
 
 class Adoption:
@@ -77,9 +76,11 @@ class Adoption:
         """Return where each block of a good object lies."""
         return places_of(await self._local.store.table(oid))
 
-    async def adopt(self, oid: int, wanted: Places, check: Check) -> None:
+    async def adopt(
+        self, oid: int, wanted: Packed, check: Check, bases: Places | None = None
+    ) -> None:
         """See `SegmentSharing.adopt`."""
-        await self._rebaser.adopt(oid, wanted, check)
+        await self._rebaser.adopt(oid, wanted, check, bases)
 
     async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
         """Unpack the blocks that are wanted in deleted bases, where other objects share them."""
@@ -150,15 +151,16 @@ class Adoption:
         self._gate.check_object(header)
         with self.learning(oid) as check:
             theirs = await self.layout_at(header.span, oid)
-            mine = await self.places(oid) if self._store.packs_of(oid) else {}
-            names, wanted = theirs.names(), theirs.packed()
-            for i, place in mine.items():
-                if i not in wanted and names[i] and is_pack(place.base):
-                    wanted[i] = Place(sibling(oid, names[i]), place.checksum)
-            await self.adopt(oid, wanted, check)
+            wanted, bases = theirs.in_packs(), {}
+            if self._store.packs_of(oid):
+                names = theirs.names()
+                for i, place in (await self.places(oid)).items():
+                    if names[i] and not is_pack(names[i]) and is_pack(place.base):
+                        bases[i] = Place(sibling(oid, names[i]), place.checksum)
+            await self.adopt(oid, wanted, check, bases)
             with suppress(PackLostError):  # It is repaired below.
-                await self.unpack_to_bases(oid, wanted, check)
-        kept = {place.base for place in wanted.values()}
+                await self.unpack_to_bases(oid, bases, check)
+        kept = {place.base for place in bases.values()}.union(wanted.masks)
         if others := set(self._store.packs_of(oid)) - kept:
             if any(others.intersection(self._store.packs_of(base)) for base in kept):
                 raise RetryableError("its base must be unpacked first")

@@ -18,6 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
+from operator import eq
 from typing import TypeVar
 
 import trio
@@ -44,6 +45,7 @@ from sheepfs.core.geometry import (
     tag_of,
 )
 from sheepfs.core.pools import copies_in
+from sheepfs.core.runs import bits_equal, bits_where, set_bits
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Op
@@ -59,6 +61,7 @@ from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.packed import PackLostError
+from storaged.store.rows import NOT_PACKED
 
 log = logging.getLogger(__name__)
 _Item = TypeVar("_Item")
@@ -213,9 +216,9 @@ class GroupPass:
         if policy is None or self._sharing.most_charged(oid) < LEAST_BLOCKS:
             return
         if await self._is_due(policy, oid):
-            own, size = await self._sharing.charged(oid)
-            if own and size >= LEAST_BLOCKS:
-                await self._pack({oid: own}, policy.pool, Frees.COPIES)
+            own = await self._sharing.charged(oid)
+            if own.bit_count() >= LEAST_BLOCKS:
+                await self._pack({oid: list(set_bits(own))}, policy.pool, Frees.COPIES)
 
     async def _pack(self, users: Users, number: int, frees: Frees) -> bool:
         """Try to make a pack. Lack of room is no failure: the rest of the pass frees some."""
@@ -233,9 +236,10 @@ class GroupPass:
     async def _learn(self, node: int, oid: int) -> None:
         """Adopt a member's packs for the blocks that are not packed here."""
         with self._adoption.learning(oid) as check:
-            packed = (await self._adoption.layout_at(node, oid)).packed()
-            own, _ = await self._sharing.charged(oid)
-            if wanted := {i: p for i, p in packed.items() if own.get(i) == p.checksum}:
+            packed = (await self._adoption.layout_at(node, oid)).in_packs()
+            own, table = await self._sharing.charged(oid), await self._store.table(oid)
+            wanted = packed.among(own & bits_where(map(eq, table.checksums, packed.checksums)))
+            if wanted.masks:
                 await self._adoption.adopt(oid, wanted, check)
 
     async def _tend_pack(self, *infos: StoredObject, pack: int) -> None:
@@ -301,11 +305,11 @@ class GroupPass:
         users = {}
         for oid in (info.oid for info in infos):
             _, _, checksums, sources = await self._store.table(oid)
-            if blocks := [i for i, source in enumerate(sources) if source == pack and checksums[i]]:
-                users[oid] = blocks
+            if blocks := bits_equal(sources, pack) & ~bits_equal(checksums, 0):
+                users[oid] = list(set_bits(blocks))
             elif pack in self._store.packs_of(oid):
                 with self._adoption.learning(oid) as check:
-                    await self._adoption.adopt(oid, {}, check)
+                    await self._adoption.adopt(oid, NOT_PACKED, check)
         return users
 
     async def _replace_lost(self, pack: int, oids: Sequence[int]) -> None:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from itertools import chain, repeat
+from itertools import chain
 
 import trio
 
@@ -21,7 +21,7 @@ from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, layer_of
 from sheepfs.core.pools import copies_in
-from sheepfs.core.runs import ranges
+from sheepfs.core.runs import bits_of, ranges
 from sheepfs.core.splitting import doublings
 from sheepfs.core.stripes import Code, is_pack
 from storaged.cold.adoption import Adoption
@@ -35,7 +35,7 @@ from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import block_sums, cluster_hash
 from storaged.store.patch import Difference
-from storaged.store.tables import as_places
+from storaged.store.rows import NOT_PACKED, Packed
 
 PRESSED = 0.75
 """A node whose disk is fuller needs the room."""
@@ -107,9 +107,8 @@ class Packer:
             if frees is Frees.COPIES and sum(map(len, files)) >= replicated_bytes:
                 frees = Frees.NOTHING
             await self._client.store_pack(pg, pack, files, frees)
-            places = list(as_places(repeat(pack), sums))
             for oid, blocks in users.items():
-                wanted = {i: places[i] for i in blocks if sums[i]}
+                wanted = Packed({pack: bits_of(blocks)}, sums)
                 await self._adoption.adopt(oid, wanted, check)
         self.totals.packs += 1
         self.totals.packed_bytes += BLOCK_SIZE * len(have)
@@ -141,7 +140,7 @@ class Packer:
             shared = (i for i in blocks if i in holders and i in places)
             if wanted := {i: Place(holders[i], places[i].checksum) for i in shared}:
                 with self._adoption.learning(oid) as check:
-                    await self._adoption.adopt(oid, wanted, check)
+                    await self._adoption.adopt(oid, NOT_PACKED, check, wanted)
                     await self._adoption.unpack_to_bases(oid, wanted, check)
             await self._adoption.unpack(oid, [pack])
             if layer_of(oid) in frozen:

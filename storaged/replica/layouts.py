@@ -13,11 +13,12 @@ from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.runs import bits_where
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.entry import Place
 from storaged.store.format import MAX_BASES, SUMS, TABLE_SIZE, Sources
-from storaged.store.rows import Table
+from storaged.store.rows import NOT_PACKED, Packed, Table
 from storaged.store.tables import as_places, layout_of, origins_of, sums_of
 
 _COUNT = struct.Struct("<H")
@@ -55,6 +56,18 @@ class Layout(NamedTuple):
         packs = [by_number[number] for number in sources]
         places = as_places(packs, SUMS[BLOCKS_PER_OBJECT].unpack(self.table))
         return dict(compress(enumerate(places), packs))
+
+    def in_packs(self) -> Packed:
+        """Like `packed`, but as masks, which take no step for each block."""
+        if not self.table:
+            return NOT_PACKED
+        sources, names = self.sources
+        masks: dict[int, int] = {}
+        for number, name in enumerate(names[:MAX_BASES], 1):
+            if is_pack(name) and number in sources:
+                flags = sources.translate(bytes(number) + b"\1" + bytes(MAX_BASES - number))
+                masks[name] = masks.get(name, 0) | bits_where(flags)
+        return Packed(masks, SUMS[BLOCKS_PER_OBJECT].unpack(self.table))
 
     def packs(self) -> set[int]:
         """Return the packs that blocks lie in."""

@@ -21,7 +21,7 @@ from sheepfs.turns import Turn
 from storaged.store import huge_pages, rows
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
-from storaged.store.rows import Block, Contents, Slot, Sought, Stat, Table
+from storaged.store.rows import NOT_PACKED, Block, Contents, Packed, Slot, Stat, Table
 from storaged.store.store import Store
 from storaged.store.waiting import when_ready
 
@@ -105,7 +105,7 @@ async def put(store: Store, row: rows.Patch, floor: Floor) -> None:
     grows = sum(bool(block.data) for block in row.blocks.values())
     if grows and (has := (await store.holdings([row.name])).get(row.name)):
         replaced = bits_of([n for n, block in row.blocks.items() if block.holder != row.name])
-        grows -= ((replaced | bits_of(row.packed or ())) & has.private).bit_count()
+        grows -= ((replaced | row.packed.blocks) & has.private).bit_count()
     await _change(store, row, floor, grows)
 
 
@@ -135,14 +135,15 @@ async def read_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> Con
 
 
 async def from_relatives(
-    store: Store, oid: int, blocks: Blocks, floor: Floor = int, packed: Sought | None = None
+    store: Store, oid: int, blocks: Blocks, floor: Floor = int, packed: Packed = NOT_PACKED
 ) -> tuple[Blocks, tuple[int, ...]]:
     """Return the blocks that relatives have from the same source, as shared ones; and `like`.
 
     `like` also has relatives that name the packs of the `packed` blocks.
     """
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
-    sought.update(packed or {})
+    # Relatives are found by the pack's name, so one block of each pack is enough.
+    sought |= {mask.bit_length() - 1: (pack, 0) for pack, mask in packed.masks.items()}
     if not sought:
         return {}, ()
     held, like = await store.relatives(oid, sought)
@@ -166,12 +167,13 @@ def _is_repair(table: Table, n: int, block: Block) -> bool:
     return is_same and bool(table.addresses[n]) and block.checksum == table.checksums[n]
 
 
-def _blocks(table: Table, patch: Patch) -> tuple[Blocks, Sought, set[int]]:
+def _blocks(table: Table, patch: Patch) -> tuple[Blocks, Packed, set[int]]:
     """Return a row's `blocks` and `packed`, and the blocks whose data only a relative can have."""
-    blocks, packed, unsent, content, oid = {}, {}, set(), patch.content(), table.stat.name
+    blocks, unsent, content, oid = {}, set(), patch.content(), table.stat.name
+    masks: dict[int, int] = {}
     origins: Sequence[int] = patch.origins or _NOTHING
     packs = set(filter(is_pack, set(origins)))
-    for n, entry in enumerate(SUMS[BLOCKS_PER_OBJECT].unpack(patch.table)):
+    for n, entry in enumerate(sums := SUMS[BLOCKS_PER_OBJECT].unpack(patch.table)):
         old = table.checksums[n]
         if n in content:
             data = content[n]
@@ -185,11 +187,11 @@ def _blocks(table: Table, patch: Patch) -> tuple[Blocks, Sought, set[int]]:
         elif entry in (0, WITHHELD_HOLE, UNKNOWN_SUM):
             blocks[n] = Block(checksum=entry)
         elif origins[n] in packs:
-            packed[n] = origins[n], entry
+            masks[origins[n]] = masks.get(origins[n], 0) | 1 << n
         else:
             blocks[n] = Block(None, entry, origins[n])
             unsent.add(n)
-    return blocks, packed, unsent
+    return blocks, Packed(masks, sums), unsent
 
 
 def _changed(oid: int) -> RetryableError:

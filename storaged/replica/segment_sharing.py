@@ -14,10 +14,11 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import eq
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid, is_map_object, layer_of
-from sheepfs.core.runs import bits_of, set_bits
+from sheepfs.core.runs import bits_equal, bits_of, bits_where, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
@@ -34,12 +35,13 @@ from storaged.store import rows
 from storaged.store.entry import Place, sibling
 from storaged.store.format import EMPTY_TABLE, SUMS
 from storaged.store.patch import Patch
-from storaged.store.rows import MOST_PACKS, Block, Holdings, Table
+from storaged.store.rows import MOST_PACKS, NOT_PACKED, Block, Holdings, Packed, Table
 from storaged.store.tables import BLOCKS, packed_among
 
 log = logging.getLogger(__name__)
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
+Places = Mapping[int, Place]
 Check = Callable[[], None]
 """Raises SheepError if an object must not be changed after all."""
 AskLayout = Callable[[], Awaitable[Layout]]
@@ -123,32 +125,33 @@ class SegmentSharing:
         entry = self._store.get(oid)
         return entry.blocks if entry and entry.pack_count < MOST_PACKS else 0
 
-    async def charged(self, oid: int) -> tuple[dict[int, int], int]:
-        """Return block -> checksum of what an object is to pack, and how many blocks that frees."""
-        table, blocks = await self._store.table(oid), set_bits((await self._holdings(oid)).owned)
-        _, addresses, checksums, _ = table
-        own = {n: checksums[n] for n in blocks if addresses[n]}
-        return own, len(own)
+    async def charged(self, oid: int) -> int:
+        """Return a bit for each block that an object is to pack, and thereby frees."""
+        table, has = await self._store.table(oid), await self._holdings(oid)
+        return has.owned & ~bits_equal(table.addresses, 0)
 
     async def changed_at(self, oids: Sequence[int]) -> Mapping[int, float]:
         """Return when objects last changed, in seconds since 1970, as far as is known."""
         found = await self._store.holdings(oids)
         return {oid: each.changed for oid, each in found.items()}
 
-    async def adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
+    async def adopt(
+        self, oid: int, wanted: Packed, check: Check, bases: Places | None = None
+    ) -> None:
         """Move those of an object's blocks that have the wanted checksums, and free their space.
 
-        Its heirs go first. It forgets the packs that none of its blocks is in.
+        Its heirs go first. It forgets the packs that none of its blocks is in. The packed blocks
+        in `bases` leave their packs, if they can be shared with those relatives.
         Durability: all of it, on return. Ordering: each object is held while it is changed.
         """
         with self._store.keep_addresses():
-            await self._adopt(oid, wanted, check)
+            await self._adopt(oid, wanted, check, bases or {})
         await self._flush()
 
-    async def _adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
+    async def _adopt(self, oid: int, wanted: Packed, check: Check, to_bases: Places) -> None:
         store, table, has = self._store, await self._store.table(oid), await self._holdings(oid)
         if not_private := (has.owned | has.inherited) & ~has.private:
-            not_private &= bits_of(_to_packs(table, wanted))
+            not_private &= _to_packs(table, wanted).blocks
         # What it inherits from a base that is here goes when that base adopts.
         bases = {source for source in set(table.sources) if store.has(sibling(oid, source))}
         bases.discard(layer_of(oid))
@@ -164,29 +167,31 @@ class SegmentSharing:
             await turn.give_way()
             try:
                 with suppress(ObjectNotFoundError):
-                    await self._rebase(heir, wanted, check, addresses)
+                    await self._rebase(heir, wanted, check, {}, addresses)
             except (RetryableError, CorruptError) as error:
                 log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
-        await self._rebase(oid, wanted, check)
+        await self._rebase(oid, wanted, check, to_bases)
 
     async def _rebase(
         self,
         oid: int,
-        wanted: Mapping[int, Place],
+        wanted: Packed,
         check: Check,
+        bases: Places,
         addresses: Mapping[int, int] | None = None,
     ) -> None:
         """Move blocks to packs, and packed ones to relatives; or only those at some addresses."""
         async with self._requests.holding(oid):
             table = await self._store.table(oid)
             if addresses is not None:
-                wanted = {n: wanted[n] for n in addresses if table.addresses[n] == addresses[n]}
-            if moves := _to_packs(table, wanted):
+                same = [n for n in addresses if table.addresses[n] == addresses[n]]
+                wanted = wanted.among(bits_of(same))
+            if (moves := _to_packs(table, wanted)).masks:
                 await self._allow_packs()
             unpacked = {
-                n: Block(None, table.checksums[n], layer_of(wanted[n].base))
-                for n in packed_among(table, wanted)
-                if not is_pack(wanted[n].base) and self._store.has(wanted[n].base)
+                n: Block(None, table.checksums[n], layer_of(bases[n].base))
+                for n in packed_among(table, bases)
+                if self._store.has(bases[n].base)
             }
             shared, like = await patching.from_relatives(self._store, oid, unpacked, packed=moves)
             await self._put(table, shared, like, check, moves)
@@ -244,7 +249,7 @@ class SegmentSharing:
         blocks: Blocks,
         like: tuple[int, ...],
         check: Check = lambda: None,
-        packed: Mapping[int, Place] | None = None,
+        packed: Packed = NOT_PACKED,
     ) -> None:
         oid, version, lineage, *_ = table.stat
         row = rows.Patch(oid, version, lineage, version, lineage, blocks, like=like, packed=packed)
@@ -269,17 +274,17 @@ def _origins(oid: int, layout: Layout) -> list[int]:
     return [own if not name or name in packs else name for name in layout.names()]
 
 
-def _to_packs(table: Table, wanted: Mapping[int, Place]) -> dict[int, Place]:
-    """Return the wanted places in packs that blocks can move to."""
-    packs = set(filter(is_pack, {place.base for place in wanted.values()}))
-    moves = {
-        n: place
-        for n, place in wanted.items()
-        if place.base in packs and table.sources[n] != place.base
-        if (checksum := place.checksum) and table.checksums[n] == checksum != WITHHELD_HOLE
-    }
-    if len(packs.union(table.stat.packs)) > MOST_PACKS:
-        after = {moves[n].base if n in moves else table.sources[n] for n in BLOCKS}
+def _to_packs(table: Table, wanted: Packed) -> Packed:
+    """Return those of the wanted blocks that can move to their packs."""
+    stat, _, checksums, sources = table
+    movable = bits_where(map(eq, checksums, wanted.checksums))
+    movable &= ~(bits_equal(checksums, 0) | bits_equal(checksums, WITHHELD_HOLE))
+    for pack in wanted.masks.keys() & stat.packs:
+        movable &= ~(wanted.masks[pack] & bits_equal(sources, pack))
+    moves = wanted.among(movable)
+    if len(wanted.masks.keys() | stat.packs) > MOST_PACKS:
+        moved = moves.blocks
+        after = {sources[n] for n in BLOCKS if not moved >> n & 1}.union(moves.masks)
         if sum(map(is_pack, after)) > MOST_PACKS:
-            return {n: place for n, place in moves.items() if place.base in table.sources}
+            return moves.among(sum(mask for pack, mask in moves.masks.items() if pack in sources))
     return moves

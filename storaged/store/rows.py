@@ -73,6 +73,31 @@ class Block(NamedTuple):
     expected: tuple[int, int, int] | None = None
 
 
+class Packed(NamedTuple):
+    """Blocks of one object in packs.
+
+    Attributes:
+        masks: pack -> a bit for each block in it. No mask is 0, and no two have the same bit.
+        checksums: by the block's number. Only those of the blocks in `masks` count.
+    """
+
+    masks: Mapping[int, int] = {}
+    checksums: Sequence[int] = ()
+
+    @property
+    def blocks(self) -> int:
+        """A bit for each block in any of the packs."""
+        return sum(self.masks.values())
+
+    def among(self, blocks: int) -> Packed:
+        """Return only the blocks of a mask."""
+        masks = {pack: mask & blocks for pack, mask in self.masks.items() if mask & blocks}
+        return Packed(masks, self.checksums)
+
+
+NOT_PACKED = Packed()
+
+
 class Patch(NamedTuple):
     """Replace blocks, version and lineage at once: to resync, rebase, pack or unpack.
 
@@ -90,7 +115,7 @@ class Patch(NamedTuple):
     blocks: Mapping[int, Block]
     changed: int | None = None
     like: tuple[int, ...] = ()
-    packed: Mapping[int, tuple[int, int]] | None = None
+    packed: Packed = NOT_PACKED
 
 
 class Repair(NamedTuple):

@@ -8,8 +8,7 @@ from e2e.soak import SOAK, slow
 from segments.rig import MEDIUM, PACK, Rig, block, oid
 from sheepfs.core.geometry import layer_of
 from storaged.replica.segment_sharing import _to_packs
-from storaged.store.entry import Place
-from storaged.store.rows import MOST_PACKS, NOTHING, Block, Patch
+from storaged.store.rows import MOST_PACKS, NOTHING, Block, Packed, Patch
 from storaged.store.segments import sweeper
 from storaged.store.segments.index import Index
 
@@ -96,6 +95,6 @@ def test_an_object_that_names_the_most_packs_only_exchanges_them():
     blocks = {n: Block(None, 9, PACK + n) for n in range(MOST_PACKS)}
     rig.apply(Patch(oid(1), 0, 0, 1, 0, blocks | {500: Block(block(1))}))
     table = rig.call("table", oid(1))
-    assert not _to_packs(table, {500: Place(new, table.checksums[500])})
-    assert _to_packs(table, {500: Place(PACK, table.checksums[500])})
-    assert _to_packs(table, {0: Place(new, 9)})
+    assert not _to_packs(table, Packed({new: 1 << 500}, table.checksums)).masks
+    assert _to_packs(table, Packed({PACK: 1 << 500}, table.checksums)).masks
+    assert _to_packs(table, Packed({new: 1}, table.checksums)).masks

@@ -96,7 +96,7 @@ def wrong_parity_unchecked(put):
 @bug
 def adopt_other_version(put):
     """A block moves into a pack although it was written since the pack was made."""
-    edit(put, segment_sharing, "_to_packs", "table.checksums[n] == checksum", "checksum")
+    edit(put, segment_sharing, "_to_packs", "eq, checksums,", "bool,")
 
 
 @bug

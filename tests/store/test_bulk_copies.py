@@ -11,12 +11,13 @@ from segments.rig import MEDIUM, PACK, Rig, oid
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.runs import bits_of
 from storaged.replica import comparison, patching
 from storaged.store import huge_pages
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import PatchBuilder
-from storaged.store.rows import NOTHING, Block, Patch, Write
+from storaged.store.rows import NOTHING, Block, Packed, Patch, Write
 from storaged.store.waiting import ask
 
 pytestmark = pytest.mark.slow
@@ -131,8 +132,8 @@ def test_packed_blocks_in_a_row_mean_the_same_as_a_block_for_each(name):
         rig.write(HEIR, 100, DATA[: 90 * BLOCK_SIZE], BASE)
         rig.write(BASE, 150, DATA[: 90 * BLOCK_SIZE])
         stat, _, sums, _ = rig.call("table", name)
-        packed = {n: (PACK, each) for n, each in enumerate(sums) if each and n % 50}
-        blocks = {n: Block(None, checksum, pack) for n, (pack, checksum) in packed.items()}
+        blocks = {n: Block(None, each, PACK) for n, each in enumerate(sums) if each and n % 50}
+        packed = Packed({PACK: bits_of(blocks)}, sums)
         row = Patch(name, stat.version, 0, stat.version, 0, blocks)
         rig.apply(row._replace(blocks={}, packed=packed) if is_fast else row)
         rig.call("flush")

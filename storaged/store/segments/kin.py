@@ -20,7 +20,7 @@ from typing import TypeAlias, TypeVar
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of, place_of
-from sheepfs.core.runs import bit_ranges
+from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_intact
 from storaged.store.entry import sibling
@@ -48,7 +48,7 @@ _FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
 
 def positions(mask: int) -> list[int]:
     """Return the set bits of a mask."""
-    return [n for start, end in bit_ranges(mask) for n in range(start, end)]
+    return list(set_bits(mask))
 
 
 class Kin:

@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from functools import lru_cache
 
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
 from storaged.store.rows import SHELF, Stat, Table
 from storaged.store.segments import lookup
 from storaged.store.segments.keys import FAMILY, KEY, family_range, name_in, record_key
-from storaged.store.segments.record import BLOCK_BITS, Record
+from storaged.store.segments.record import BLOCK_BITS, Record, decode_slots
 from storaged.store.segments.state import State
 from storaged.store.segments.tasks import Task
 
 _STEP = 256
-_FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
 
 
 def stat_of(record: Record) -> Stat:
@@ -31,14 +29,7 @@ def stat_of(record: Record) -> Stat:
 def table_of(state: State, name: int) -> Table:
     """Return where an object's blocks are. Raises as `State.record`."""
     stat = stat_of(state.record(name))
-    return Table(stat, *_columns(bytes(lookup.run(state, name, 0, BLOCKS_PER_OBJECT))))
-
-
-@lru_cache(maxsize=8)
-def _columns(slots: bytes) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
-    """Decode slots. The steps of a resync or of packing ask for the same table many times."""
-    fields = _FIELDS.unpack(slots)
-    return fields[::3], fields[1::3], fields[2::3]
+    return Table(stat, *decode_slots(bytes(lookup.run(state, name, 0, BLOCKS_PER_OBJECT))))
 
 
 class _Cursor:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Mapping
+from itertools import repeat
 from typing import Any
 
 from sheepfs.core.errors import CorruptError, StaleObjectError, UsageError
@@ -21,11 +22,11 @@ from sheepfs.core.geometry import (
     layer_of,
     place_of,
 )
-from sheepfs.core.runs import bit_ranges, bits_of, set_bits
+from sheepfs.core.runs import bit_ranges, bits_equal, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact
-from storaged.store.format import block_sum
+from storaged.store.format import UNKNOWN_SUM, block_sum
 from storaged.store.rows import (
     LOST_SLOT,
     MOST_PACKS,
@@ -34,9 +35,9 @@ from storaged.store.rows import (
     Block,
     Delete,
     Move,
+    Packed,
     Patch,
     Repair,
-    Slot,
     Write,
 )
 from storaged.store.segments import plain_writes, reading
@@ -44,7 +45,7 @@ from storaged.store.segments.draft import Draft
 from storaged.store.segments.keys import KEY, RECORD, record_key
 from storaged.store.segments.kin import share_pages
 from storaged.store.segments.listing import stat_of
-from storaged.store.segments.record import BLOCK_BITS, SLOT, Record
+from storaged.store.segments.record import BLOCK_BITS, SLOT, Columns, Record
 from storaged.store.segments.state import State
 
 
@@ -92,7 +93,7 @@ def _begin_anew(draft: Draft, row: Write, old: Record | None) -> Record:
         record.slots, record.packs = parent.slots, parent.packs
         record.inherited = (parent.inherited | parent.shared) & BLOCK_BITS
         if record.packs and row.name >= SHELF:  # It goes to quarantine: see `_move`.
-            _name_packs(record, record.table(draft.state.cache))
+            _name_packs(record, record.columns(draft.state.cache))
     if old:
         draft.drop_all(old)
     else:
@@ -132,14 +133,13 @@ def _patch(draft: Draft, row: Patch) -> None:
     for holder, blocks in held.items():
         _share(draft, record, holder, blocks)
     draft.store(record, own)
-    table = record.table(state.cache)
-    if row.packed:
-        _move_to_packs(draft, record, table, row.packed)
+    table = record.columns(state.cache)
+    _move_to_packs(draft, record, table, row.packed)
     _summarize(record, table)
     for name in row.like:
         if name != row.name and (other := _drafted(draft, name)):
             _check_relative(row.name, name)
-            share_pages(draft, record, table, other)
+            share_pages(draft, record, list(zip(*table, strict=True)), other)
     if row.changed is not None:
         record.changed = max(0, row.changed)
     elif record.version != row.version:
@@ -148,37 +148,39 @@ def _patch(draft: Draft, row: Patch) -> None:
     draft.save(record)
 
 
-def _move_to_packs(
-    draft: Draft, record: Record, table: list[Slot], packed: Mapping[int, tuple[int, int]]
-) -> None:
+def _move_to_packs(draft: Draft, record: Record, table: Columns, packed: Packed) -> None:
     """Give blocks a pack and a checksum, in the record and in its decoded `table`."""
-    _check_numbers(packed)
-    moved = bits_of(packed)
+    if (moved := packed.blocks) & ~BLOCK_BITS:
+        raise UsageError("a block is not within an object")
     # This is `Draft.drop` for the private blocks, without a lookup for each.
     for start, end in bit_ranges(record.private & moved):
-        draft.freed += [address for address, _, _ in table[start:end] if address]
+        draft.freed += filter(None, table.addresses[start:end])
     record.private &= ~moved
     draft.drop(record, set_bits(record.shared & moved))
-    for n, (pack, checksum) in packed.items():
-        table[n] = 0, checksum, pack
-        record.slots[n] = SLOT.pack(0, checksum, pack)
+    for pack, mask in packed.masks.items():
+        for start, end in bit_ranges(mask):
+            table.addresses[start:end] = [0] * (end - start)
+            table.checksums[start:end] = checksums = packed.checksums[start:end]
+            table.sources[start:end] = [pack] * (end - start)
+            slots = map(SLOT.pack, repeat(0), checksums, repeat(pack))
+            record.slots.update(zip(range(start, end), slots, strict=True))
 
 
-def _name_packs(record: Record, table: list[Slot]) -> None:
-    packs = set(filter(is_pack, {source for _, _, source in table}))
-    if LOST_SLOT in table:  # The page may become readable again.
+def _name_packs(record: Record, table: Columns) -> None:
+    packs = set(filter(is_pack, set(table.sources)))
+    # A lost page may become readable again.
+    if UNKNOWN_SUM in table.checksums and LOST_SLOT in zip(*table, strict=True):
         packs.update(stat_of(record).packs)
     if len(packs) > MOST_PACKS:
         raise UsageError(f"object {format_oid(record.name)} would name over {MOST_PACKS} packs")
     record.packs = struct.pack(f"<{len(packs)}Q", *sorted(packs))
 
 
-def _summarize(record: Record, table: list[Slot]) -> None:
+def _summarize(record: Record, table: Columns) -> None:
     """Work out a record's `packs` and `inherited` anew."""
     _name_packs(record, table)
-    layer, backwards = layer_of(record.name), table[::-1]
-    filled = int("".join(["1" if slot[1] else "0" for slot in backwards]), 2)
-    written = int("".join(["1" if slot[2] == layer else "0" for slot in backwards]), 2)
+    filled = BLOCK_BITS & ~bits_equal(table.checksums, 0)
+    written = bits_equal(table.sources, layer_of(record.name))
     record.inherited = filled & ~(written & (record.private | record.shared))
 
 
@@ -228,7 +230,7 @@ def _move(draft: Draft, row: Move) -> None:
     if (row.to - row.name) % SHELF or _find(draft.state, row.to):
         raise UsageError(f"object {format_oid(row.name)} cannot move to {format_oid(row.to)}")
     if record.packs:  # No pass visits the quarantine, to drop those that it has overwritten.
-        _name_packs(record, record.table(draft.state.cache))
+        _name_packs(record, record.columns(draft.state.cache))
     draft.remove_name(row.name)
     draft.add_name(row.to)
     draft.borrower = row.to

@@ -17,7 +17,9 @@ Always holds:
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from itertools import starmap
+from typing import NamedTuple
 
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
@@ -38,6 +40,25 @@ BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
 HEAD = block_writes.HEAD
 NEW = bytes(HEAD.size)
 spilled = kernels.pick(block_writes.spilled)
+_FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
+
+
+class Columns(NamedTuple):
+    """The slots of all blocks, field by field, so that a run of blocks changes in one step."""
+
+    addresses: list[int]
+    checksums: list[int]
+    sources: list[int]
+
+
+@lru_cache(maxsize=8)
+def decode_slots(slots: bytes) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
+    """Return all blocks' addresses, checksums and sources.
+
+    The result is cached, because the steps of a resync or of packing ask for it many times.
+    """
+    fields = _FIELDS.unpack(slots)
+    return fields[::3], fields[1::3], fields[2::3]
 
 
 class Record:
@@ -96,6 +117,14 @@ class Record:
         if position not in self.slots:
             return EMPTY_PAGE
         return cache.get(SLOT.unpack(self.slots[position])[:2]) or LOST_PAGE
+
+    def columns(self, cache: Cache) -> Columns:
+        """Return a copy of all blocks' slots."""
+        size = SLOT.size
+        data = bytearray().join([self.page(cache, each)[: PAGE_SLOTS * size] for each in PAGES])
+        for position, slot in self.slots.items():
+            data[position * size : (position + 1) * size] = slot
+        return Columns(*map(list, decode_slots(bytes(data[: _FIELDS.size]))))
 
     def table(self, cache: Cache, start: int = 0, end: int = BLOCKS_PER_OBJECT) -> list[Slot]:
         """Return the slots of the blocks [start, end)."""
