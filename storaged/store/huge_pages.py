@@ -18,7 +18,8 @@ from sheepfs.core.geometry import OBJECT_SIZE
 _START = 2 << 20
 """The data begins at the second huge page. Of the first, only the headroom is ever touched."""
 _Loan = ctypes.c_char * (_START + OBJECT_SIZE)
-_unused: deque[mmap.mmap] = deque(maxlen=3)
+_unused: deque[mmap.mmap] = deque(maxlen=4)
+"""By default, a node that recovers asks for four objects at once."""
 
 
 def buffer(size_bytes: int, headroom_bytes: int = 0) -> memoryview:

@@ -48,12 +48,14 @@ async def when_ready(call: Callable[[*_Arguments], _Result], *arguments: *_Argum
         return call(*arguments)
     except NotReadyError as error:
         prepare = error.prepare
-    is_wanted = True
+    # Emptied at the end: `retry` refers to itself, and would keep the call's data in memory until
+    # the next garbage collection.
+    wanted = [partial(call, *arguments)]
 
     def retry(reply: Callable[[Any], None], failure: SheepError | None) -> None:
         try:
-            if is_wanted:
-                reply(failure or call(*arguments))
+            if wanted:
+                reply(failure or wanted[0]())
         except NotReadyError as error:
             error.prepare(partial(retry, reply))
         except SheepError as error:
@@ -65,7 +67,7 @@ async def when_ready(call: Callable[[*_Arguments], _Result], *arguments: *_Argum
     try:
         return await ask(start)
     finally:
-        is_wanted = False
+        wanted.clear()
 
 
 async def change_if(
