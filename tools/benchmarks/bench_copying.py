@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -32,6 +33,8 @@ from sheepfs.units import parse_count, parse_size
 GROUPS = 4
 """So few that the work for each group hardly counts, as on a large drive."""
 HOLE_EVERY = 256 << 10
+NIGHTS = 3
+DAILY_WRITE = 64 << 10
 
 
 class Cost(NamedTuple):
@@ -55,6 +58,22 @@ class CopyingTestbed(ColdTestbed):
             for _ in range(self.size_bytes // MIB):
                 file.write(piece * (MIB // HOLE_EVERY))
             os.fsync(file.fileno())
+        return path
+
+    def filled_with_snapshots(self) -> Path:
+        """Return a new disk with nightly snapshots, of which the oldest is deleted.
+
+        Each day overwrites about a sixteenth of it, in random places.
+        """
+        path, places = self.filled(), random.Random(0)
+        with path.open("r+b", buffering=0) as file:
+            for night in range(NIGHTS):
+                self.sheepctl("vdi", "snapshot", path.name, "--tag", f"night{night}")
+                for _ in range(self.size_bytes // MIB):
+                    file.seek(places.randrange(0, self.size_bytes, DAILY_WRITE))
+                    file.write(os.urandom(DAILY_WRITE))
+                os.fsync(file.fileno())
+        self.sheepctl("snapshot", "delete", "--now", f"{path.stem}@night0")
         return path
 
     def rebuild(self) -> Cost:
@@ -119,6 +138,7 @@ class Job(NamedTuple):
 JOBS = {
     "rebuild": Job("rebuild, full objects", CopyingTestbed.filled),
     "holes": Job("rebuild, objects with holes", CopyingTestbed.filled_with_holes),
+    "snapshots": Job("rebuild, disk with snapshots", CopyingTestbed.filled_with_snapshots),
     "packing": Job("packing", CopyingTestbed.create_pool, CopyingTestbed.pack),
     "shards": Job("rebuild, packed objects", CopyingTestbed.fill_pool),
 }
