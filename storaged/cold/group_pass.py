@@ -132,6 +132,8 @@ class GroupPass:
         self._is_urgent = is_urgent
         self._refused: Counter[Frees] = Counter()
         """Packs that found no room."""
+        self._made: dict[int, int] = {}
+        """Pack of this pass -> its number of blocks, for which no shard has to be read."""
         self._outcome = Outcome()
         self._began = trio.current_time()
         self._members = replica.gate.map.pools[group[0]][group[1]]
@@ -225,12 +227,13 @@ class GroupPass:
         if self._refused[frees] >= FAILURES or not (pool := self._may_change(number)):
             return False
         try:
-            await self._packer.pack(users, pool, frees)
+            pack, size = await self._packer.pack(users, pool, frees)
         except NoSpaceError as error:
             self._refused[frees] += 1
             self._outcome.waits = str(error)
             return False
         self._outcome.packs += 1
+        self._made[pack] = size
         return True
 
     async def _learn(self, node: int, oid: int) -> None:
@@ -267,9 +270,8 @@ class GroupPass:
         loss = record.get(pack, LOST_PACK)
         is_worn = pack in record.to_repack and not (loss and loss.is_final)
         may_stay = is_placed and not is_worn
-        if not (
-            size := used if is_worn else await self._adoption.reader.size(self._group[1], pack)
-        ):
+        size = used if is_worn else self._made.get(pack)
+        if not (size := size or await self._adoption.reader.size(pg, pack)):
             await self._replace_lost(pack, list(users))
         elif may_stay and used > LEAST_USED * size:
             self._outcome.sound.append(state)

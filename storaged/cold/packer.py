@@ -80,12 +80,15 @@ class Packer:
         async with self._pacer.piece(Work.MOVE if self.is_pressed else Work.PACK, size_bytes):
             yield
 
-    async def pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
-        """Move blocks into a new pack. Objects that share a block have the same bytes there."""
-        async with self._paced(users):
-            await self._pack(users, pool, frees)
+    async def pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> tuple[int, int]:
+        """Move blocks into a new pack. Objects that share a block have the same bytes there.
 
-    async def _pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
+        Returns the pack's id, and how many blocks it has.
+        """
+        async with self._paced(users):
+            return await self._pack(users, pool, frees)
+
+    async def _pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> tuple[int, int]:
         first = next(iter(users))
         copies, pg = self._gate.place_of(first)
         doubled = doublings(self._gate.map, copies)
@@ -113,6 +116,7 @@ class Packer:
         self.totals.packs += 1
         self.totals.packed_bytes += BLOCK_SIZE * len(have)
         self.totals.stored_bytes += sum(map(len, files))
+        return pack, len(sums) - sums.count(0)
 
     async def _check_still_packed(self, oid: int, blocks: set[int]) -> None:
         """A write with the old checksum, which a guest can craft, must reach no other disk."""

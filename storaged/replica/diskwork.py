@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, TypeVarTuple, cast
 
 import trio
 
@@ -166,6 +166,26 @@ async def _watched(
 ) -> _Result:
     stillness.begin()
     try:
-        return await trio.to_thread.run_sync(work, *arguments, limiter=limiter)
+        if poller.current() is None:
+            return await trio.to_thread.run_sync(work, *arguments, limiter=limiter)
+        limiter = limiter or trio.to_thread.current_default_thread_limiter()
+        return cast(_Result, await _in_thread(partial(work, *arguments), limiter))
     finally:
         stillness.end()
+
+
+async def _in_thread(work: Callable[[], Any], limiter: trio.CapacityLimiter) -> Any:
+    """Like `trio.to_thread.run_sync`, but through the poller, which saves two rounds of trio.
+
+    Cancellation: work that has got its thread is awaited to its end.
+    """
+    await trio.lowlevel.checkpoint_if_cancelled()
+    try:
+        limiter.acquire_nowait()
+    except trio.WouldBlock:
+        await limiter.acquire()
+    try:
+        start_thread(work, partial(trio.lowlevel.reschedule, trio.lowlevel.current_task()))
+        return await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+    finally:
+        limiter.release()
