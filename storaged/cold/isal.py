@@ -45,11 +45,16 @@ class Isal:
             return [b""] * rows
         tables = ctypes.create_string_buffer(_TABLE_BYTES * count * rows)
         self._init_tables(count, rows, b"".join(matrix), tables)
-        results = [ctypes.create_string_buffer(length) for _ in matrix]
+        results = [bytearray(length) for _ in matrix]
         sources = (ctypes.c_char_p * count)(*shards)
-        targets = (ctypes.c_void_p * rows)(*map(ctypes.addressof, results))
+        targets = (ctypes.c_void_p * rows)(*map(_address, results))
         self._encode(length, count, rows, tables, sources, targets)
-        return [result.raw for result in results]
+        return list(map(bytes, results))
+
+
+def _address(memory: bytearray) -> int:
+    """`create_string_buffer` would make a new class for each length, which is slow."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
 def is_correct(multiply: Multiply) -> bool:

@@ -29,7 +29,7 @@ from storaged.cold.pack_format import (
     encode_shard,
 )
 from storaged.cold.reed_solomon import derive
-from storaged.store.format import block_sums
+from storaged.store.format import block_sums, has_sums
 
 _LEVEL = 3
 _LEAST_SAVING = 1 / 8
@@ -55,16 +55,24 @@ def build(
     """
     if (len(data), len(sums)) != (OBJECT_SIZE, BLOCKS_PER_OBJECT):
         raise ValueError("a pack is made of a whole object and its table")
-    found = block_sums(memoryview(data))
-    if bad := [block for block, good in enumerate(sums) if good and good != found[block]]:
-        raise CorruptError(f"object {format_oid(origin.oid)} is damaged, and is not packed", bad)
     chunks = _stored_chunks(data, sums, codec)
     payloads = [b"".join(chunks[slot :: code.data]) for slot in range(code.data)]
     payloads += derive(code, dict(enumerate(payloads)), range(code.data, code.shards), multiply)
     digests = tuple(map(xxh3_64_intdigest, payloads))
     pack = Pack(id, origin, code, codec, tuple(map(len, chunks)), tuple(sums), digests)
-    _read_back(pack, payloads, multiply)
+    try:
+        _read_back(pack, payloads, multiply)
+    except CorruptError:
+        _check_source(origin.oid, data, sums)
+        raise
     return [encode_shard(pack, slot, payload) for slot, payload in enumerate(payloads)]
+
+
+def _check_source(oid: int, data: Buffer, sums: Sequence[int]) -> None:
+    """Name the bad blocks, if a pack cannot be read back because it was made of such."""
+    found = block_sums(memoryview(data))
+    if bad := [block for block, good in enumerate(sums) if good and good != found[block]]:
+        raise CorruptError(f"object {format_oid(oid)} is damaged, and is not packed", bad)
 
 
 def _stored_chunks(data: Buffer, sums: Sequence[int], codec: Codec) -> list[Buffer]:
@@ -124,7 +132,7 @@ def _checked_chunk(chunk: int, sums: Sequence[int], stored: bytes) -> bytes:
             data = zstd.ZstdDecompressor().decompress(stored, max_length=size)
         except zstd.ZstdError:
             data = b""
-    if len(data) != size or block_sums(memoryview(data)) != expected:
+    if len(data) != size or not has_sums(memoryview(data), expected):
         blocks = list(compress(count(chunk * CHUNK_BLOCKS), sums))
         raise CorruptError(f"chunk {chunk} of a pack is damaged", blocks)
     return data

@@ -7,16 +7,19 @@ xxh3_64 happens to be 0 has the entry 1.
 from __future__ import annotations
 
 import struct
+from array import array
 from collections.abc import Iterable
 from itertools import compress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs import kernels
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import bits_of
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels.block_reads import are_good
 
 FORMAT = 2
 """The oldest format of a data directory."""
@@ -32,6 +35,7 @@ UNKNOWN_SUM = 1
 """Placeholder checksum for a block that holds unknown data."""
 SUMS = [struct.Struct(f"<{count}Q") for count in range(BLOCKS_PER_OBJECT + 1)]
 """`SUMS[n]` packs and unpacks n table entries at once."""
+_are_good = kernels.pick(are_good)
 
 
 def cluster_hash(cluster: str) -> int:
@@ -72,6 +76,12 @@ def block_sums(view: memoryview) -> list[int]:
         else found or 1
         for i, found in enumerate(sums)
     ]
+
+
+def has_sums(view: memoryview, sums: list[int]) -> bool:
+    """Return whether whole blocks have these table entries."""
+    # The kernel is faster, but knows no entries that differ from their blocks' digests.
+    return _are_good(view, array("Q", sums)) or block_sums(view) == sums
 
 
 def bitmap(numbers: Iterable[int]) -> bytes:
