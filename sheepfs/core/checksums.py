@@ -6,9 +6,9 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
-_BLOCKS = [slice(start, start + BLOCK_SIZE) for start in range(0, OBJECT_SIZE, BLOCK_SIZE)]
+BLOCK_SLICES = [slice(start, start + BLOCK_SIZE) for start in range(0, OBJECT_SIZE, BLOCK_SIZE)]
 
 
 def block_digests(view: memoryview) -> list[int]:
     """Return the xxh3_64 of each 4 KiB of up to 4 MiB; the last piece may be shorter."""
-    return [xxh3_64_intdigest(view[block]) for block in _BLOCKS[: -(-len(view) // BLOCK_SIZE)]]
+    return [xxh3_64_intdigest(view[block]) for block in BLOCK_SLICES[: -(-len(view) // BLOCK_SIZE)]]

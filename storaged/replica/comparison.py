@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import compress
+from operator import ne
 
 from sheepfs.core.errors import (
     CorruptError,
@@ -155,6 +156,8 @@ def _differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
     _, addresses, entries, sources = table
     if not any(theirs):  # That copy has nothing, as in a rebuild.
         return list(compress(blocks, entries[blocks.start :]))
+    if UNKNOWN_SUM not in entries:
+        return list(compress(blocks, map(ne, entries[blocks.start :], theirs[blocks.start :])))
     return [
         n
         for n in blocks

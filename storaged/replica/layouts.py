@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from itertools import compress
+from operator import itemgetter
 from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
@@ -45,7 +46,13 @@ class Layout(NamedTuple):
 
     def names(self) -> Sequence[int]:
         """Return the layer or pack of each block; 0 for its own, and for holes."""
-        return self.origins or list(map((0, *self.sources.layers).__getitem__, self.sources[0]))
+        return self.origins or list(itemgetter(*self.sources[0])((0, *self.sources.layers)))
+
+    def layers(self, default: int = 0) -> list[int]:
+        """Return the layer of each inherited block, and `default` for all others."""
+        names = self.origins or (0, *self.sources.layers)
+        layers = [default if not name or is_pack(name) else name for name in names]
+        return layers if self.origins else list(itemgetter(*self.sources[0])(layers))
 
     def packed(self) -> dict[int, Place]:
         """Return the blocks that lie in packs."""

@@ -10,15 +10,17 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from itertools import compress
 from typing import TypeAlias
 
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, StaleObjectError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_map_object, layer_of
-from sheepfs.core.runs import bits_of
+from sheepfs.core.runs import bit_ranges, bits_equal, bits_of, bits_where
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from sheepfs.turns import Turn
-from storaged.store import huge_pages, rows
+from storaged.store import rows
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 from storaged.store.rows import NOT_PACKED, Block, Contents, Packed, Slot, Stat, Table
@@ -28,6 +30,7 @@ from storaged.store.waiting import when_ready
 Blocks: TypeAlias = dict[int, Block]
 Floor: TypeAlias = Callable[[], int]
 """Returns what `SpaceGuard.check` takes, in the step in which the row is made; or raises."""
+_ALL_BLOCKS = (1 << BLOCKS_PER_OBJECT) - 1
 _NOTHING = (0,) * BLOCKS_PER_OBJECT
 _LARGE_BLOCKS = 64
 
@@ -36,7 +39,8 @@ async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> Non
     """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
     table = await when_ready(lambda: store.table_now(oid) if store.has(oid) else absent)
-    if table is absent and _is_one_write(oid, patch) and await _create(store, oid, patch, floor):
+    if table is absent and await _create(store, oid, patch, floor):
+        store.set_damaged(oid, False)
         return
     turn = Turn()
     blocks, packed, unsent = _blocks(table, patch)
@@ -53,51 +57,51 @@ async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> Non
     store.set_damaged(oid, patch.damaged)
 
 
-def _is_one_write(oid: int, patch: Patch) -> bool:
-    """Return whether a new object is just what a client's large write would have made.
-
-    It may have holes, because the store makes a hole of each block of zeros.
-    """
-    sums, sent = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), patch.differs
-    return (
-        not (patch.lineage or patch.damaged)
-        and len(sent) == BLOCKS_PER_OBJECT - sums.count(0) >= _LARGE_BLOCKS
-        and {0, layer_of(oid)}.issuperset(patch.origins)
-        and all(data for _, _, data in patch.steps)
-    )
-
-
 async def _create(store: Store, oid: int, patch: Patch, floor: Floor) -> bool:
-    """Write an object by the clients' fast path: a `Patch` row stops the loop far longer.
+    """Store a new copy by runs of blocks: a row with a `Block` for each stops the loop far longer.
 
-    Returns False if relatives have some of its blocks, which it must share (I18).
+    Returns False, and changes nothing, if single blocks have to be judged: some are damaged, or
+    the relatives do not have exactly those that are neither sent nor packed.
     """
     sums, layer = SUMS[BLOCKS_PER_OBJECT].unpack(patch.table), layer_of(oid)
-    with store.keep_addresses():
-        found = await store.relatives(oid, {n: (layer, s) for n, s in enumerate(sums) if s})
-    if found.held:
+    if patch.damaged or UNKNOWN_SUM in sums or WITHHELD_HOLE in sums:
         return False
-    first = min(start for start, _, _ in patch.steps)
-    data = await _joined(patch, first)
-    row = rows.Write(oid, first * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
-    await _change(store, row, floor, len(patch.differs))
+    origins = patch.origins or (layer,) * BLOCKS_PER_OBJECT
+    if 0 in (names := set(origins)):
+        return False
+    written, runs = _final_runs(patch)
+    unsent = _ALL_BLOCKS & ~(written | bits_equal(sums, 0))
+    if packs := set(filter(is_pack, names)):
+        unsent &= ~bits_where(map(packs.__contains__, origins))
+    sought = dict(compress(enumerate(zip(origins, sums, strict=True)), sums))
+    with store.keep_addresses():
+        held, like = await store.relatives(oid, sought)
+        fitting = [n for slots in held.values() for n, slot in slots.items() if slot[1] == sums[n]]
+        if bits_of(fitting) != unsent or len(fitting) < sum(map(len, held.values())):
+            return False
+        whole = rows.Whole(sums, origins, runs, held)
+        row: rows.Row
+        is_one_run = len(runs) == 1 and whole.data_blocks >= _LARGE_BLOCKS
+        if is_one_run and names == {layer} and not (held or patch.lineage):
+            # This is what a client's write makes, whose kernel copies and hashes in one pass.
+            ((first, data),) = runs
+            row = rows.Write(oid, first * BLOCK_SIZE, data, 0, patch.version, rows.NOTHING)
+        else:
+            row = rows.Patch(oid, 0, 0, patch.version, patch.lineage, {}, like=like, whole=whole)
+        await _change(store, row, floor, whole.data_blocks)
     return True
 
 
-async def _joined(patch: Patch, first: int) -> memoryview:
-    """Return the data of a patch from block `first` on, with zeros for its holes."""
-    if len(patch.steps) == 1 and (whole := patch.steps[0][2]):
-        return whole
-    size = (max(end for _, end, _ in patch.steps) - first) * BLOCK_SIZE
-    data, filled, turn = huge_pages.buffer(size), 0, Turn()
-    for start, end, piece in patch.steps:
-        low, high = (start - first) * BLOCK_SIZE, (end - first) * BLOCK_SIZE
-        if filled < low:
-            data[filled:low] = bytes(low - filled)
-        data[low:high] = piece or b""
-        filled = max(filled, high)  # Later pulls fill holes and replace blocks.
-        await turn.give_way()
-    return data
+def _final_runs(patch: Patch) -> tuple[int, list[tuple[int, memoryview]]]:
+    """Return a bit for each block that a patch writes, and the data that no later step replaces."""
+    written, runs = 0, {}
+    for first, end, data in reversed(patch.steps):
+        mask = (1 << end) - (1 << first)
+        if data:
+            for low, high in bit_ranges((mask & ~written) >> first):
+                runs[first + low] = data[low * BLOCK_SIZE : high * BLOCK_SIZE]
+        written |= mask
+    return written, sorted(runs.items())
 
 
 async def put(store: Store, row: rows.Patch, floor: Floor) -> None:
@@ -128,10 +132,23 @@ async def read_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> Con
         read = await store.contents(holder, lambda _: slots)
     except ObjectNotFoundError as error:
         raise _changed(holder) from error
-    _, addresses, checksums, sources = read.table
-    if any((addresses[n], checksums[n], sources[n]) != slot for n, slot in slots.items()):
+    if not rows.has_slots(read.table[1:], slots):
         raise _changed(holder)
     return read
+
+
+async def intact_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> dict[int, int]:
+    """Like `read_held`, but return only the real checksum of each block that is intact."""
+
+    def if_unchanged(table: Table) -> list[int]:
+        return sorted(slots) if rows.has_slots(table[1:], slots) else []
+
+    with suppress(ObjectNotFoundError):
+        # Through the page cache, because the holder's other heirs will ask for the same blocks.
+        if (good := await store.extract(holder, if_unchanged, cached=True)) and good.blocks:
+            return {n: slot[1] for n, slot in slots.items()}
+    read = await read_held(store, holder, slots)
+    return {n: found for n, found in read.found.items() if is_intact(slots[n][1], found)}
 
 
 async def from_relatives(

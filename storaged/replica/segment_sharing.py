@@ -14,14 +14,15 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress, repeat
 from operator import eq
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid, is_map_object, layer_of
-from sheepfs.core.runs import bits_equal, bits_of, bits_where, set_bits
+from sheepfs.core.runs import bit_ranges, bits_equal, bits_of, bits_where, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
+from sheepfs.core.withheld import WITHHELD_HOLE
 from sheepfs.net.pack_usage import ObjectUse
 from sheepfs.turns import Turn
 from storaged.replica import patching
@@ -63,14 +64,17 @@ class SegmentSharing:
         """Return the checksums of what an absent object need not pull, and the layout it used."""
         if (first := await _if_any(oid, layout)) is None or first.is_own:
             return EMPTY_TABLE, first
-        sums = {n: place.checksum for n, place in first.packed().items()}
-        sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
+        packed, layers = first.in_packs(), first.layers()
+        sums = [0] * BLOCKS_PER_OBJECT
+        for start, end in bit_ranges(packed.blocks):
+            sums[start:end] = packed.checksums[start:end]
+        sought = dict(compress(enumerate(zip(layers, repeat(0))), layers)) if any(layers) else {}
         with self._store.keep_addresses():
             held = (await self._store.relatives(oid, sought)).held if sought else {}
             for holder, slots in held.items():
-                read = await patching.read_held(self._store, holder, slots)
-                sums |= {n: got for n, got in read.found.items() if is_intact(slots[n][1], got)}
-        return _ALL.pack(*[sums.get(n, 0) for n in BLOCKS]), first
+                for n, found in (await patching.intact_held(self._store, holder, slots)).items():
+                    sums[n] = found
+        return _ALL.pack(*sums), first
 
     async def shared_patch(
         self, oid: int, patch: Patch, layout: AskLayout, first: Layout | None
@@ -270,8 +274,7 @@ async def _if_any(oid: int, layout: AskLayout) -> Layout | None:
 
 def _origins(oid: int, layout: Layout) -> list[int]:
     """Return the layer that each block stems from, if its data is sent."""
-    own, packs = layer_of(oid), set(filter(is_pack, layout.sources.layers))
-    return [own if not name or name in packs else name for name in layout.names()]
+    return layout.layers(layer_of(oid))
 
 
 def _to_packs(table: Table, wanted: Packed) -> Packed:

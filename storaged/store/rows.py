@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from sheepfs.core.errors import UsageError
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from storaged.store.format import BITMAP_SIZE, UNKNOWN_SUM
 
@@ -35,6 +36,12 @@ def quarantined(oid: int, number: int) -> int:
     if not 0 < number * SHELF < HIDDEN:
         raise UsageError(f"a copy in quarantine cannot have the number {number}")
     return number * SHELF + oid
+
+
+def has_slots(columns: Sequence[Sequence[int]], slots: Mapping[int, Slot]) -> bool:
+    """Return whether an object with these addresses, checksums and sources has these slots."""
+    table = list(zip(*columns, strict=True))
+    return list(map(table.__getitem__, slots)) == list(slots.values())
 
 
 class Write(NamedTuple):
@@ -98,13 +105,34 @@ class Packed(NamedTuple):
 NOT_PACKED = Packed()
 
 
+class Whole(NamedTuple):
+    """All blocks of a new object. Those in neither `runs` nor `held` are holes or packed.
+
+    Attributes:
+        checksums, sources: of each block. A shared block gets the source that its holder has.
+        runs: the first block and the data of each run to store. They are disjoint, without holes.
+        held: relative -> the blocks to share, with the slots that it must still have.
+    """
+
+    checksums: Sequence[int]
+    sources: Sequence[int]
+    runs: Sequence[tuple[int, Buffer]]
+    held: Mapping[int, Mapping[int, Slot]]
+
+    @property
+    def data_blocks(self) -> int:
+        """How many blocks `runs` has."""
+        return sum([len(data) for _, data in self.runs]) // BLOCK_SIZE
+
+
 class Patch(NamedTuple):
     """Replace blocks, version and lineage at once: to resync, rebase, pack or unpack.
 
     It creates an absent object. `changed` is its time of change; without it, that stays if the
     version does. It shares pages of slots with the relatives in `like`, where that saves room.
     `packed` has the pack and the checksum of further blocks. It means the same as a `Block` for
-    each, but takes a fraction of the time.
+    each, but takes a fraction of the time. So does `whole`, which replaces `blocks` for an object
+    that must be absent.
     """
 
     name: int
@@ -116,6 +144,7 @@ class Patch(NamedTuple):
     changed: int | None = None
     like: tuple[int, ...] = ()
     packed: Packed = NOT_PACKED
+    whole: Whole | None = None
 
 
 class Repair(NamedTuple):

@@ -241,13 +241,16 @@ class Store:
         self._check_present(name)
         return await ask(self._segments.contents, name, choose)
 
-    async def extract(self, name: int, choose: Callable[[Table], Sequence[int]]) -> Extract | None:
+    async def extract(
+        self, name: int, choose: Callable[[Table], Sequence[int]], *, cached: bool = False
+    ) -> Extract | None:
         """Like `contents`, but verified, and much faster. None: a block is damaged or packed.
 
-        `choose` returns its blocks in ascending order.
+        `choose` returns its blocks in ascending order. Long runs bypass the page cache, unless
+        `cached` is set.
         """
         self._check_present(name)
-        return await ask(self._segments.extract, name, choose)
+        return await ask(self._segments.extract, name, choose, cached)
 
     async def check(self, oid: int) -> Checked:
         """Verify a whole object on the drive, past all caches, and note whether it is damaged."""

@@ -66,19 +66,17 @@ def layout_of(table: Table) -> Sources:
 
     Of too many layers, the least used are left out: `origins_of` then names them all.
     """
-    names, uses = table.sources, _foreign(table)
-    most_used = sorted(uses, key=lambda name: (not is_pack(name), -uses[name], name))[:MAX_BASES]
-    kept = sorted(most_used, key=lambda name: (not is_pack(name), name))
+    names, kept = table.sources, list(_foreign(table))
+    if len(kept) > MAX_BASES:
+        uses = Counter(names)
+        kept = sorted(kept, key=lambda name: (not is_pack(name), -uses[name], name))[:MAX_BASES]
+    kept.sort(key=lambda name: (not is_pack(name), name))
     numbers = {name: number for number, name in enumerate(kept, 1)}
     sources = bytes(map(numbers.get, names, repeat(0))) if kept else bytes(BLOCKS_PER_OBJECT)
     return Sources(sources, tuple(kept))
 
 
-def _foreign(table: Table) -> Counter[int]:
+def _foreign(table: Table) -> set[int]:
     oid = table.stat.name % SHELF
     # A peer with object files must not share a map, whose base goes on changing.
-    if is_map_object(oid) or {0, layer_of(oid)}.issuperset(table.sources):
-        return Counter()
-    uses = Counter(table.sources)
-    del uses[0], uses[layer_of(oid)]
-    return uses
+    return set() if is_map_object(oid) else set(table.sources) - {0, layer_of(oid)}

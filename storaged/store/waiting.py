@@ -50,7 +50,7 @@ async def when_ready(call: Callable[[*_Arguments], _Result], *arguments: *_Argum
         prepare = error.prepare
     # Emptied at the end: `retry` refers to itself, and would keep the call's data in memory until
     # the next garbage collection.
-    wanted = [partial(call, *arguments)]
+    wanted: list[Callable[..., _Result]] = [partial(call, *arguments)]
 
     def retry(reply: Callable[[Any], None], failure: SheepError | None) -> None:
         try:

@@ -12,7 +12,7 @@ from storaged.replica.patching import apply_patch
 from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.format import SUMS
 from storaged.store.patch import Patch
-from storaged.store.rows import NOTHING, Move, quarantined
+from storaged.store.rows import NOTHING, Move, Packed, quarantined
 from storaged.store.segments import defragmenter, lookup, relocation
 from storaged.store.segments.record import FIRST_PAGE
 from storaged.store.store import Store
@@ -218,7 +218,7 @@ async def test_no_move_comes_between_finding_and_sharing_blocks(rig, step):
     store.relatives = relatives
     sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
     if step == "at_hand":
-        layout = Mock(is_own=False, packed=dict, names=lambda: table.sources)
+        layout = Mock(is_own=False, in_packs=Packed, layers=lambda: table.sources)
         assert await sharing.at_hand(oid(3), AsyncMock(return_value=layout)) == (sums, layout)
     elif step == "patch":
         patch = Patch(999, 0, sums, frozenset(), (), False, origins=table.sources)

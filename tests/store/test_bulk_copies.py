@@ -10,14 +10,14 @@ from segments.rig import MEDIUM, PACK, Rig, oid
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, NoSpaceError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.runs import bits_of
 from storaged.replica import comparison, patching
 from storaged.store import huge_pages
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import PatchBuilder
-from storaged.store.rows import NOTHING, Block, Packed, Patch, Write
+from storaged.store.rows import NOTHING, Block, Packed, Patch, Whole
 from storaged.store.waiting import ask
 
 pytestmark = pytest.mark.slow
@@ -102,14 +102,15 @@ async def pulled(source):
     return builder.patch(found.version, found.lineage)
 
 
-async def test_a_new_copy_with_holes_is_one_write_and_its_holes_need_no_room(source, monkeypatch):
+async def test_a_new_copy_with_holes_is_stored_by_runs_and_its_holes_need_no_room(
+    source, monkeypatch
+):
     node, patch, kinds, needs = started(FaultyDisk(), MEDIUM), await pulled(source), set(), set()
-    huge_pages.buffer(OBJECT_SIZE)[:] = b"x" * OBJECT_SIZE  # It must not show in the holes.
     change = node.store.change
-    monkeypatch.setattr(node.store, "change", lambda *a: kinds.add(type(a[0])) or change(*a))
+    monkeypatch.setattr(node.store, "change", lambda *a: kinds.add(type(a[0].whole)) or change(*a))
     monkeypatch.setattr(node.store, "check_room", lambda size, floor: needs.add(size))
     await patching.apply_patch(node.store, BASE, patch, int)
-    assert (kinds, needs) == ({Write}, {source.store.usage().used_by_objects})
+    assert (kinds, needs) == ({Whole}, {source.store.usage().used_by_objects})
     assert node.store.get(BASE) == source.store.get(BASE)
     assert (await node.store.table(BASE))[2:] == (await source.store.table(BASE))[2:]
     assert await node.get(BASE, 0, 1024) == await source.get(BASE, 0, 1024)

@@ -148,6 +148,8 @@ class Admission:
     def _large_blocks(self, row: Row) -> int:
         """Return how many blocks a row changes, if it is large enough to bypass the log, or 0."""
         count = len(row.blocks) if type(row) is Patch else 0
+        if type(row) is Patch and row.whole:
+            count = row.whole.data_blocks
         if type(row) is Write and not isinstance(row.data, int):
             count = -(-(row.offset % BLOCK_SIZE + len(row.data)) // BLOCK_SIZE)
         return count if count >= self._state.sizes.large else 0

@@ -1,7 +1,8 @@
 """Reading many blocks of an object into one buffer, for a peer's resync or for a pack.
 
 Long runs are read past the page cache. Filling the cache takes several times as much processor time
-as the read itself, and a rebuild would push out everything that clients use.
+as the read itself, and a rebuild would push out everything that clients use. A caller that will
+read the same blocks again asks for a `cached` read.
 
 Always holds:
 - Every byte returned was checked against its slot's checksum (I11).
@@ -34,7 +35,7 @@ _are_good = kernels.pick(are_good)
 
 
 def extract(
-    state: State, name: int, choose: Callable[[Table], Sequence[int]]
+    state: State, name: int, choose: Callable[[Table], Sequence[int]], cached: bool
 ) -> Task[Extract | None]:
     """Read the chosen blocks, which ascend. None: one is packed, damaged or unreadable."""
     table = yield from state.cache.one(table_of, state, name)
@@ -53,7 +54,7 @@ def extract(
 
     def load() -> Extract | None:
         try:
-            buffer = _read(state.files, addresses)
+            buffer = _read(state.files, addresses, cached)
         except OSError:
             return None
         data = buffer[HEADROOM:]
@@ -65,27 +66,31 @@ def extract(
     return (yield from state.tasks.read(load))
 
 
-def _read(files: Files, addresses: list[int]) -> memoryview:
+def _read(files: Files, addresses: list[int], cached: bool) -> memoryview:
     """Return unverified blocks behind `HEADROOM`. A short read leaves zeros. Raises OSError."""
     runs, size = ranges(addresses), len(addresses) * BLOCK_SIZE
-    is_direct = files.disk.pread is os.pread and len(addresses) >= _LONG_RUN * len(runs)
-    if is_direct:
+    is_real = files.disk.pread is os.pread
+    if is_real and len(addresses) >= _LONG_RUN:
         buffer = huge_pages.buffer(size, HEADROOM)
     else:
         buffer = memoryview(bytearray(HEADROOM + size))
+    is_direct = not cached and len(addresses) >= _LONG_RUN * len(runs)
+    if not (is_real and is_direct):
         files.prefetch(extents(addresses))
     at = HEADROOM
     for start, end in runs:
         fd, offset = files.segments[start // files.span][0], start % files.span * BLOCK_SIZE
         piece = buffer[at : (at := at + (end - start) * BLOCK_SIZE)]
-        if not (is_direct and _read_direct(fd, piece, offset)):
+        if not (is_real and _read_into(fd, piece, offset, is_direct)):
             piece[:] = files.disk.pread(fd, len(piece), offset).ljust(len(piece), b"\0")
     return buffer
 
 
-def _read_direct(fd: int, into: memoryview, offset: int) -> bool:
-    """Read past the page cache; return False if that fails, as it does on some file systems."""
+def _read_into(fd: int, into: memoryview, offset: int, is_direct: bool) -> bool:
+    """Fill a buffer; return False if that fails, as direct reads do on some file systems."""
     with suppress(OSError):
+        if not is_direct:
+            return os.preadv(fd, [into], offset) == len(into)
         # Not kept open: a large drive has thousands of segments.
         direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT)
         try:

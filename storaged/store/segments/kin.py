@@ -22,7 +22,7 @@ from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of, place_of
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import is_pack
-from sheepfs.core.withheld import is_intact
+from sheepfs.core.withheld import withholds
 from storaged.store.entry import sibling
 from storaged.store.rows import SHELF, Found, Holdings, Slot, Sought
 from storaged.store.segments import listing, lookup
@@ -150,9 +150,10 @@ class Kin:
                         return
                     tried.add(name)
                     found = yield from self._each(partial(self._stored, left), [name])
-                    for n, slot in found.get(name, {}).items():
-                        held.setdefault(name, {})[n] = slot
-                        del left[n]
+                    if slots := found.get(name):
+                        held[name] = slots
+                        for n in slots:
+                            del left[n]
                     if not len(tried) % _STEP:
                         yield from self._state.tasks.pause()
 
@@ -171,10 +172,12 @@ class Kin:
         """A peer with object files names who has a block, which may have taken it from another."""
         layer = layer_of(record.name)
         return {
-            n: (address, entry, source)
-            for n, (address, entry, source) in self._slots([*sought], record).items()
-            if address and sought[n][0] in (source, layer)
-            if not (wanted := sought[n][1]) or is_intact(wanted, entry) or is_intact(entry, wanted)
+            n: slot
+            for n, slot in self._slots([*sought], record).items()
+            if slot[0] and sought[n][0] in (slot[2], layer)
+            if (wanted := sought[n][1]) in (0, slot[1])
+            or withholds(wanted, slot[1])
+            or withholds(slot[1], wanted)
         }
 
     def _retired(self, place: int) -> Task[set[int]]:
@@ -239,7 +242,7 @@ class Kin:
     def _slots(self, blocks: Sequence[int], record: Record) -> dict[int, Slot]:
         if len(blocks) <= _FEW_SLOTS:
             return {n: record.slot(self._state.cache, n) for n in blocks}
-        table = record.table(self._state.cache)
+        table = list(zip(*record.columns(self._state.cache), strict=True))
         return {n: table[n] for n in blocks}
 
     def _each(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Mapping
-from itertools import repeat
+from itertools import compress, repeat
 from typing import Any
 
 from sheepfs.core.errors import CorruptError, StaleObjectError, UsageError
@@ -22,7 +22,7 @@ from sheepfs.core.geometry import (
     layer_of,
     place_of,
 )
-from sheepfs.core.runs import bit_ranges, bits_equal, set_bits
+from sheepfs.core.runs import bit_ranges, bits_equal, bits_of, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact
@@ -38,9 +38,11 @@ from storaged.store.rows import (
     Packed,
     Patch,
     Repair,
+    Whole,
     Write,
+    has_slots,
 )
-from storaged.store.segments import plain_writes, reading
+from storaged.store.segments import new_copies, plain_writes, reading
 from storaged.store.segments.draft import Draft
 from storaged.store.segments.keys import KEY, RECORD, record_key
 from storaged.store.segments.kin import share_pages
@@ -116,24 +118,11 @@ def _patch(draft: Draft, row: Patch) -> None:
     _check_numbers(row.blocks)
     found = _find(state, row.name)
     record = found or Record(row.name)
-    if (record.version, record.lineage) != (row.prev, row.prev_lineage):
+    if (record.version, record.lineage) != (row.prev, row.prev_lineage) or (found and row.whole):
         raise _stale(row.name, found)
     if not found:
         draft.add_name(row.name)
-    layer = layer_of(row.name)
-    own: dict[int, tuple[bytes | None, int, int]] = {}
-    held: dict[int, dict[int, Block]] = {}
-    for number, block in sorted(row.blocks.items()):
-        if block.holder:
-            held.setdefault(block.holder, {})[number] = block
-        elif block.data is None:
-            own[number] = None, block.checksum or 0, block.source or layer
-        else:
-            own[number] = *_checked(block.data, block.checksum, number), block.source or layer
-    for holder, blocks in held.items():
-        _share(draft, record, holder, blocks)
-    draft.store(record, own)
-    table = record.columns(state.cache)
+    table = _create(draft, record, row.whole) if row.whole else _replace(draft, record, row.blocks)
     _move_to_packs(draft, record, table, row.packed)
     _summarize(record, table)
     for name in row.like:
@@ -146,6 +135,47 @@ def _patch(draft: Draft, row: Patch) -> None:
         record.changed = int(state.clock())
     record.version, record.lineage = row.version, row.lineage
     draft.save(record)
+
+
+def _replace(draft: Draft, record: Record, new: Mapping[int, Block]) -> Columns:
+    """Change some blocks of a record, and return all its slots."""
+    layer = layer_of(record.name)
+    own: dict[int, tuple[bytes | None, int, int]] = {}
+    held: dict[int, dict[int, Block]] = {}
+    for number, block in sorted(new.items()):
+        if block.holder:
+            held.setdefault(block.holder, {})[number] = block
+        elif block.data is None:
+            own[number] = None, block.checksum or 0, block.source or layer
+        else:
+            own[number] = *_checked(block.data, block.checksum, number), block.source or layer
+    for holder, blocks in held.items():
+        _share(draft, record, holder, blocks)
+    draft.store(record, own)
+    return record.columns(draft.state.cache)
+
+
+def _create(draft: Draft, record: Record, whole: Whole) -> Columns:
+    """Give an empty record all its blocks, and return its slots."""
+    table = Columns([0] * BLOCKS_PER_OBJECT, list(whole.checksums), list(whole.sources))
+    for start, end in bit_ranges(bits_equal(whole.checksums, 0)):
+        table.sources[start:end] = [0] * (end - start)
+    for name, slots in whole.held.items():
+        _check_relative(record.name, name)
+        holder, mask = draft.state.record(name), bits_of(slots)
+        theirs = holder.columns(draft.state.cache)
+        if not has_slots(theirs, slots):
+            raise _stale(name, holder)
+        for start, end in bit_ranges(mask):
+            if table.checksums[start:end] != theirs.checksums[start:end]:
+                raise _stale(name, holder)
+            table.addresses[start:end] = theirs.addresses[start:end]
+            table.sources[start:end] = theirs.sources[start:end]
+        draft.lend(holder, record.name, mask)
+    new_copies.store_data(draft, record, table, whole)
+    # Holes need no slot.
+    record.slots = dict(compress(enumerate(map(SLOT.pack, *table)), table.checksums))
+    return table
 
 
 def _move_to_packs(draft: Draft, record: Record, table: Columns, packed: Packed) -> None:

@@ -152,10 +152,14 @@ class StoreReader:
         self._run(reading.contents(self._state, name, choose), reply)
 
     def extract(
-        self, name: int, choose: Callable[[Table], Sequence[int]], reply: Reply[Extract | None]
+        self,
+        name: int,
+        choose: Callable[[Table], Sequence[int]],
+        cached: bool,
+        reply: Reply[Extract | None],
     ) -> None:
         """Read some blocks into one buffer, if all are good; else `contents` tells more."""
-        self._run(bulk_reads.extract(self._state, name, choose), reply)
+        self._run(bulk_reads.extract(self._state, name, choose, cached), reply)
 
     def list(self, names: range, most: int, reply: Reply[builtins.list[Stat]]) -> None:
         """List the first objects in a range, such as `OBJECTS`, `QUARANTINE` or a layer's ids."""
