@@ -14,17 +14,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, TypeVarTuple, cast
+from typing import Any, TypeAlias, TypeVar, TypeVarTuple, cast
 
+import outcome
 import trio
 
 from sheepfs import poller
 from sheepfs.core.errors import SheepError
 from storaged.replica.stillness import Stillness
 from storaged.store.disk import Activity
-
-if TYPE_CHECKING:
-    import outcome
 
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
@@ -48,11 +46,18 @@ def start_thread(work: Callable[[], None], ended: Ended) -> None:
         with suppress(trio.RunFinishedError):
             call(partial(ended, result))
 
+    def start() -> None:
+        try:
+            trio.lowlevel.start_thread_soon(work, deliver)
+        except RuntimeError as error:
+            # The process may have no more threads. Those who wait cannot be cancelled (I12).
+            deliver(outcome.Error(error))
+
     if running:
         # Start it just before the loop sleeps: until then it would only contend for the GIL.
-        running.call_soon(partial(trio.lowlevel.start_thread_soon, work, deliver))
+        running.call_soon(start)
     else:
-        trio.lowlevel.start_thread_soon(work, deliver)
+        start()
 
 
 class DiskWork:

@@ -1,6 +1,7 @@
 """In a daemon, awaited work reaches its thread through the poller."""
 
 from threading import Event, get_ident
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -41,3 +42,10 @@ def test_cancelled_work_is_awaited_if_it_has_a_thread_and_else_never_runs(monkey
         assert await work.write(int) == 0
 
     poller.run(main)
+
+
+def test_work_fails_if_no_thread_can_be_started(monkeypatch):
+    refusal = RuntimeError("can't start new thread")
+    monkeypatch.setattr(trio.lowlevel, "start_thread_soon", Mock(side_effect=refusal))
+    with pytest.raises(RuntimeError, match="new thread"):
+        poller.run(diskwork.DiskWork(Mock()).write, int)
