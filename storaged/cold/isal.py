@@ -45,6 +45,7 @@ class Isal:
             return [b""] * rows
         tables = ctypes.create_string_buffer(_TABLE_BYTES * count * rows)
         self._init_tables(count, rows, b"".join(matrix), tables)
+        # `create_string_buffer` would make a new class for each length, which is slow.
         results = [bytearray(length) for _ in matrix]
         sources = (ctypes.c_char_p * count)(*shards)
         targets = (ctypes.c_void_p * rows)(*map(_address, results))
@@ -53,7 +54,6 @@ class Isal:
 
 
 def _address(memory: bytearray) -> int:
-    """`create_string_buffer` would make a new class for each length, which is slow."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 

@@ -65,7 +65,7 @@ class Layout(NamedTuple):
         return dict(compress(enumerate(places), packs))
 
     def in_packs(self) -> Packed:
-        """Like `packed`, but as masks, which take no step for each block."""
+        """Like `packed`, but as masks, which need no loop over the blocks."""
         if not self.table:
             return NOT_PACKED
         sources, names = self.sources

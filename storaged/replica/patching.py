@@ -67,7 +67,7 @@ async def _create(store: Store, oid: int, patch: Patch, floor: Floor) -> bool:
     if patch.damaged or UNKNOWN_SUM in sums or WITHHELD_HOLE in sums:
         return False
     origins = patch.origins or (layer,) * BLOCKS_PER_OBJECT
-    if 0 in (names := set(origins)):
+    if 0 in (names := set(origins)):  # The origin of some block is unknown.
         return False
     written, runs = _final_runs(patch)
     unsent = _ALL_BLOCKS & ~(written | bits_equal(sums, 0))
@@ -77,7 +77,8 @@ async def _create(store: Store, oid: int, patch: Patch, floor: Floor) -> bool:
     with store.keep_addresses():
         held, like = await store.relatives(oid, sought)
         fitting = [n for slots in held.values() for n, slot in slots.items() if slot[1] == sums[n]]
-        if bits_of(fitting) != unsent or len(fitting) < sum(map(len, held.values())):
+        has_other_checksums = len(fitting) < sum(map(len, held.values()))
+        if has_other_checksums or bits_of(fitting) != unsent:
             return False
         whole = rows.Whole(sums, origins, runs, held)
         row: rows.Row
@@ -149,6 +150,15 @@ async def intact_held(store: Store, holder: int, slots: Mapping[int, Slot]) -> d
             return {n: slot[1] for n, slot in slots.items()}
     read = await read_held(store, holder, slots)
     return {n: found for n, found in read.found.items() if is_intact(slots[n][1], found)}
+
+
+async def only_intact(store: Store, shared: Blocks) -> Blocks:
+    """Read blocks that `from_relatives` has found without their data, and drop the bad ones."""
+    intact: Blocks = {}
+    for holder in sorted({block.holder for block in shared.values()}):
+        slots = {n: b.expected for n, b in shared.items() if b.expected and b.holder == holder}
+        intact |= {n: shared[n] for n in await intact_held(store, holder, slots)}
+    return intact
 
 
 async def from_relatives(

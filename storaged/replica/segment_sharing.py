@@ -198,6 +198,7 @@ class SegmentSharing:
                 if self._store.has(bases[n].base)
             }
             shared, like = await patching.from_relatives(self._store, oid, unpacked, packed=moves)
+            shared = await patching.only_intact(self._store, shared)
             await self._put(table, shared, like, check, moves)
 
     async def move_to_base(

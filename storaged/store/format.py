@@ -80,7 +80,8 @@ def block_sums(view: memoryview) -> list[int]:
 
 def has_sums(view: memoryview, sums: list[int]) -> bool:
     """Return whether whole blocks have these table entries."""
-    # The kernel is faster, but knows no entries that differ from their blocks' digests.
+    # The kernel is faster, but compares digests. An entry differs from the digest for a block of
+    # zeros, and for a block whose digest is 0.
     return _are_good(view, array("Q", sums)) or block_sums(view) == sums
 
 

@@ -131,8 +131,8 @@ class Patch(NamedTuple):
     It creates an absent object. `changed` is its time of change; without it, that stays if the
     version does. It shares pages of slots with the relatives in `like`, where that saves room.
     `packed` has the pack and the checksum of further blocks. It means the same as a `Block` for
-    each, but takes a fraction of the time. So does `whole`, which replaces `blocks` for an object
-    that must be absent.
+    each, but takes a fraction of the time. `whole` is a fast way to describe a new object. With
+    it, the object must be absent, and `blocks` is ignored.
     """
 
     name: int

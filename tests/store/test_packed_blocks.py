@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from legacy.serving import started
@@ -11,10 +12,13 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.replica import comparison
+from storaged.replica.segment_sharing import SegmentSharing
+from storaged.store import rows
 from storaged.store.doubts import Doubts
 from storaged.store.format import SUMS
 from storaged.store.packed import Fetched, PackLostError, PacksNeededError
 from storaged.store.tables import sums_of
+from storaged.store.waiting import ask
 from store.packs import (
     BASE,
     DATA,
@@ -135,3 +139,18 @@ async def test_a_peer_gets_packed_blocks_only_once_they_are_fetched(node):
 async def test_a_good_object_knows_its_checksums_without_a_fetch(node):
     assert await comparison.digests(node.store, BASE) == sums_of(await node.store.table(BASE))
     assert await comparison.doubts(node.store, BASE, b"") is None
+
+
+async def test_a_block_stays_in_its_pack_if_the_copy_of_its_base_has_rotted():
+    node = await converted(plain())
+    store, segments = node.store, node.store._segments
+    table = await store.table(BASE)
+    in_pack = rows.Packed({P: 0b11}, table.checksums)
+    await ask(segments.apply, [rows.Patch(HEIR, 0, 0, 1, 0, {}, packed=in_pack)])
+    await ask(segments.settle)
+    segments._state.files.write({table.addresses[1]: NEW})
+
+    sharing = SegmentSharing(Mock(store=store), Mock(holding=lambda _: AsyncMock()), AsyncMock())
+    await sharing.adopt(HEIR, rows.NOT_PACKED, int, places(BASE, [0, 1]))
+    heir = await store.table(HEIR)
+    assert (heir.addresses[0], heir.sources[1]) == (table.addresses[0], P)
