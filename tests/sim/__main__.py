@@ -100,22 +100,8 @@ def _arguments() -> argparse.Namespace:
     return arguments
 
 
-def main() -> int:
-    """Run the program."""
-    if os.environ.get("PYTHONHASHSEED") != "0":
-        # A seed must mean the same run everywhere.
-        os.environ["PYTHONHASHSEED"] = "0"
-        os.execv(sys.executable, [sys.executable, "-m", "sim", *sys.argv[1:]])
-    # A simulated cluster is many small objects that live long: looking through them for circles at
-    # the usual pace takes a fifth of the time.
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
-    if sys.argv[1:2] == ["damage"]:
-        from sim.enumeration import command  # Imported late: seeds need no sheepctl.
-
-        return command.main(sys.argv[2:])
-    arguments = _arguments()
-    size = Size(
+def _size_of(arguments: argparse.Namespace) -> Size:
+    return Size(
         nodes=arguments.nodes,
         peers=arguments.peers,
         faults=arguments.faults,
@@ -131,6 +117,24 @@ def main() -> int:
         has_classes=arguments.classes,
         runs=arguments.runs,
     )
+
+
+def main() -> int:
+    """Run the program."""
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        # A seed must mean the same run everywhere.
+        os.environ["PYTHONHASHSEED"] = "0"
+        os.execv(sys.executable, [sys.executable, "-m", "sim", *sys.argv[1:]])
+    # A simulated cluster is many small objects that live long: looking through them for circles at
+    # the usual pace takes a fifth of the time.
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 100)
+    if sys.argv[1:2] == ["damage"]:
+        from sim.enumeration import command  # Imported late: seeds need no sheepctl.
+
+        return command.main(sys.argv[2:])
+    arguments = _arguments()
+    size = _size_of(arguments)
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
     failed, seen = [], Counter[str]()
     for seed, outcome in zip(seeds, _outcomes(seeds, size, arguments.jobs), strict=False):

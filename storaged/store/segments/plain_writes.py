@@ -85,11 +85,8 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
             count += 1
     except (ColdError, CorruptError):
         pass  # The row meets it again when it is planned alone.
-    if gaps:
-        draft.taken += gaps
-        draft.from_gaps = len(gaps)
-    if draft.taken:
-        draft.new_blocks = len(draft.taken)
+    if gaps or draft.taken:
+        _count_new_blocks(draft, gaps)
     else:
         # `_store` has refused zeros and shared blocks, so no object has gained or lost a block.
         draft.versions = versions
@@ -98,6 +95,13 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
     if count:
         draft.bases = ()
     return count
+
+
+def _count_new_blocks(draft: Draft, gaps: list[int]) -> None:
+    if gaps:
+        draft.taken += gaps
+        draft.from_gaps = len(gaps)
+    draft.new_blocks = len(draft.taken)
 
 
 def save_large(draft: Draft, record: Record, version: int, first: int, data: Buffer) -> bool:
