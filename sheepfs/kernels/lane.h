@@ -198,8 +198,9 @@ static void return_streams(Run *run) {
     }
 }
 
-/* Offers readable descriptors to `serve`; returns the events that it has left to Python. */
-static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(Run *, int)) {
+/* Offers readable descriptors to `serve`; returns the events that it has left to Python.
+ * `ring` is the descriptor of an io_uring, or -1. */
+static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(Run *, int), int ring) {
     int fd = PyObject_AsFileDescriptor(epoll), count;
     PyObject *left = fd < 0 ? NULL : PyList_New(0);
     int64_t now = now_ns(), until = now + (int64_t)(Py_MAX(0, Py_MIN(timeout_s, 3600)) * 1e9);
@@ -214,6 +215,8 @@ static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(
             PyErr_SetFromErrno(PyExc_OSError);
             break;
         }
+        /* Looking at the ring right away saves the second wait that would report it. */
+        if (count < 0 && ring >= 0 && serve(run, ring) < 0) break;
         for (int i = 0, status = 0; i < count && status >= 0; i++) {
             status = events[i].events == EPOLLIN ? serve(run, events[i].data.fd) : 0;
             if (status < 1) run->is_ending = 1;

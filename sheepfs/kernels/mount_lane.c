@@ -33,7 +33,7 @@ typedef struct {
 } Frame;
 typedef struct {
     Run run;
-    int device, disk_count, frame_count;
+    int device, disk_count, frame_count, is_lone;
     Py_buffer buffer;
     PyObject *receive, *forget, *numbers, *flights, *done;
     Py_ssize_t taken, answered, left_bytes;
@@ -189,8 +189,9 @@ static Py_ssize_t next_request(Mount *mount) {
 
 static int take_burst(Mount *mount) {
     int64_t began_ns = now_ns();
-    mount->frame_count = 0;
-    for (int i = 0; i < BURST && !mount->left_bytes; i++) {
+    int most = mount->is_lone ? 1 : BURST;
+    mount->frame_count = mount->is_lone = 0;
+    for (int i = 0; i < most && !mount->left_bytes; i++) {
         Py_ssize_t length = next_request(mount);
         if (!length) break;
         int status = length < 0 ? -1 : take_read(mount, (size_t)length);
@@ -242,6 +243,7 @@ static int take_reply(Run *run, Stream *stream, const Header *header, const char
     uint64_t done[] = {disk->fh, count, (uint64_t)now_ns() - its[BEGAN_NS]};
     if (append_new(mount->done, tuple_of(3, done)) < 0) return -1;
     if (served != its[LEFT]) return set_number(flight, LEFT, its[LEFT] ^ served);
+    mount->is_lone = served == 1 && PyDict_Size(mount->flights) == 1;
     PyObject *number = PyLong_FromUnsignedLong(header->request);
     int status = number && PyDict_DelItem(mount->flights, number) == 0 ? 1 : -1;
     Py_XDECREF(number);
@@ -263,9 +265,9 @@ static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
                           &mount.device, &mount.buffer, &mount.receive, &mount.forget,
                           &mount.numbers, &mount.flights, &mount.done))
         return NULL;
-    mount.taken = mount.answered = mount.left_bytes = mount.disk_count = 0;
+    mount.taken = mount.answered = mount.left_bytes = mount.disk_count = mount.is_lone = 0;
     PyObject *events = PyIter_Check(mount.numbers)
-                           ? loop(&mount.run, epoll, timeout_s, serve_descriptor)
+                           ? loop(&mount.run, epoll, timeout_s, serve_descriptor, -1)
                            : PyErr_Format(PyExc_TypeError, "numbers must be an iterator");
     for (int i = 0; i < mount.disk_count; i++) Py_XDECREF(mount.disks[i].lease);
     PyBuffer_Release(&mount.buffer);

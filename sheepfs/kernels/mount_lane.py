@@ -154,6 +154,9 @@ class _Mount:
         self.taken = self.answered = self.left_bytes = 0
         self._side, self._shared = side, shared
         self._disks: dict[int, _Disk | None] = {}
+        self._is_lone = False
+        """The last reply ended the only read in flight. Its program probably reads one block at a
+        time, so the next read is sent without first asking the device for more."""
 
     def serve(self, fd: int) -> bool:
         if fd == self._shared.device:
@@ -171,7 +174,9 @@ class _Mount:
         device, buffer, receive, _, numbers, flights, _ = self._shared
         frames: list[_Frame] = []
         began_ns = monotonic_ns()
-        for _ in range(BURST):
+        most = 1 if self._is_lone else BURST
+        self._is_lone = False
+        for _ in range(most):
             length = None
             with suppress(OSError):
                 length = receive() if receive else os.readv(device, (buffer,))
@@ -238,4 +243,5 @@ class _Mount:
         flight[LEFT] ^= served
         if not flight[LEFT]:
             del shared.flights[header.request]
+            self._is_lone = served == 1 and not shared.flights
         return True

@@ -171,7 +171,7 @@ static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
         return NULL;
     if (!PyIter_Check(node.tickets)) return PyErr_Format(PyExc_TypeError, "tickets must be an iterator");
     node.disk_count = 0;
-    PyObject *events = loop(&node.run, epoll, timeout_s, serve_descriptor);
+    PyObject *events = loop(&node.run, epoll, timeout_s, serve_descriptor, node.ring);
     for (int i = 0; i < node.disk_count; i++) Py_XDECREF(node.disks[i].lease);
     return events;
 }
