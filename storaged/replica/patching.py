@@ -4,7 +4,8 @@ Always holds:
 - Blocks, version and lineage change in one row, so no crash leaves half a patch.
 - A block is shared, or rewritten for all that share it, only on the word of its origin. What a
   client wrote to one object reaches no other, whatever its checksum.
-- A relative's block is read before it stands in for data, and is repaired if it is bad.
+- A relative's block is read before it stands in for data. A bad one is repaired if that data is
+  at hand, and otherwise not shared.
 """
 
 from __future__ import annotations
