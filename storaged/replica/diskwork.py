@@ -50,7 +50,8 @@ def start_thread(work: Callable[[], None], ended: Ended) -> None:
         try:
             trio.lowlevel.start_thread_soon(work, deliver)
         except RuntimeError as error:
-            # The process may have no more threads. Those who wait cannot be cancelled (I12).
+            # The process has reached its limit of threads. Report that as the work's outcome,
+            # because a task that waits for the work cannot be cancelled and would hang (I12).
             deliver(outcome.Error(error))
 
     if running:

@@ -17,6 +17,7 @@ from functools import cached_property, partial
 import trio
 
 from sheepfs import kernels, poller
+from sheepfs.core.checksums import BLOCK_SLICES
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import READS_ROW
 from sheepfs.kernels import block_reads
@@ -58,7 +59,7 @@ class _Part:
         view, loaded = memoryview(self.data), self.batch.loaded
         for i, edge in enumerate(self.edges):
             if self.good >> i & 1:
-                loaded[edge] = view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+                loaded[edge] = view[BLOCK_SLICES[i]]
 
 
 class EdgeReads:

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from itertools import compress
 from operator import itemgetter
 from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
-from sheepfs.core.runs import bits_where
+from sheepfs.core.runs import bits_where, set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.entry import Place
 from storaged.store.format import MAX_BASES, SUMS, TABLE_SIZE, Sources
 from storaged.store.rows import NOT_PACKED, Packed, Table
-from storaged.store.tables import as_places, layout_of, origins_of, sums_of
+from storaged.store.tables import layout_of, origins_of, sums_of
 
 _COUNT = struct.Struct("<H")
 _ORIGINS = struct.Struct(f"<H{BLOCKS_PER_OBJECT}Q")
@@ -56,13 +55,9 @@ class Layout(NamedTuple):
 
     def packed(self) -> dict[int, Place]:
         """Return the blocks that lie in packs."""
-        if not self.table:
-            return {}
-        sources, names = self.sources
-        by_number = [0, *(name if is_pack(name) else 0 for name in names)]
-        packs = [by_number[number] for number in sources]
-        places = as_places(packs, SUMS[BLOCKS_PER_OBJECT].unpack(self.table))
-        return dict(compress(enumerate(places), packs))
+        masks, checksums = self.in_packs()
+        packs = {n: pack for pack, mask in masks.items() for n in set_bits(mask)}
+        return {n: Place(packs[n], checksums[n]) for n in sorted(packs)}
 
     def in_packs(self) -> Packed:
         """Like `packed`, but as masks, which need no loop over the blocks."""
