@@ -20,6 +20,7 @@ from typing import NamedTuple
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError
 from sheepfs.core.quoting import cause
+from sheepfs.core.votes import count_votes
 
 SLOW_S = 0.05
 SLOW_FACTOR = 5.0
@@ -185,25 +186,24 @@ def _comparison(row: Sequence[float]) -> Comparison:
 def probers(cluster_map: ClusterMap, suspect: int, device_class: str = "") -> list[int]:
     """Return the nodes that probe a suspect; they are also the peers its link is compared with.
 
-    Each is of another zone where possible: a bad link affects all nodes of a host.
+    A bad link affects all nodes of a host, so each prober is in a different zone. The suspect's own
+    zone has one only if a second prober is lacking. Probers share a zone only if there is no other.
     """
     zone = cluster_map.nodes[suspect].zone
     ids = sorted(cluster_map.nodes)
     at = bisect(ids, suspect)
-    first_of_zone: dict[str, int] = {}
-    far: list[int] = []
-    near: list[int] = []
+    by_zone: dict[str, list[int]] = {}
     for node in map(cluster_map.nodes.__getitem__, ids[at:] + ids[: at - 1]):
         is_out = node.state is NodeState.DOWN or cluster_map.sickness(node.id)
         if is_out or not node.is_of(device_class):
             continue
-        if node.zone == zone:
-            near.append(node.id)
-        elif first_of_zone.setdefault(node.zone, node.id) != node.id:
-            far.append(node.id)
-        elif len(first_of_zone) == PROBERS:
+        by_zone.setdefault(node.zone, []).append(node.id)
+        if len(by_zone) - (zone in by_zone) == PROBERS:
             break
-    return [*first_of_zone.values(), *far, *near][:PROBERS]
+    if len(by_zone) == 1:
+        return next(iter(by_zone.values()))[:PROBERS]
+    far = [nodes[0] for other, nodes in by_zone.items() if other != zone]
+    return [*far, by_zone[zone][0]] if len(far) == 1 else far
 
 
 def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
@@ -218,13 +218,14 @@ def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
 def hears_others(
     cluster_map: ClusterMap, silent: Collection[int], among: Collection[int] | None = None
 ) -> bool:
-    """Return whether the nodes that an observer has lost are one zone, and a minority.
+    """Return whether an observer has lost nodes of only one zone, and hears most hosts.
 
     Otherwise the observer is the more likely cause. `among`: those it talks to, if not all.
     """
-    heard = sum(
-        node.state is not NodeState.DOWN and node.id not in silent
-        for node in map(cluster_map.nodes.get, cluster_map.nodes if among is None else among)
-        if node is not None
+    nodes = cluster_map.nodes
+    votes = count_votes(
+        (node.zone, node.id not in silent)
+        for node in map(nodes.get, nodes if among is None else {*among, *silent})
+        if node is not None and (node.state is not NodeState.DOWN or node.id in silent)
     )
-    return len({cluster_map.nodes[node].zone for node in silent}) <= 1 and len(silent) < heard
+    return len({nodes[node].zone for node in silent}) <= 1 and votes.is_majority

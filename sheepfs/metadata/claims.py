@@ -30,6 +30,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord, LockRecord, OpenerRecord, Purpose, VdiRecord
+from sheepfs.core.votes import across_hosts
 from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
 from sheepfs.net.router import CONNECT_TIMEOUT_S, PING_EVERY_S, RECONNECT_MAX_S, Router
@@ -225,7 +226,8 @@ def asking(router: Router) -> Ask:
 
     async def ask(question: dict[str, Any]) -> list[Answer]:
         answers: list[Answer] = []
-        nodes = witnesses(router.map, question.get("client", ""))
+        known = map(router.map.nodes.__getitem__, witnesses(router.map, question.get("client", "")))
+        nodes = [node.id for node in across_hosts(known)]
         for link in list(filter(None, map(router.link, nodes))):
             try:
                 answer = await link.call_json(Op.STATUS, question, timeout_s=ASK_TIMEOUT_S)

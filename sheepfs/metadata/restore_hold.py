@@ -4,7 +4,7 @@ Always holds:
 - A node checks in before it announces itself. If it has saved a newer map than the restored one,
   that takes its place, with its nodes, members and cold pools.
 - No leader decides, and so no node serves, until all that are up in that map have checked in; or
-  most of them, after the peer wait (I8). From then on no saved map counts.
+  those of most hosts, after the peer wait (I8). From then on no saved map counts.
 - The hold ends by itself only if all nodes are up, and none has seen more than the metadata knows.
 """
 
@@ -19,6 +19,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put
 from sheepfs.core.records import ClassesRecord
 from sheepfs.core.seen import HighestSeen
+from sheepfs.core.votes import count_votes
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map, write_map
 
@@ -64,7 +65,8 @@ def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = 
         return []
     up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
     absent = sorted(up.difference(alive))
-    return [] if is_late and 2 * len(absent) < len(up) else absent
+    votes = count_votes((cluster_map.nodes[node].zone, node in alive) for node in up)
+    return [] if is_late and votes.is_majority else absent
 
 
 def reasons_to_hold(cluster_map: ClusterMap) -> list[str]:

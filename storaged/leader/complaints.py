@@ -59,13 +59,20 @@ class Complaints:
                 found.setdefault(node.id, []).append(observation)
         return found
 
-    def is_silent_to_others(self, run: Run, me: int) -> bool:
-        """Return whether a daemon other than `me` has lost a run, and hears most others."""
+    def is_silent_to_others(self, run: Run, me: int, cluster_map: ClusterMap | None = None) -> bool:
+        """Return whether a daemon other than `me` has lost a run, and hears most hosts.
+
+        The daemons of one host all lose a run when the link between the two hosts is cut. So
+        unless the map has only one zone, that daemon must be in another zone than `me`.
+        """
         self._expire()
+        zones = {node.id: node.zone for node in cluster_map.nodes.values()} if cluster_map else {}
+        is_one_host = len(set(zones.values())) <= 1
         return any(
             (each.node, each.incarnation) == run and each.silent_s > SILENT_S and each.hears_others
             for each, *_ in self._reports.values()
             if each.observer_node not in (0, me)
+            if is_one_host or zones.get(each.observer_node) != zones.get(me)
         )
 
     def lasting(self, cluster_map: ClusterMap, slow_s: float) -> list[str]:

@@ -1,8 +1,8 @@
 """Outlier ejection: which nodes count as sick, and which of them the cluster does without. Pure.
 
 Always holds:
-- Only probers make a node slow: at least two, and most of those that report. A mount can only ask
-  them to look.
+- Only probers make a node slow: at least two, and most of those that report. Each speaks for one
+  host (`probers`). A mount can only ask them to look.
 - A mount that writes can have a node taken out that it does not reach, but only one zone, and only
   while its probes of other nodes are fast.
 - No node is taken out that a group needs in order to take writes, or a stripe to be read, and it

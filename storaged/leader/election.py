@@ -3,7 +3,7 @@
 Always holds:
 - The leader key uses the lease of the daemon's own `alive` key: both expire together.
 - A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
-  silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
+  silent is replaced when two hosts that hear most hosts have lost it, else when its lease ends.
 - A firewall refuses connections too. So a daemon that is voted out, or a former leader that has not
   heard its successor, waits for the lease: two that cannot talk never take the key in turn.
 - A leader whose link lags is replaced by one of its probers: their reports would reach it late, and
@@ -59,7 +59,7 @@ class Election:
     Args:
         served: returns the map that this daemon uses.
         note_answer: called whenever etcd has answered.
-        wait_for_others: returns once this daemon reaches enough nodes to lead.
+        wait_for_others: returns once this daemon reaches enough hosts to lead.
         sample: as `Deputy.sample`.
 
     Attributes:
@@ -95,6 +95,8 @@ class Election:
         self._sample = sample
         self._has_watched = False
         """This daemon watched the previous leader."""
+        self._former: Run | None = None
+        """The previous leader."""
         self._leader_since = 0.0
         self._is_reported = False
         self._reading_key = trio.CancelScope()
@@ -186,6 +188,7 @@ class Election:
         if self.known_leader != before:
             self._leader_since = trio.current_time()
             self._has_watched = before is not None and self._watches(before.node)
+            self._former = None if before is None else (before.node, before.incarnation)
         leader = self.known_leader
         if not me.lease:
             return False
@@ -219,7 +222,7 @@ class Election:
         # The leader may have resigned because the host or rack we share is cut off.
         sample, liveness = self._sample(), self._liveness
         if sample is None:
-            if not liveness.may_stand():
+            if not liveness.may_stand(self._former):
                 await self._wait_for_others()
             return True
         wait_s = WATCHER_WAITS_S if self._has_watched else OTHER_WAITS_S
@@ -228,7 +231,7 @@ class Election:
             with trio.move_on_at(due):
                 await self._wake.wait()
                 return False
-        return liveness.may_stand() or await self._is_in_touch_with(sample)
+        return liveness.may_stand(self._former) or await self._is_in_touch_with(sample)
 
     async def _is_in_touch_with(self, nodes: Collection[int]) -> bool:
         """Return whether enough of these nodes answer, not counting those that have ended."""
@@ -266,13 +269,13 @@ class Election:
         return is_up and trio.current_time() - self._leader_since > NEW_LEADER_S
 
     def _is_deserted(self, run: Run | None) -> bool:
-        """Return whether the leader is silent to this daemon, which is up, and to another."""
+        """Return whether the leader is silent to this daemon, which is up, and to another host."""
         return (
             run is not None
             and self._sample() is None
             and self._may_replace_leader()
             and self._liveness.is_lost(run)
-            and self._complaints.is_silent_to_others(run, self._announcer.node)
+            and self._complaints.is_silent_to_others(run, self._announcer.node, self._served())
         )
 
     def _lags(self, run: Run | None) -> bool:

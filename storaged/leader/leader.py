@@ -4,7 +4,7 @@ Always holds:
 - Every change of the map is one transaction on condition that the `leader` key and the `map` key
   are as this leader last saw them. A leader that was paused, cut off or replaced changes nothing.
 - A sick leader resigns while it hears a node that is not sick.
-- A leader that reaches fewer than half of the running nodes considers itself cut off: it votes
+- A leader that reaches fewer than half of the running hosts considers itself cut off: it votes
   nobody out, resigns, and is a candidate again only when it reaches them.
 - After an etcd outage long enough for leases to expire, a missing lease proves nothing until each
   daemon has had time to get a new one.
@@ -116,7 +116,11 @@ class Leader:
         self._store, self._keys, self._config = store, keys, config
         self._announcer = announcer
         announcer.on_renewal = self._note_answer
-        self._liveness = Liveness(announcer.node, ping, heard, has_company, self._hear_news)
+        self._liveness = Liveness(
+            *(announcer.node, ping, heard, has_company, self._hear_news),
+            zone=announcer.record.zone,
+            served=served,
+        )
         self._on_map = on_map
         self._out_after_s, self._peer_wait_s = out_after_s, peer_wait_s
         self._leads_since = 0.0
@@ -417,20 +421,36 @@ class Leader:
         self._wake.set()
 
     async def _wait_for_others(self) -> None:
-        """Return once enough of the running nodes answer."""
-        while True:
-            try:
-                seen = await look(self._store, self._keys, self._seen, None, self._complain)
-                self._note_answer()
-                if seen is not None:
-                    self._liveness.watch(seen.alive.values())
-                    await self._liveness.ask_all()
-                    if self._liveness.is_in_touch(seen.map, seen.alive):
-                        self._liveness.forget()
-                        return
-            except (UnreachableError, ProtocolError) as error:
-                self._complain("cannot read the membership: %s", error)
-            await trio.sleep(DECIDE_EVERY_S)
+        """Return once enough of the running hosts answer.
+
+        The survivor of two hosts waits here until the other's leases end, and its VMs with it.
+        So after the first round, no look at etcd waits for pings.
+        """
+        if not await self._is_in_touch(pings_first=True):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._hint, LEAD_POLL_S, self._keys.alive)
+                await nursery.start(self._liveness.run)
+                while not await self._is_in_touch(pings_first=False):
+                    with trio.move_on_after(DECIDE_EVERY_S):
+                        await self._wake.wait()
+                        await trio.sleep(BATCH_S)
+                    self._wake = trio.Event()
+                nursery.cancel_scope.cancel()
+        self._liveness.forget()
+
+    async def _is_in_touch(self, *, pings_first: bool) -> bool:
+        try:
+            seen = await look(self._store, self._keys, self._seen, None, self._complain)
+        except (UnreachableError, ProtocolError) as error:
+            self._complain("cannot read the membership: %s", error)
+            return False
+        self._note_answer()
+        if seen is None:
+            return False
+        self._liveness.watch(seen.alive.values())
+        if pings_first:
+            await self._liveness.ask_all()
+        return self._liveness.is_in_touch(seen.map, seen.alive)
 
     # --- hints and reports ---------------------------------------------------------------------
 

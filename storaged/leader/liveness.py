@@ -4,14 +4,14 @@ Always holds:
 - Failures are often correlated: before a run is voted out all others are pinged, so that runs that
   failed together are judged together. Judged one by one, the last would count as the only complete
   copy (I8). The decision waits for silent nodes if a group would be left with only those.
-- A daemon votes nobody out unless it has recently heard from enough nodes to lead.
+- A daemon votes nobody out unless it has recently heard from enough hosts to lead.
 - No decision is taken here: `storaged.leader.reachability` and `storaged.leader.standing` judge.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 
 import trio
@@ -19,8 +19,9 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import AliveRecord
+from sheepfs.core.votes import count_votes
 from sheepfs.tasks import sleep_about
-from storaged.leader.decision import leaves_doubtful
+from storaged.leader.decision import as_in_map, leaves_doubtful
 from storaged.leader.reachability import SILENT_AFTER_S, Outcome, Reachability, Run
 from storaged.leader.standing import may_lead, voters
 
@@ -49,6 +50,8 @@ class Liveness:
         heard: returns when runs last answered on other connections, which ping each second.
         has_company: whether somebody on another host has talked with this daemon lately.
         on_news: called when a run becomes reachable or unreachable.
+        zone: this daemon's.
+        served: returns the map that this daemon uses, for the zones of the nodes in `heard`.
     """
 
     def __init__(
@@ -58,8 +61,13 @@ class Liveness:
         heard: Callable[[], Mapping[Run, float]],
         has_company: Callable[[], bool],
         on_news: Callable[[], None],
+        *,
+        zone: str = "",
+        served: Callable[[], ClusterMap] = lambda: ClusterMap(0, ""),
     ) -> None:
         self._node = node
+        self._zone = zone
+        self._served = served
         self._ping = ping
         self._heard = heard
         self._has_company = has_company
@@ -75,9 +83,13 @@ class Liveness:
         """The previous leader, if known."""
 
     def begin_to_lead(self) -> None:
-        """Remember the previous leader: the run that was being watched."""
+        """Remember the previous leader, which is the run that was being watched, and watch all."""
         self._leads_since = trio.current_time()
         self._former = frozenset(self._addresses)
+        # The first round of pings begins before etcd is read, and must not miss the other drives
+        # of the previous leader's host: they may have failed with it.
+        known = {n: AliveRecord(n, run, at, "", 0.0) for (n, run), at in self._addresses.items()}
+        self.watch((as_in_map(self._served()) | known).values())
 
     def forget(self) -> None:
         """Forget everybody."""
@@ -171,11 +183,10 @@ class Liveness:
         return {self._node, *heard}
 
     def is_lost(self, run: Run) -> bool:
-        """Return whether a run is silent on this daemon's link to it, while most others answer."""
+        """Return whether a run is silent on this daemon's link to it, while most hosts answer."""
         now, heard = trio.current_time(), self._heard()
-        reached = sum(when > now - LATELY_S for when in heard.values())
         is_silent = now - heard.get(run, now) > PING_EVERY_S + SILENT_AFTER_S
-        return is_silent and may_lead(len(heard), reached, has_company=False)
+        return is_silent and self._is_enough(self._links(), wins_tie=False)
 
     def give_up_on(self, run: Run) -> None:
         """Count a watched run as gone until it answers, without waiting for more pings."""
@@ -221,24 +232,40 @@ class Liveness:
         self._asked_about = gone
         return True
 
-    def may_stand(self) -> bool:
-        """Return whether enough nodes seem reachable, without pinging any."""
-        since = trio.current_time() - LATELY_S
-        heard = self._heard().values()
-        return may_lead(len(heard), sum(when > since for when in heard), has_company=True)
+    def may_stand(self, former: Run | None = None) -> bool:
+        """Return whether enough hosts seem reachable, without pinging any.
+
+        Args:
+            former: the last leader. If it has yielded in an even split, its whole half must.
+        """
+        return self._is_enough(self._links(), self._has_company() or not self.was_heard(former))
 
     def share_unheard(self) -> float:
-        """Return the fraction of this daemon's own links on which nothing was heard lately."""
-        heard = self._heard()
-        return sum(not self.was_heard(run) for run in heard) / max(len(heard), 1)
+        """Return the fraction of the linked hosts that were not heard lately."""
+        votes = count_votes((zone, not is_heard) for zone, is_heard in self._links())
+        return float(votes.given / max(votes.hosts, 1))
+
+    def _links(self) -> list[tuple[str, bool]]:
+        """Return for each of this daemon's own links the node's zone, and whether it is heard."""
+        nodes, since = self._served().nodes, trio.current_time() - LATELY_S
+        # A node that is not in the map counts as a host of its own.
+        return [
+            (nodes[node].zone if node in nodes else f"node {node}", when > since)
+            for (node, _), when in self._heard().items()
+        ]
+
+    def _is_enough(self, others: Iterable[tuple[str, bool]], wins_tie: bool) -> bool:
+        """Return whether this daemon may lead, given (zone, is reached) of each other node."""
+        votes = count_votes([(self._zone, True), *others])
+        return may_lead(votes.hosts - 1, votes.given - 1, wins_tie)
 
     def is_in_touch(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
-        """Return whether enough running nodes have answered lately for this one to lead."""
+        """Return whether enough running hosts have answered lately for this one to lead."""
         since = trio.current_time() - LATELY_S
         return self._may_lead(current, alive, lambda run: self._reach.has_answered(run, since))
 
     def is_cut_off(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
-        """Return whether so many running nodes are silent that this one must be cut off."""
+        """Return whether so many running hosts are silent that this one must be cut off."""
         return not self._may_lead(current, alive, lambda run: run not in self._reach.silent)
 
     def _may_lead(
@@ -249,7 +276,14 @@ class Liveness:
     ) -> bool:
         others = voters(current, alive, self._reach.over, self._node)
         # A leader that resigned is no candidate until it reaches us, so this half has to lead.
+        # That holds until all nodes of its host are voted out.
+        yielded = {current.nodes[node].zone for node, _ in self._former if node in current.nodes}
         is_heir = any(
-            not self._reach.has_answered(run, self._leads_since) for run in others & self._former
+            alive[run[0]].zone in yielded and not self._reach.has_answered(run, self._leads_since)
+            for run in others
         )
-        return may_lead(len(others), sum(map(is_reached, others)), is_heir or self._has_company())
+        # A host that was voted out has outdated copies: it must not vote the other half out.
+        me = current.nodes.get(self._node)
+        is_out = me is not None and me.state is NodeState.DOWN
+        wins_tie = not is_out and (is_heir or self._has_company())
+        return self._is_enough(((alive[run[0]].zone, is_reached(run)) for run in others), wins_tie)

@@ -157,8 +157,9 @@ async def _failure(probe: Probe, addresses: list[str]) -> str:
 def _partners(me: AliveRecord, staying: Collection[AliveRecord]) -> list[str]:
     """Return a few addresses that only this host's network port leads to, if there are any."""
     others = [each for each in staying if each.id != me.id]
-    far = [each for each in others if each.zone != me.zone]
-    return [each.address for each in far or others][:PROBERS]
+    # One node of each host, or a single cut link would fail them all.
+    far = {each.zone: each for each in others if each.zone != me.zone}
+    return [each.address for each in far.values() or others][:PROBERS]
 
 
 def _needed(current: ClusterMap, entering: Collection[int], staying: Collection[int]) -> set[int]:

@@ -1,10 +1,11 @@
-"""Whether a daemon reaches enough nodes to lead. Pure.
+"""Whether a daemon reaches enough hosts to lead. Pure.
 
 A daemon whose own network is cut sees all others silent, as if they had died. It must not vote them
 out, nor keep others from leading.
 
 Always holds:
-- In a network partition, a side with fewer than half of the nodes never votes the others out.
+- In a network partition, a side with fewer than half of the hosts never votes the others out,
+  however many drives it has (sheepfs.core.votes).
 - Nodes known to be gone do not count: those that refuse connections, have no lease, or were voted
   out. So a lone survivor continues once the leases of the others have expired.
 - Of two equal halves, the one that a program on another host still talks to continues. Without such
@@ -14,6 +15,7 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from fractions import Fraction
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.records import AliveRecord
@@ -37,10 +39,11 @@ def voters(
     }
 
 
-def may_lead(others: int, reached: int, has_company: bool) -> bool:
+def may_lead(others: int, reached: Fraction | int, has_company: bool) -> bool:
     """Return whether a daemon may lead if it reaches `reached` of the `others` that run.
 
+    Both count hosts, and leave out one vote for the daemon's own side.
     `has_company`: there is other evidence that it is not the one that is cut off.
     """
-    mine, all_nodes = 1 + reached, 1 + others
-    return 2 * mine > all_nodes or (2 * mine == all_nodes and has_company)
+    mine, all_hosts = 1 + reached, 1 + others
+    return 2 * mine > all_hosts or (2 * mine == all_hosts and has_company)

@@ -51,13 +51,36 @@ def test_stalls_that_hit_all_nodes_alike_rarely_single_one_out():
 def test_probers_are_sound_nodes_of_other_zones():
     assert probers(cluster("aabbccd"), 1) == [3, 5, 7]
     assert probers(cluster("aabbccd"), 6) == [7, 1, 3]
-    assert probers(cluster("aabbccd", down=[3], sick=[4]), 1) == [5, 7, 6]
-    assert probers(cluster("aaa"), 2) == [3, 1]
+    assert probers(cluster("aabbccd", down=[3], sick=[4]), 1) == [5, 7]
+
+
+@pytest.mark.parametrize(
+    ("zones", "expected"),
+    [
+        ("aaabc", [4, 5]),
+        ("abbbbc", [2, 6]),
+        ("aaabbb", [4, 2]),
+        ("abbbb", [2, 3, 4]),
+        ("aaa", [2, 3]),
+        ("a", []),
+    ],
+)
+def test_a_host_has_one_prober_unless_there_is_no_other_host(zones, expected):
+    assert probers(cluster(zones), 1) == expected
 
 
 @pytest.mark.parametrize(
     ("zones", "silent", "expected"),
-    [("abc", [1], True), ("aabbcc", [1, 2], True), ("abcde", [1, 2], False), ("ab", [1], False)],
+    [
+        ("abc", [1], True),
+        ("aabbcc", [1, 2], True),
+        ("abcde", [1, 2], False),
+        ("ab", [1], False),
+        ("aaaabc", [1, 2, 3, 4], True),
+        ("abbbb", [1], False),
+        ("aaa", [1], True),
+        ("aaa", [1, 2], False),
+    ],
 )
 def test_an_observer_that_has_lost_much_is_the_likely_cause(zones, silent, expected):
     assert hears_others(cluster(zones), silent) is expected

@@ -40,8 +40,9 @@ class Daemon:
         self.node = node
         self.store = FakeEtcd(cluster.server)
         self.scope = trio.CancelScope()
+        self.zone = cluster.zones[node - 1] if cluster.zones else f"zone-{node}"
         self.announcer = Announcer(
-            self.store, KEYS, CONFIG.cluster, node, f"host-{node}", f"zone-{node}", 1.0
+            self.store, KEYS, CONFIG.cluster, node, f"host-{node}", self.zone, 1.0
         )
         self.maps: list[ClusterMap] = []
         self.leader = Leader(
@@ -95,7 +96,9 @@ class Daemon:
 
 
 class Cluster:
-    def __init__(self, nursery: trio.Nursery) -> None:
+    def __init__(self, nursery: trio.Nursery, zones: str = "") -> None:
+        self.zones = zones
+        """A letter for each node; by default each is a zone of its own."""
         self.server = FakeServer()
         self.server.commit(Transaction([], [Put(KEYS.config, CONFIG.encode())]))
         self.running: dict[str, Daemon] = {}
@@ -175,9 +178,9 @@ async def until(condition: Callable[[], bool], deadline_s: float = 30.0) -> floa
 
 
 @asynccontextmanager
-async def cluster_of(count: int) -> AsyncIterator[Cluster]:
+async def cluster_of(count: int, zones: str = "") -> AsyncIterator[Cluster]:
     async with trio.open_nursery() as nursery:
-        cluster = Cluster(nursery)
+        cluster = Cluster(nursery, zones)
         for copies in (2, 3):
             await cluster.want_pool(copies)
         for node in range(1, count + 1):

@@ -23,6 +23,7 @@ from sheepfs.core.heartbeat import witnesses
 from sheepfs.core.names import DELETED
 from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord
+from sheepfs.core.votes import across_hosts
 from sheepfs.core.wire import Op
 from sheepfs.metadata.claims import ASKED
 from sheepfs.tasks import for_each
@@ -67,7 +68,7 @@ async def find_lost_mounts(
 
     async def examine(client: str) -> None:
         up = [n for n in witnesses(cluster_map, client) if not isinstance(statuses.get(n, ""), str)]
-        nodes = [cluster_map.nodes[n] for n in up[:ASKED]]
+        nodes = across_hosts(cluster_map.nodes[n] for n in up)[:ASKED]
         answers = (await session.ask(nodes, Op.STATUS, {"client": client})).values()
         said = [answer for answer in answers if not isinstance(answer, str)]
         is_heard = any(answer.get("heard", True) for answer in said)
