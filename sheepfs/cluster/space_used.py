@@ -16,6 +16,7 @@ import trio
 
 from sheepfs.cluster.exclusive_blocks import exclusive_blocks
 from sheepfs.core.backend import Capacity
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import MALFORMED, ObjectNotFoundError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -51,8 +52,8 @@ _SEVERAL = 0
 async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
     """Return how full the drives of the pool `copies` are, counted in its VDIs.
 
-    Copies are capped at the number of nodes. Only the nodes are asked that the `leader` has no
-    figures of.
+    Copies are capped at the number of nodes, and those that are missing while nodes are down do not
+    count. Only the nodes are asked that the `leader` has no figures of.
     """
     rooms = await _rooms_known_to(router, leader)
     statuses: dict[int, dict[str, Any]] = {}
@@ -72,11 +73,15 @@ async def capacity_of(router: Router, copies: int, leader: int = 0) -> Capacity:
             if node not in rooms:
                 nursery.start_soon(ask, node)
     rooms |= portions(statuses)
-    kept = max(1, min(copies_in(copies), len(router.map.nodes)))
+    kept: float = max(1, min(copies_in(copies), len(router.map.nodes)))
+    up = {n for n, node in router.map.nodes.items() if node.state is not NodeState.DOWN}
+    if len(up) < len(router.map.nodes) and (groups := router.map.pools.get(copies)):
+        rooms = {n: room for n, room in rooms.items() if n in up}
+        kept = max(1, min(kept, sum(len(group.members) for group in groups) / len(groups)))
     hot = rooms_of_pool(router.map, copies, rooms).values()
     return Capacity(
-        sum(room.total for room in hot) // kept,
-        sum(room.free for room in hot) // kept,
+        int(sum(room.total for room in hot) // kept),
+        int(sum(room.free for room in hot) // kept),
         writable(router.map, copies, rooms),
     )
 

@@ -116,6 +116,8 @@ class PlacementGroup:
         lost: the last epoch in which the group continued although every `sync` member had died, so
             that acknowledged but unflushed writes may be gone; 0: never.
         unknown: fields of a newer version, as they were read.
+        former: nodes that the group gave up while they were down, the latest first. Nothing waits
+            for them. It only lets a node that returns get back the groups that it has copies of.
     """
 
     changed: int
@@ -124,6 +126,7 @@ class PlacementGroup:
     away: tuple[int, ...] = ()
     lost: int = 0
     unknown: tuple[Any, ...] = ()
+    former: tuple[int, ...] = ()
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -401,7 +404,9 @@ def _later_fields(node: Node) -> tuple[Any, ...]:
 def _row(group: PlacementGroup) -> list[Any]:
     """Return a group's JSON without trailing empty fields: there are thousands in a map."""
     row = [group.changed, group.sync, group.joining, group.away, group.lost]
-    if group.unknown:
+    if group.former:
+        row.append({"former": group.former})
+    if group.former or group.unknown:
         return [*row, *group.unknown]
     while not row[-1] and len(row) > 3:
         row.pop()
@@ -412,7 +417,12 @@ def _group(row: list[Any]) -> PlacementGroup:
     away = row[3] if len(row) > 3 else ()
     lost = row[4] if len(row) > 4 else 0
     sync, joining, away = (tuple(map(int, ids)) for ids in (row[1], row[2], away))
-    return PlacementGroup(int(row[0]), sync, joining, away, int(lost), tuple(row[5:]))
+    rest = row[5:]
+    former: tuple[int, ...] = ()
+    match rest:
+        case [{"former": ids}, *_]:
+            former, rest = tuple(map(int, ids)), rest[1:]
+    return PlacementGroup(int(row[0]), sync, joining, away, int(lost), tuple(rest), former)
 
 
 def _node(row: list[Any]) -> Node:

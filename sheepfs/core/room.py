@@ -19,7 +19,12 @@ _MOST_HEADROOM = 4 << 30
 
 
 def rebuild_headroom(total_bytes: int) -> int:
-    """Return the bytes above the reserve that a rebuild leaves to clients, on a drive of a size.
+    """Return the bytes above the reserve that a drive leaves free when it takes over groups."""
+    return max(total_bytes // 10, least_headroom(total_bytes))
+
+
+def least_headroom(total_bytes: int) -> int:
+    """Return the bytes above the reserve that even a drive which rejoins its own groups leaves.
 
     They last until the leader has noticed that the node fills up, or an operator has added room.
     """

@@ -5,12 +5,38 @@ Always holds:
 - Within them, members are spread over the racks as evenly as possible.
 - A zone without a rack is bound by no rack's limit, and changes none. So neither the first host
   that gets a rack nor the last one without is given a member of every group.
+- An absent zone keeps its place: no other zone gets more members of a group because of it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+
+class Places(NamedTuple):
+    """How many members a group can have now, and how many of them one zone may have."""
+
+    members: int
+    in_one_zone: int
+
+
+def places_for(copies: int, present: Iterable[str], absent: Iterable[str]) -> Places:
+    """Return the places for a group's copies.
+
+    Args:
+        present: the zone of each node that can take a copy.
+        absent: the zone of each node that is down, but has not been removed.
+    """
+    sizes = Counter(present)
+    known = sizes + Counter(absent)
+
+    def room(zones: Counter[str], most: int) -> int:
+        return sum(min(size, most) for size in zones.values())
+
+    most = next((n for n in range(1, copies) if room(known, n) >= copies), copies)
+    return Places(min(copies, room(sizes, most)), most)
 
 
 class Spread:

@@ -109,7 +109,10 @@ class ShardRepair:
         except CorruptError:  # Its parity is wrong, with good checksums.
             await self._keep_what_is_left(name, found, None)
             return 0
-        await self._local.disk.write(self._server.store.put, name, data)
+        # A shard that this node takes over from another must leave room for the VMs' writes.
+        takes_over = not stripe.slots[name.slot].is_filled and name not in self.damaged
+        floor = self._local.directory.space.rebuild_floor if takes_over else 0
+        await self._local.disk.write(partial(self._server.store.put, name, data, floor=floor))
         if name in self.damaged:
             self._on_repaired()
         self.forget(name)

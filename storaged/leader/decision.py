@@ -25,6 +25,8 @@ Pure. Always holds, for every map made here from a map made here:
   of some, it stays up for these, and leaves the others.
 - A group continues with too few of its last members only if an operator accepts the loss (I8), and
   only while it still waits for them.
+- An absent host keeps its place: its copies are rebuilt only on hosts that have none of the group.
+  A node that returns gets back the groups that it had (storaged.leader.absence).
 - A device class only narrows the candidates (sheepfs.core.device_classes): the other nodes are
   emptied like draining ones. A node that is down counts for its class until it is given up.
 """
@@ -46,6 +48,7 @@ from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import ColdPool
 from sheepfs.core.unwritten import Marks
+from storaged.leader.absence import of_returning_hosts
 from storaged.leader.cold_decision import (
     named_by_stripes,
     next_cold_pools,
@@ -85,8 +88,10 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     nodes = _nodes(current, live, inputs)
     ruled = _with_rules(with_losses(current, inputs.accepted, live), inputs.classes or {})
     ruled = replace(ruled, nodes=nodes, has_grown=current.has_grown or _grows(current.nodes, nodes))
-    given_up = _given_up(nodes, live, inputs.overdue)
-    view = _view(current, live, nodes, inputs, given_up)
+    overdue = set(inputs.overdue) - of_returning_hosts(current.nodes, live)
+    given_up = _given_up(nodes, live, overdue)
+    view = _view(current, live, nodes, inputs, _given_up(nodes, live, ()))
+    view = view.without(overdue - live.keys())
     of_class = {name: ruled.of_class(name) for name in DEVICE_CLASSES}
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class), of_class=of_class)
     words = _words(current, live, view, inputs.accepted)
@@ -236,6 +241,7 @@ def _view(
         full={n for n, node in nodes.items() if node.is_full},
         overdue=set(inputs.overdue),
         behind={n for n, record in live.items() if record.is_behind},
+        zones={n: node.zone for n, node in nodes.items()},
     )
 
 

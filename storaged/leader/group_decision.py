@@ -13,6 +13,9 @@ from dataclasses import dataclass, replace
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.placement import Candidate, Plan, Rows
 from sheepfs.core.pools import copies_in
+from sheepfs.core.room import Room
+from sheepfs.core.spread import Places
+from storaged.leader.absence import next_former, with_returned, without_room
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.planner import Plans
 from storaged.leader.view import Inputs, Joined, View
@@ -45,10 +48,12 @@ def next_pools(
     drafts = {}
     for pool, groups in current.pools.items():
         if pool not in renewed:
-            own = view.of_pool(pool).in_class(pool)
+            own = view.of_pool(pool)
+            own, places = own.in_class(pool), own.places(pool)
             complete = _complete(current, pool, own, inputs.joined)
-            standings = _standings(groups, pool, current.needed(pool), own, complete, chosen)
-            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool))
+            needed = current.needed(pool)
+            standings = _standings(groups, pool, needed, own, complete, chosen, places)
+            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool), places, inputs.rooms)
     pending = [move for draft in drafts.values() for move in draft.pending()]
     under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]
     for pool, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
@@ -59,11 +64,11 @@ def next_pools(
 def new_groups(pool: int, pg_count: int, view: View, plans: Plans) -> Groups:
     """Make a pool, once it has a plan. It has no objects yet, so members start with everything."""
     view = view.of_pool(pool)
-    usable = {n: c for n, c in view.candidates.items() if n in view.live}
-    usable = dict(replace(view, candidates=usable).in_class(pool).candidates)
+    view = view.without(view.candidates.keys() - view.live)
+    usable, copies = view.in_class(pool).candidates, view.places(pool).members
     # With nothing but draining nodes a VDI can still be made; it moves when others come.
     usable = usable or {n: Candidate("", 1.0) for n in view.live}
-    rows = plans(("new", pool))(usable, copies_in(pool), pg_count, lambda: [()] * pg_count)
+    rows = plans(("new", pool))(usable, copies, pg_count, lambda: [()] * pg_count)
     return tuple(PlacementGroup(view.epoch, tuple(members)) for members in rows or ())
 
 
@@ -85,17 +90,33 @@ class _Draft:
     """One pool's next groups. Those without a standing stay as they are, unless a move begins."""
 
     def __init__(
-        self, groups: Groups, pool: int, view: View, standings: dict[int, _Standing], plan: Plan
+        self,
+        groups: Groups,
+        pool: int,
+        view: View,
+        standings: dict[int, _Standing],
+        plan: Plan,
+        places: Places,
+        rooms: Mapping[int, Room] | None,
     ) -> None:
         self._groups, self._pool, self._view, self._standings = groups, pool, view, standings
-        self._copies = copies_in(pool)
-        self._targets = plan(view.candidates, self._copies, len(groups), self._rows) or ()
+        self._copies, self._places = copies_in(pool), places
+        self._targets = plan(view.candidates, places.members, len(groups), self._previous) or ()
+        if self._targets and view.absent and rooms is not None:
+            self._targets = without_room(self._targets, groups, self._row, view, rooms)
         self._aims = {pg: self._aims_of(pg, standing) for pg, standing in standings.items()}
         """Each group's targets for this epoch."""
 
-    def _rows(self) -> Rows:
-        known = self._standings
-        return [known[pg].row if pg in known else g.sync for pg, g in enumerate(self._groups)]
+    def _row(self, pg: int) -> Sequence[int]:
+        return self._standings[pg].row if pg in self._standings else self._groups[pg].sync
+
+    def _previous(self) -> Rows:
+        """Return each group's nodes, and then its former ones, to which placement moves first."""
+        rows = [self._row(pg) for pg in range(len(self._groups))]
+        for pg, group in enumerate(self._groups):
+            if back := [n for n in group.former if n in self._view.candidates]:
+                rows[pg] = list(dict.fromkeys((*rows[pg], *back)))
+        return rows
 
     def _aims_of(self, pg: int, standing: _Standing) -> Sequence[int]:
         if not self._targets:
@@ -107,6 +128,8 @@ class _Draft:
         """Yield the moves that could begin: no member has to resync, or is expected back."""
         view = self._view
         for pg, (group, target) in enumerate(zip(self._groups, self._targets, strict=False)):
+            if not view.live >= set(target):
+                continue
             if (one := self._standings.get(pg)) is None:
                 if len(nodes := frozenset((*group.sync, *target))) > len(group.sync):
                     yield Move(self._pool, pg, nodes, empties=False)
@@ -131,8 +154,25 @@ class _Draft:
         """Return the result."""
         groups = list(self._groups)
         for pg, standing in self._standings.items():
-            groups[pg] = _next_group(standing, self._aims[pg], self._copies, self._view)
+            aims = self._aims[pg]
+            group = _next_group(
+                standing, aims, self._extra(standing, aims), self._copies, self._view
+            )
+            target = self._targets[pg] if self._targets else None
+            former = next_former(standing.group, group, target, self._copies, self._view)
+            groups[pg] = group if former == group.former else replace(group, former=former)
         return self._groups if (following := tuple(groups)) == self._groups else following
+
+    def _extra(self, standing: _Standing, placed: Sequence[int]) -> list[int]:
+        """Return the members that keep a group if it has too few places (draining, weight 0)."""
+        view, stay = self._view, standing.stay
+        extra = [n for n in stay if n not in placed and not (placed and n in view.removed)]
+        # One that shares a zone must leave, except if it is needed and no move has replaced it.
+        is_spare = standing.group.joining or len(placed) > max(1, (self._copies - 1) // 2)
+        if extra and is_spare and view.live >= set(stay):
+            zones = [view.zones[n] for n in placed]
+            return [n for n in extra if zones.count(view.zones[n]) < self._places.in_one_zone]
+        return extra
 
 
 def _is_to_move(row: Sequence[int], target: Sequence[int]) -> bool:
@@ -165,23 +205,29 @@ def _standings(
     view: View,
     complete: Mapping[int, AbstractSet[int]],
     words: Chosen,
+    places: Places,
 ) -> dict[int, _Standing]:
     """Return the standings of the groups that are not simply whole and well."""
-    copies = copies_in(pool)
     well = (view.candidates.keys() & view.same).difference(view.full)
     return {
-        pg: _standing(g, needed, view, complete.get(pg, ()), words.get((pool, pg)))
+        pg: _standing(g, needed, view, complete.get(pg, ()), words.get((pool, pg)), places)
         for pg, g in enumerate(groups)
         if g.joining
         or g.away
-        or len(g.sync) != copies
+        or len(g.sync) != places.members
+        or (g.former and not all(n in view.absent for n in g.former))
         or not well.issuperset(g.sync)
         or (words and (pool, pg) in words)
     }
 
 
 def _standing(
-    group: PlacementGroup, needed: int, view: View, done: Collection[int], chosen: int | None
+    group: PlacementGroup,
+    needed: int,
+    view: View,
+    done: Collection[int],
+    chosen: int | None,
+    places: Places,
 ) -> _Standing:
     whole = [*group.sync, *(n for n in group.joining if n in done)]
     unbroken = [n for n in whole if n in view.intact]
@@ -197,7 +243,7 @@ def _standing(
     # does not count as a copy.
     kept = [n for n in known if n in view.candidates or (n in stay and n in view.live)]
     row = [n for n in kept if n in stay or n not in view.full]
-    return _Standing(group, stay, row, kept, is_cut)
+    return _Standing(group, stay, with_returned(row, stay, group, places, view), kept, is_cut)
 
 
 def _last_stand(whole: Sequence[int], view: View) -> list[int]:
@@ -210,11 +256,9 @@ def _last_stand(whole: Sequence[int], view: View) -> list[int]:
 
 
 def _next_group(
-    standing: _Standing, placed: Sequence[int], copies: int, view: View
+    standing: _Standing, placed: Sequence[int], extra: Sequence[int], copies: int, view: View
 ) -> PlacementGroup:
     group, stay = standing.group, standing.stay
-    # Too few places for all copies (draining, weight 0): the current members keep the PG.
-    extra = [n for n in stay if n not in placed and not (placed and n in view.removed)]
     targets = [*placed, *extra][: max(copies, len(placed))]
     joining = tuple(n for n in targets if n in view.live and n not in stay)
     away = tuple(n for n in targets if n not in view.live and n not in stay)

@@ -10,7 +10,8 @@ Always holds:
 - Shares change only after all moves have settled, when disk usage shows the effect of the previous
   change. The exception is a full node that has had no relief yet.
 - Nothing changes when the disks are nearly full on average: no node is filled beyond the limit to
-  relieve another, and no copy is given up if there is no room for its replacement.
+  relieve another, and no copy is given up if there is no room for its replacement. The
+  exception is a node that stands in for a dead drive of its host: it must not stop the VMs.
 - If device classes are in use, each is judged alone: room on the other is of no use.
 """
 
@@ -28,6 +29,7 @@ from sheepfs.core.room import (
     Room,
     average_used,
     can_relieve,
+    least_headroom,
     rebuild_headroom,
     rooms_by_class,
 )
@@ -83,21 +85,30 @@ def full_nodes(
         if node is not None:
             # If its share is not reduced, no other node could take its place.
             is_short = _is_still_full(room) if node.is_full else _is_full(room)
-            found[n] = has_room and shares.get(n, node.share) < 1 and is_short
+            is_relieved = has_room and shares.get(n, node.share) < 1
+            found[n] = is_short and (is_relieved or _stands_in(cluster_map, node, rooms))
     return {n: is_full for n, is_full in found.items() if is_full != cluster_map.nodes[n].is_full}
 
 
+def _stands_in(cluster_map: ClusterMap, node: Node, rooms: Mapping[int, Room]) -> bool:
+    """Return whether a node's zone lacks a drive, while the other zones can take writes."""
+    zone = {n: each for n, each in cluster_map.nodes.items() if each.zone == node.zone}
+    others = [room for n, room in rooms.items() if n not in zone]
+    lacks_drive = any(each.state is NodeState.DOWN for each in zone.values())
+    return lacks_drive and average_used(others) <= HAS_ROOM
+
+
 def _is_full(room: Room) -> bool:
-    return room.used > FULL or room.free < rebuild_headroom(room.total) // 2
+    return room.used > FULL or room.free < least_headroom(room.total) // 2
 
 
 def _is_still_full(room: Room) -> bool:
-    return room.used > HAS_ROOM or _stops_rebuild(room)
+    return room.used > HAS_ROOM or _stops_rebuild(room, least_headroom(room.total))
 
 
-def _stops_rebuild(room: Room) -> bool:
+def _stops_rebuild(room: Room, headroom: int) -> bool:
     """Return whether a rebuild may have no room for its next object, with its checksums."""
-    return room.used > ALL_FULL and room.free < rebuild_headroom(room.total) + 2 * OBJECT_SIZE
+    return room.used > ALL_FULL and room.free < headroom + 2 * OBJECT_SIZE
 
 
 def _takes_data(node: Node | None) -> bool:
@@ -143,7 +154,7 @@ def _is_urgent(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> bool:
 def _is_moving(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> bool:
     """Return whether any group is still getting a copy; full nodes only wait for room."""
     full = {n for n, node in cluster_map.nodes.items() if node.is_full}
-    full |= {n for n, room in rooms.items() if _stops_rebuild(room)}
+    full |= {n for n, room in rooms.items() if _stops_rebuild(room, rebuild_headroom(room.total))}
     return any(
         not full.issuperset(group.joining)
         for groups in cluster_map.pools.values()

@@ -14,6 +14,8 @@ from sheepfs.core.placement import AnyCandidate
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
+from sheepfs.core.room import Room
+from sheepfs.core.spread import Places, places_for
 from sheepfs.core.stripes import Code
 from storaged.leader.nodes import Wishes
 from storaged.leader.reachability import Run
@@ -60,6 +62,8 @@ class Inputs:
         racks: by node; one without a record keeps its rack.
         groups: when pools split, and so how large new ones are.
         speed: a factor for the limits on moves.
+        rooms: of the nodes that share a zone with an overdue one, as far as they are known. With
+            None, a rebuild is taken to fit.
     """
 
     alive: Mapping[int, AliveRecord]
@@ -83,6 +87,7 @@ class Inputs:
     racks: Mapping[int, RackRecord] = field(default_factory=dict)
     groups: GroupsRecord = field(default_factory=GroupsRecord)
     speed: int = 1
+    rooms: Mapping[int, Room] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +118,10 @@ class View:
     """Device class -> its nodes."""
     behind: AbstractSet[int] = frozenset()
     """Live nodes whose data directories have less than they acknowledged."""
+    absent: Mapping[int, AnyCandidate] = field(default_factory=dict)
+    """Nodes that would be candidates if they had not been down for too long."""
+    zones: Mapping[int, str] = field(default_factory=dict)
+    """The zone of every node."""
 
     @property
     def runs(self) -> Runs:
@@ -124,14 +133,30 @@ class View:
         if copies_in(copies) == 1 or not self.aside:
             return self
         out = self.aside
-        given_up = out & self.overdue
-        candidates = {n: c for n, c in self.candidates.items() if n not in given_up}
         live, same, intact = self.live - out, self.same - out, self.intact - out
-        return replace(self, live=live, same=same, intact=intact, candidates=candidates)
+        return replace(self, live=live, same=same, intact=intact).without(out & self.overdue)
+
+    def without(self, gone: Collection[int]) -> View:
+        """Return the view in which some candidates are absent."""
+        candidates = {n: c for n, c in self.candidates.items() if n not in gone}
+        absent = {n: c for n, c in self.candidates.items() if n in gone}
+        return replace(self, candidates=candidates, absent={**self.absent, **absent})
+
+    def places(self, pool: int) -> Places:
+        """Return the places for a pool's groups. Any class may stand in for the hot class."""
+        own = self.of_class[class_of_pool(pool)] if class_of_pool(pool) else self.zones
+        present, absent = (
+            [node.zone for n, node in nodes.items() if n in own and node.weight > 0]
+            for nodes in (self.candidates, self.absent)
+        )
+        copies = copies_in(pool)
+        # If no node has a weight, placement uses them all.
+        return places_for(copies, present, absent) if present else Places(copies, copies)
 
     def in_class(self, pool: int) -> View:
         """Return the view with only the candidates of a pool's own class, or of the hot class."""
         if device_class := class_of_pool(pool):
             own = self.of_class[device_class]
             return replace(self, candidates={n: c for n, c in self.candidates.items() if n in own})
-        return replace(self, candidates=with_stand_ins(self.candidates, self.hot, pool))
+        copies = self.places(pool).members
+        return replace(self, candidates=with_stand_ins(self.candidates, self.hot, copies))

@@ -3,6 +3,7 @@
 Always holds:
 - A copy is deleted only when every member of its group has just reported the same or a newer
   version, and this node is neither a member nor expected back (I4).
+- A node that was given up keeps its copies until the leader has decided which groups it gets back.
 - If any member's copy is missing, older or damaged, the local one goes to quarantine: it may be the
   only good one.
 - Only groups with all their copies are cleared; otherwise this node's may still be needed.
@@ -13,12 +14,12 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from itertools import islice
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import describe_oid, layer_of, serial_of
 from sheepfs.core.pools import class_of_pool, copies_in
+from sheepfs.core.spread import places_for
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
@@ -31,15 +32,22 @@ LOOK_EVERY_S = 5.0
 
 
 def is_whole(cluster_map: ClusterMap, copies: int, group: PlacementGroup) -> bool:
-    """Return whether a group has all its copies, on nodes that are up."""
+    """Return whether a group has all copies that there are places for, on nodes that are up."""
     nodes = cluster_map.nodes
-    of_class = (n for n in nodes.values() if n.is_of(class_of_pool(copies)))
-    places = (n for n in of_class if n.state is not NodeState.DOWN and n.weight > 0)
     return (
         not (group.joining or group.away)
         and all(n in nodes and nodes[n].state is not NodeState.DOWN for n in group.sync)
-        and len(group.sync) >= max(1, len(list(islice(places, copies_in(copies)))))
+        and (
+            len(group.sync) >= copies_in(copies) or len(group.sync) >= _places(cluster_map, copies)
+        )
     )
+
+
+def _places(cluster_map: ClusterMap, pool: int) -> int:
+    nodes = [n for n in cluster_map.nodes.values() if n.is_of(class_of_pool(pool)) and n.weight > 0]
+    present = (n.zone for n in nodes if n.state is not NodeState.DOWN)
+    absent = (n.zone for n in nodes if n.state is NodeState.DOWN)
+    return max(1, places_for(copies_in(pool), present, absent).members)
 
 
 class Leftovers:
@@ -89,7 +97,7 @@ class Leftovers:
     def _has_left(self, copies: int, pg: int) -> bool:
         group = self._gate.map.pools[copies][pg]
         standby = self._gate.map.mark(copies, pg).nodes
-        return self._gate.node not in (*group.members, *group.away, *standby)
+        return self._gate.node not in (*group.members, *group.away, *group.former, *standby)
 
     async def _clear(self, copies: int, pg: int, group: PlacementGroup) -> None:
         replica, store = self._replica, self._replica.store

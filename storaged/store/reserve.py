@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sheepfs.core.room import rebuild_headroom
+from sheepfs.core.room import least_headroom, rebuild_headroom
 from storaged.store import ballast
 from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
 
@@ -57,6 +57,8 @@ class SpaceGuard:
         self.recovery_floor = min(_ROOM_FOR_CLIENTS, disk.space().total // 100)
         self.rebuild_floor = 0
         """Replaces `recovery_floor` for objects that the node takes over from other nodes."""
+        self.rejoin_floor = 0
+        """Replaces it for objects that were made in the node's own groups while it was away."""
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
         """Whether mounts may acknowledge a write before this node has it."""
@@ -155,6 +157,7 @@ class SpaceGuard:
         """
         total, free = self._disk.space()
         self.rebuild_floor = rebuild_headroom(total)  # The leader goes by the same size.
+        self.rejoin_floor = least_headroom(total)
         self.has_room = self._allows_early_writes(free - self._reserve)
         free = max(0, free - self._reserve)
         self._budget = min(self._budget, free)

@@ -30,7 +30,7 @@ def test_a_rebuild_waits_rather_than_take_the_room_for_writes():
             await change(cluster, "vm.raw", index * 4 * MIB, b"v" * 4096)
         await world.wait_whole()
         for node in world.nodes:
-            set_free(node.disk, 4 * GIB)
+            set_free(node.disk, 10 * GIB)
         setting = Put(world.keys.setting("recovery"), RecoveryRecord(out_after_s=5).encode())
         world.etcd.commit(Transaction([], [setting]))
         with down(dead := world.nodes[3]):
@@ -39,7 +39,7 @@ def test_a_rebuild_waits_rather_than_take_the_room_for_writes():
             assert is_joining()
             await change(cluster, "vm.raw", 500 * MIB, b"w" * 4096)
             for node in world.nodes:
-                set_free(node.disk, 6 * GIB)
+                set_free(node.disk, 12 * GIB)
             while is_joining():
                 await trio.sleep(1)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,16 @@ async def test_a_copy_that_a_member_lacks_or_has_older_is_kept_aside(
         assert await leftovers.look()
         assert cluster.nodes[1].store.get(OID) is None
         assert cluster.nodes[1].store.usage().quarantined == 1
+
+
+async def test_a_node_that_may_get_its_groups_back_keeps_its_copies(tmp_path: Path) -> None:
+    async with moved_away(tmp_path) as (cluster, leftovers):
+        for node in cluster.nodes.values():
+            put(node, OID, 5)
+        groups = tuple(replace(group, former=(1,)) for group in cluster.map.pools[2])
+        cluster.nodes[1].replica.local.set_map(cluster.map.with_changes(pools={2: groups}))
+        await leftovers.look()
+        assert cluster.nodes[1].store.get(OID) is not None
 
 
 async def test_a_copy_of_what_is_known_to_be_damaged_at_a_member_is_kept_aside(

@@ -1,6 +1,6 @@
-"""What is weak about racks, and about the numbers of placement groups. Pure.
+"""What is weak about racks and the numbers of groups, and why copies are not rebuilt. Pure.
 
-All of it is advice, and no reason for a verdict: nothing has failed.
+All of it is advice, and no reason for a verdict.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ def placement_advice(cluster_map: ClusterMap) -> list[str]:
         for copies, groups in cluster_map.used_pools.items()
         if advised(cluster_map, copies, len(groups), ON_LIGHTEST) > len(groups)
     ]
+    lines += _unfilled(cluster_map)
     nodes = cluster_map.nodes.values()
     if not (of_zone := racks_of_zones((node.zone, node.rack) for node in nodes)):
         return lines
@@ -40,6 +41,24 @@ def placement_advice(cluster_map: ClusterMap) -> list[str]:
     if len(set(racks.values())) > 1:
         lines += [*_losses(cluster_map, racks), *_overloads(cluster_map, racks)]
     return lines
+
+
+def _unfilled(cluster_map: ClusterMap) -> list[str]:
+    """Explain why nothing is rebuilt although nodes were given up."""
+    gone = {
+        node
+        for pool, groups in cluster_map.used_pools.items()
+        for group in groups
+        if len(group.members) + len(group.away) < copies_in(pool)
+        for node in group.former
+        if node in cluster_map.nodes
+    }
+    if not gone:
+        return []
+    return [
+        f"the copies of node {_some([str(node) for node in gone])} are not rebuilt, because no host"
+        " that lacks them has room: bring back or replace what is down, or add a host"
+    ]
 
 
 def vital_racks(rows: Iterable[Collection[int]], racks: Mapping[int, str], needed: int) -> set[str]:

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections import Counter
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.pools import copies_in, describe_pool
+from sheepfs.core.device_classes import candidates
+from sheepfs.core.pools import class_of_pool, copies_in, describe_pool
+from sheepfs.core.spread import places_for
 
 
 def zone_reasons(cluster_map: ClusterMap) -> list[str]:
     """Name the zones without which groups take no writes, if the cluster has several.
 
-    Groups that lack a copy are reported as such, and a pool of one copy promises nothing.
+    Groups that lack a copy are reported as such, and a pool of one copy promises nothing. A group
+    that is being spread counts until its new member is in sync.
     """
     if len({node.zone for node in cluster_map.nodes.values()}) < 2:
         return []
@@ -20,16 +23,24 @@ def zone_reasons(cluster_map: ClusterMap) -> list[str]:
         needed = cluster_map.needed(copies)
         stops: Counter[str] = Counter()
         for group in groups:
-            if len(group.sync) >= copies_in(copies) > 1 and not group.joining:
+            if len(group.sync) >= copies_in(copies) > 1:
                 zones = Counter(cluster_map.nodes[node].zone for node in group.sync)
                 stops.update(z for z, held in zones.items() if len(group.sync) - held < needed)
         if stops:
             reasons.append(
                 f"losing zone {' or '.join(sorted(stops))} would stop writes, as it has most copies"
-                f" of some groups of the pool of {describe_pool(copies)}: add a node in another"
-                " zone, or use 2 or 4 copies"
+                f" of some groups of the pool of {describe_pool(copies)}:"
+                f" {_remedy(cluster_map, copies)}"
             )
     return reasons
+
+
+def _remedy(cluster_map: ClusterMap, pool: int) -> str:
+    zones = (node.zone for node in candidates(cluster_map, class_of_pool(pool)).values())
+    places = places_for(copies_in(pool), zones, ())
+    if places.members - places.in_one_zone >= cluster_map.needed(pool):
+        return "they are being spread over the zones"
+    return "add a node in another zone, or use 2 or 4 copies"
 
 
 def zone_advice(cluster_map: ClusterMap) -> str:
