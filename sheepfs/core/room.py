@@ -53,6 +53,18 @@ class Room(NamedTuple):
         return 1 - self.free / self.total if self.total > 0 else 1.0
 
 
+class Usage(NamedTuple):
+    """A node's room, and the bytes of its data. Other files may take more of its drive."""
+
+    room: Room
+    stored: int
+
+
+def usage_of(status: Mapping[str, Any]) -> Usage:
+    """Return the usage that a node reports in its STATUS."""
+    return Usage(room_of(status), int(status.get("used") or 0))
+
+
 def room_of(status: Mapping[str, Any]) -> Room:
     """Return the room that a node reports in its STATUS."""
     return Room(int(status.get("total") or 0), int(status.get("free") or 0))

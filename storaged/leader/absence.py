@@ -4,8 +4,8 @@ Always holds:
 - A group remembers the nodes that it gave up (`former`), and a node that returns gets those groups
   back first. So it copies only what has changed.
 - That memory is only a hint: a former member rejoins like any other node (I8).
-- A dead drive is rebuilt on the other drives of its host only if they have room for all of it.
-  A drive that a rebuild has filled would refuse the writes of every group that it is in.
+- A host takes over the copies of its own dead drive, or second copies, only if all of them fit. A
+  drive that a rebuild has filled would soon refuse the writes of every group that it is in.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from sheepfs.core.clustermap import Node, NodeState, PlacementGroup
 from sheepfs.core.placement import Rows
-from sheepfs.core.room import NEARLY_FULL, Room, average_used
+from sheepfs.core.room import NEARLY_FULL, Room, Usage, together
 from sheepfs.core.spread import Places
 from storaged.leader.view import View
+
+AS_FULL = 0.02
+"""Drives whose usage differs by less than this share count as equally full."""
 
 
 def of_returning_hosts(known: Mapping[int, Node], live: Collection[int]) -> set[int]:
@@ -29,14 +32,6 @@ def of_returning_hosts(known: Mapping[int, Node], live: Collection[int]) -> set[
     back = {known[n].zone for n in live if n in known}
     back -= {node.zone for node in known.values() if node.state is not NodeState.DOWN}
     return {n for n, node in known.items() if node.zone in back}
-
-
-def rooms_beside(
-    nodes: Mapping[int, Node], overdue: Collection[int], rooms: Mapping[int, Room]
-) -> dict[int, Room]:
-    """Return the rooms that `without_room` reads. A change of any other is no news to a leader."""
-    zones = {nodes[n].zone for n in overdue if n in nodes}
-    return {n: room for n, room in rooms.items() if n in nodes and nodes[n].zone in zones}
 
 
 def with_returned(
@@ -90,39 +85,54 @@ def without_room(
     groups: Sequence[PlacementGroup],
     row_of: Callable[[int], Sequence[int]],
     view: View,
-    rooms: Mapping[int, Room],
+    usage: Mapping[int, Usage],
 ) -> Rows:
-    """Return a pool's targets, without the rebuilds that would overfill a dead drive's own zone.
+    """Return a pool's targets, without the rebuilds that would overfill a zone.
 
     Only a zone that must have a copy of every group is judged. In a larger cluster, relief moves
     groups to other zones.
     """
     zones = {node.zone for node in view.candidates.values() if node.weight > 0}
-    if len(zones) > max(map(len, targets)):
+    if len(zones) > max(map(len, targets)) or len(set(view.zones.values())) == 1:
         return targets
-    for zone in sorted(zones.intersection(node.zone for node in view.absent.values())):
-        dead = {n for n, node in view.absent.items() if node.zone == zone}
-        others = {n for n, node in view.candidates.items() if node.zone == zone and node.weight > 0}
-        held = [len(others.intersection(row_of(pg))) for pg in range(len(groups))]
+    short = [pg for pg, target in enumerate(targets) if len(row_of(pg)) < len(target)]
+    for zone in sorted(zones) if short else ():
+        own = {n for n, node in view.candidates.items() if node.zone == zone and node.weight > 0}
+        held = [len(own.intersection(row_of(pg))) for pg in range(len(groups))]
         gaps = {
             pg
-            for pg, group in enumerate(groups)
-            if len(others.intersection(targets[pg])) > held[pg]
-            and len(row_of(pg)) < len(targets[pg])
-            and not dead.isdisjoint((*group.former, *group.away, *group.members))
+            for pg in short
+            if len(own.intersection(targets[pg])) > held[pg]
+            and _burdens(groups[pg], zone, view, has_copy=held[pg] > 0)
         }
-        if gaps and not _fits(others & view.live, sum(held), len(gaps), rooms):
+        if gaps and any(held) and not _fits(own & view.live, len(gaps) / sum(held), view, usage):
             targets = [
-                [n for n in target if pg not in gaps or n not in others or n in row_of(pg)]
+                _with_gap(row_of(pg), target, zone, view) if pg in gaps else target
                 for pg, target in enumerate(targets)
             ]
     return targets
 
 
-def _fits(nodes: Collection[int], held: int, more: int, rooms: Mapping[int, Room]) -> bool:
-    """Return whether nodes that hold some groups are known to have room for more of that size."""
-    if not held:
-        return True
-    if not all(n in rooms for n in nodes):
+def _with_gap(row: Sequence[int], target: Sequence[int], zone: str, view: View) -> list[int]:
+    """Return a target that adds nothing in a zone. A group with a gap does not move for balance."""
+    kept = [n for n in row if n in view.candidates and view.candidates[n].weight > 0]
+    closed = {zone, *(view.zones[n] for n in kept)}
+    return [*kept, *(n for n in target if view.zones[n] not in closed)]
+
+
+def _burdens(group: PlacementGroup, zone: str, view: View, *, has_copy: bool) -> bool:
+    """Return whether a new copy in a zone stands in for its own dead drive, or is its second."""
+    named = (*group.former, *group.away, *group.members)
+    gone = [n for n in named if n not in view.candidates and n not in view.live]
+    return any(has_copy or view.zones.get(n) == zone for n in gone)
+
+
+def _fits(nodes: Collection[int], growth: float, view: View, usage: Mapping[int, Usage]) -> bool:
+    """Return whether some nodes are known to have room for their data to grow by a share."""
+    if not all(n in usage for n in nodes):
         return False  # A new leader learns it within seconds, and a rebuild cannot be taken back.
-    return average_used(rooms[n] for n in nodes) * (held + more) / held <= NEARLY_FULL
+    total, free = together(usage[n].room for n in nodes)
+    after = Room(total, free - int(growth * sum(usage[n].stored for n in nodes)))
+    # A zone that gets no fuller than the others costs the VMs no room.
+    others = (usage[n].room.used for n in view.candidates if n in usage and n not in nodes)
+    return after.used <= max(NEARLY_FULL, max(others, default=0.0) + AS_FULL)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.placement import Candidate, Plan, Rows
 from sheepfs.core.pools import copies_in
-from sheepfs.core.room import Room
+from sheepfs.core.room import Usage
 from sheepfs.core.spread import Places
 from storaged.leader.absence import next_former, with_returned, without_room
 from storaged.leader.moves import Move, to_begin
@@ -53,7 +53,7 @@ def next_pools(
             complete = _complete(current, pool, own, inputs.joined)
             needed = current.needed(pool)
             standings = _standings(groups, pool, needed, own, complete, chosen, places)
-            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool), places, inputs.rooms)
+            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool), places, inputs.usage)
     pending = [move for draft in drafts.values() for move in draft.pending()]
     under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]
     for pool, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
@@ -97,13 +97,13 @@ class _Draft:
         standings: dict[int, _Standing],
         plan: Plan,
         places: Places,
-        rooms: Mapping[int, Room] | None,
+        usage: Mapping[int, Usage] | None,
     ) -> None:
         self._groups, self._pool, self._view, self._standings = groups, pool, view, standings
         self._copies, self._places = copies_in(pool), places
         self._targets = plan(view.candidates, places.members, len(groups), self._previous) or ()
-        if self._targets and view.absent and rooms is not None:
-            self._targets = without_room(self._targets, groups, self._row, view, rooms)
+        if self._targets and standings and usage is not None:
+            self._targets = without_room(self._targets, groups, self._row, view, usage)
         self._aims = {pg: self._aims_of(pg, standing) for pg, standing in standings.items()}
         """Each group's targets for this epoch."""
 

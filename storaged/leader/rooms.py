@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from sheepfs.core.errors import MALFORMED, SheepError
-from sheepfs.core.room import Room, portions, room_of
+from sheepfs.core.room import Room, Usage, portions, room_of, usage_of
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
@@ -27,6 +27,7 @@ class Rooms:
 
     Attributes:
         portions: of the nodes in `seen`, to be added up.
+        usage: of the same nodes.
     """
 
     def __init__(
@@ -39,6 +40,7 @@ class Rooms:
     ) -> None:
         self.seen: dict[int, Room] = {}
         self.portions: dict[int, Room] = {}
+        self.usage: dict[int, Usage] = {}
         self._positions = positions
         self._node = node
         self._own = own
@@ -53,6 +55,7 @@ class Rooms:
             statuses = await self._ask_all() if self._is_leader() else {}
             self.seen = {node: room_of(status) for node, status in statuses.items()}
             self.portions = portions(statuses)
+            self.usage = {node: usage_of(status) for node, status in statuses.items()}
             try:
                 # A daemon of release 64228979 reports none, and so always counts as current.
                 polled = {n: int(status.get("log_position", 0)) for n, status in statuses.items()}
@@ -69,6 +72,6 @@ class Rooms:
         statuses = await ask_others(self._router, self._node)
         for node, status in statuses.items():
             with suppress(*MALFORMED):
-                if room_of(status).total:
+                if usage_of(status).room.total:
                     found[node] = status
         return found

@@ -14,7 +14,7 @@ from sheepfs.core.placement import AnyCandidate
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
-from sheepfs.core.room import Room
+from sheepfs.core.room import Usage
 from sheepfs.core.spread import Places, places_for
 from sheepfs.core.stripes import Code
 from storaged.leader.nodes import Wishes
@@ -62,8 +62,7 @@ class Inputs:
         racks: by node; one without a record keeps its rack.
         groups: when pools split, and so how large new ones are.
         speed: a factor for the limits on moves.
-        rooms: of the nodes that share a zone with an overdue one, as far as they are known. With
-            None, a rebuild is taken to fit.
+        usage: of the nodes, as far as it is known. With None, every rebuild is taken to fit.
     """
 
     alive: Mapping[int, AliveRecord]
@@ -87,7 +86,7 @@ class Inputs:
     racks: Mapping[int, RackRecord] = field(default_factory=dict)
     groups: GroupsRecord = field(default_factory=GroupsRecord)
     speed: int = 1
-    rooms: Mapping[int, Room] | None = None
+    usage: Mapping[int, Usage] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from sheepfs.api.analysis.zones import zone_reasons
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.pools import make_pool
 from sheepfs.core.records import AliveRecord, NodeWish
-from sheepfs.core.room import Room, rebuild_headroom
+from sheepfs.core.room import Room, Usage, rebuild_headroom
 from sheepfs.core.stripes import Code
 from storaged.leader.decision import Joined, decide
 from storaged.leader.downtime import Downtimes
@@ -256,18 +256,35 @@ def filled(share):
     return Room(TIB, int(TIB * (1 - share)))
 
 
+def storing(share, other_files=0.0):
+    return dict.fromkeys(range(1, 7), Usage(filled(share + other_files), int(share * TIB)))
+
+
 @pytest.mark.parametrize(
-    ("rooms", "hosts"),
-    [({5: filled(0.4)}, {"abc"}), ({5: filled(0.45)}, {"ab", "abc"}), ({}, {"ab", "abc"})],
-    ids=["fits", "too full", "not known yet"],
+    ("usage", "fits"),
+    [(storing(0.4), True), (storing(0.45), False), (storing(0.1, 0.6), True), ({}, False)],
+    ids=["fits", "too full", "a shared file system", "not known yet"],
 )
-def test_a_dead_drive_is_rebuilt_on_its_own_host_only_if_it_fits(rooms, hosts):
-    site = Site(THREE, rooms=rooms)
+def test_a_dead_drive_is_rebuilt_on_its_own_host_only_if_it_fits(usage, fits):
+    site = Site(THREE, usage=usage)
     site.give_up([6])
-    assert site.hosts_of_groups() == hosts
-    site.inputs["rooms"] = {5: filled(0.6), site.add("c"): filled(0)}
+    assert site.hosts_of_groups() == ({"abc"} if fits else {"ab", "abc"})
+    site.add("a")
+    site.settle(resync=False)
+    site.inputs["usage"] = storing(0.88) | {site.add("c"): Usage(filled(0), 0)}
     site.settle()
     assert site.hosts_of_groups() == {"abc"}
+
+
+def test_second_copies_do_not_fill_two_hosts_until_a_removed_one_is_replaced():
+    site = Site(THREE, usage=storing(0.6))
+    site.give_up([5, 6])
+    site.wishes = {node: NodeWish(node, removed=True) for node in (5, 6)}
+    site.settle()
+    assert site.hosts_of_groups() == {"ab"}
+    site.add("d")
+    site.settle()
+    assert site.hosts_of_groups() == {"abd"}
 
 
 def test_a_drive_that_stands_in_for_a_dead_one_steps_back_when_it_is_full():

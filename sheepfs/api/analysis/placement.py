@@ -51,13 +51,12 @@ def _unfilled(cluster_map: ClusterMap) -> list[str]:
         for group in groups
         if len(group.members) + len(group.away) < copies_in(pool)
         for node in group.former
-        if node in cluster_map.nodes
     }
     if not gone:
         return []
     return [
-        f"the copies of node {_some([str(node) for node in gone])} are not rebuilt, because no host"
-        " that lacks them has room: bring back or replace what is down, or add a host"
+        f"the copies of node {_some([str(node) for node in gone])} are not rebuilt, because no"
+        " suitable drive has room for them: bring back or replace what is missing"
     ]
 
 
