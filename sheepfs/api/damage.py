@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -10,6 +10,7 @@ import trio
 
 from sheepfs.api.analysis import damage_search
 from sheepfs.api.analysis.damage_search import (
+    ACCEPTED_LOSS,
     LOST_MAP,
     MISSING,
     OUTDATED,
@@ -17,9 +18,11 @@ from sheepfs.api.analysis.damage_search import (
     UNAVAILABLE,
     Causes,
 )
+from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.client import with_cluster
 from sheepfs.cluster.cluster import Cluster
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -30,6 +33,7 @@ from sheepfs.core.geometry import (
     index_of,
     map_object,
 )
+from sheepfs.core.kv import Transaction
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.outage import awaited
 from sheepfs.core.records import SnapshotRecord, VdiRecord
@@ -37,6 +41,7 @@ from sheepfs.core.runs import bit_ranges, set_bits
 from sheepfs.core.stored_map import BITMAP_SIZE, stored_entries
 from sheepfs.feedback import progress
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.loss_records import Loss
 from sheepfs.net.damage_queries import ALL_BLOCKS, forget_outdated
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
@@ -80,27 +85,31 @@ class _File(NamedTuple):
 
 
 @with_cluster
-async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
+async def list_damage(
+    cluster: Cluster, *, deep: bool = False, with_accepted: bool = True
+) -> DamageReport:
     """List what is hit by the damage that nodes have on record, and by missing objects.
 
     Args:
         deep: have all data read, to find what nobody has noticed yet.
+        with_accepted: also list what is readable, but may be old since an accepted loss.
 
     Raises:
         SheepError: etcd does not answer, or no member of a group that should.
     """
     router = cluster.router
-    files = await _files(cluster.catalog)
+    files = await all_files(cluster.catalog)
     groups = [(copies, pg) for copies, pg, _ in groups_of(router.map)]
     suspects = await damage_search.find_suspects(router, groups)
-    walk, hit = _Walk(router, suspects, deep), []
+    losses = await cluster.catalog.losses.all() if with_accepted else []
+    walk, hit = _Walk(router, suspects, deep, losses), []
     with progress("disks and snapshots", len(files), things=True) as moved:
         for file in files:
             if ranges := await walk.ranges(file.record):
                 hit.append((file, ranges))
             moved(1)
     # What was deleted or rolled back meanwhile has lost its objects rightly.
-    maps = {file.record.map for file in await _files(cluster.catalog)} if hit else set()
+    maps = {file.record.map for file in await all_files(cluster.catalog)} if hit else set()
     found = (DamagedFile(f.name, f.kind, f.record.id, at) for f, at in hit if f.record.map in maps)
     return DamageReport(tuple(found), suspects.unanswered)
 
@@ -114,11 +123,48 @@ async def accept_outdated(cluster: Cluster) -> None:
             await forget_outdated(link)
 
     await cluster.router.wait_links(damage_search.LINKS_S)
+    await _record_outdated(cluster)
     await for_each(tell, list(cluster.router.map.nodes), damage_search.AT_ONCE)
     # Until the cluster map shows the change, `list_damage` would report what was just accepted.
     with trio.move_on_after(_ACCEPTED_IN_MAP_S):
         while _awaits_a_node_that_is_behind(cluster.router):
             await cluster.router.wait_map()
+
+
+@with_cluster
+async def dismiss_losses(cluster: Cluster) -> int:
+    """Forget the accepted losses, and return how many there were.
+
+    What was kept to undo them is then freed. Raises SheepError.
+    """
+    losses = await cluster.catalog.losses.all()
+    for loss in losses:
+        await cluster.catalog.losses.forget(loss)
+    return len(losses)
+
+
+async def _record_outdated(cluster: Cluster) -> None:
+    """Record the loss of the groups that wait for a node that is behind."""
+    cluster_map, catalog = cluster.router.map, cluster.catalog
+    lacking = {group: awaited(cluster_map, *group) for group in waiting_groups(cluster_map)}
+    down = {node.id for node in cluster_map.nodes.values() if node.state is NodeState.DOWN}
+    groups = {group for group, nodes in lacking.items() if nodes - down}
+    if not groups:
+        return
+    hit = {
+        (file.kind, file.id)
+        for file in (await list_damage(cluster, with_accepted=False)).files
+        if any(at.cause in (OUTDATED, UNAVAILABLE) for at in file.ranges)
+    }
+    families: dict[int, bool] = {}
+    for _, kind, record in await all_files(catalog):
+        if (kind, record.id) in hit:
+            maps = (map_object(record.map, number) for number in set_bits(record.maps))
+            is_map_hit = any(cluster_map.place(oid) in groups for oid in maps)
+            families[record.family] = is_map_hit or families.get(record.family, False)
+    nodes = down & {node for group in groups for node in lacking[group]}
+    if change := await catalog.losses.as_change(cluster_map, groups, families, nodes):
+        await catalog.store.commit(Transaction([], [*change]))
 
 
 def _awaits_a_node_that_is_behind(router: Router) -> bool:
@@ -127,7 +173,8 @@ def _awaits_a_node_that_is_behind(router: Router) -> bool:
     return any(router.link(node) for node in behind)
 
 
-async def _files(catalog: Catalog) -> list[_File]:
+async def all_files(catalog: Catalog) -> list[_File]:
+    """Return the disks and snapshots, those in the trash included."""
     files = [_File(name, "disk", record) for name, record, _ in await catalog.vdis.all_alive()]
     files += [_File(each.file, "snapshot", each.record) for each in await catalog.snapshots.all()]
     for item, _ in await catalog.trash.all():
@@ -154,7 +201,10 @@ class _PageSkipper(ObjectReader):
 class _Walk:
     """Goes through maps; an object is examined once, however many name it."""
 
-    def __init__(self, router: Router, suspects: damage_search.Suspects, deep: bool) -> None:
+    def __init__(
+        self, router: Router, suspects: damage_search.Suspects, deep: bool, losses: Sequence[Loss]
+    ) -> None:
+        self._losses = losses
         self._router = router
         self._suspects = suspects
         self._deep = deep
@@ -176,21 +226,41 @@ class _Walk:
                 is_lost = part.cause not in (UNAVAILABLE, OUTDATED, *READABLE)
                 found.append(replace(part, cause=LOST_MAP) if is_lost else part)
             found += [part for each in named for part in self._parts(each, BLOCK_SIZE)]
-        return _joined(found, record.size)
+        doubtful = [part async for part in self._accepted(record)]
+        return tuple(sorted(_joined(found, record.size) + _joined(doubtful, record.size)))
+
+    async def _accepted(self, record: VdiRecord | SnapshotRecord) -> AsyncIterator[DamagedRange]:
+        """Yield what an accepted loss may have changed, unless it is wholly unreadable anyway."""
+        losses = [loss for loss in self._losses if record.family in loss.families]
+        for number in set_bits(record.maps) if losses else ():
+            oid = map_object(record.map, number)
+            # A later snapshot or clone has copied the map, and its own lies in the same group.
+            if any(record.family in o.doubtful_maps and o.has_group_of(oid) for o in losses):
+                hit, size = [oid], BLOCKS_PER_OBJECT * _PAGE_COVERS
+            else:
+                named = await self._entries(record.map, number)
+                hit, size = [o for o in named if any(x.covers(o) for x in losses)], OBJECT_SIZE
+            for each in hit:
+                if ALL_BLOCKS not in self._causes.get(each, {}).values():
+                    start = index_of(each) * size
+                    yield DamagedRange(start, start + size, ACCEPTED_LOSS)
 
     async def _named(self, layer: int, number: int) -> set[int]:
         """Return the suspects that the readable pages of a map object name."""
+        return set(filter(self._is_suspect, await self._entries(layer, number)))
+
+    async def _entries(self, layer: int, number: int) -> list[int]:
+        """Return the objects that the readable pages of a map object name."""
         oid = map_object(layer, number)
         for _ in range(damage_search.TRIES):
             lost = sum(at for why, at in self._causes.get(oid, {}).items() if why not in READABLE)
             entries = stored_entries(_PageSkipper(self._router, lost), layer, 1 << number)
             try:
-                oids = [data_object(owner, index) async for index, owner in entries]
-                return set(filter(self._is_suspect, oids))
+                return [data_object(owner, index) async for index, owner in entries]
             except (CorruptError, ObjectNotFoundError):
                 await self._examine(oid)
         self._causes[oid] = {LOST_MAP: ALL_BLOCKS}
-        return set()
+        return []
 
     def _is_suspect(self, oid: int) -> bool:
         known = self._suspects

@@ -15,6 +15,8 @@ from sheepfs.api.drives import drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
+from sheepfs.api.text import moment
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.records import RecoveryRecord
 
 if TYPE_CHECKING:
@@ -66,11 +68,13 @@ class RecoveryStatus:
 
     Attributes:
         whole: None if there is nothing to recover.
+        unanswered: the nodes that should be up, and whose progress is unknown.
     """
 
     setting: RecoveryRecord
     whole: Recovery | None
     nodes: tuple[NodeRecovery, ...]
+    unanswered: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +102,8 @@ async def get_health(session: Session) -> Health:
     cold = await read_settings(session, cluster_map)
     drives = await drives_for_health(session, cluster_map, statuses)
     lost = await find_lost_mounts(session, cluster_map, statuses)
-    return assess(cluster_map, statuses, members, cold, drives, lost)
+    health = assess(cluster_map, statuses, members, cold, drives, lost)
+    return await with_losses(session, cluster_map, health)
 
 
 @with_session
@@ -113,6 +118,7 @@ async def get_status(session: Session) -> ClusterStatus:
     vdis = [record for _, record, _ in named]
     moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
     health = assess(cluster_map, statuses, await session.store.members(), cold, drives, lost)
+    health = await with_losses(session, cluster_map, health)
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
@@ -124,12 +130,33 @@ async def get_status(session: Session) -> ClusterStatus:
     )
 
 
+async def with_losses(session: Session, cluster_map: ClusterMap, health: Health) -> Health:
+    """Add what to do about accepted losses. They make no data less safe, so the verdict stays."""
+    advice = []
+    up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
+    for loss in await session.catalog.losses.all():
+        line = f"a loss was accepted on {moment(loss.accepted)}: see sheepctl cluster damage"
+        if loss.protects_any(cluster_map):
+            line += ". Until you dismiss it there, the older data of those disks is not freed"
+        advice.append(line)
+        if back := ", ".join(map(str, sorted(loss.nodes & up))):
+            advice.append(
+                f"node {back} is back after that loss: sheepctl cluster check offers the data that"
+                " can still be restored"
+            )
+    return replace(health, advice=(*health.advice, *advice))
+
+
 @with_session
 async def get_recovery(session: Session) -> RecoveryStatus:
     """Ask all nodes what they have left to copy."""
     setting = await RECOVERY.get(session)
-    nodes = node_recoveries(await session.statuses(await session.cluster_map()), with_shards=True)
-    return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes))
+    cluster_map = await session.cluster_map()
+    statuses = await session.statuses(cluster_map)
+    nodes = node_recoveries(statuses, with_shards=True)
+    silent = (n for n, status in sorted(statuses.items()) if isinstance(status, str))
+    unanswered = tuple(n for n in silent if cluster_map.nodes[n].state is not NodeState.DOWN)
+    return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes), unanswered)
 
 
 @with_cluster
@@ -142,16 +169,20 @@ async def check_consistency(
         repair: restore objects from quarantine, and remove those that no map names.
         keep: "current" or "quarantined": the side that a repair keeps of an object written on both.
             "overruled" is like "quarantined", and restores the overruled copies too.
+            "newest" restores what an accepted loss gave up, except objects written since.
     """
     # Imported late: the health query needs none of the data path.
     from sheepfs.api.analysis.cluster_check import ClusterCheck
     from sheepfs.api.damage import list_damage
+    from sheepfs.api.losses import note_restored
 
     check = ClusterCheck(cluster)
     restored = await check.restore(keep) if repair else []
+    if restored:
+        await note_restored(cluster.catalog, restored)
     findings = await check.run()
     if repair and not findings.clean:
         await check.repair(findings)
         findings = await check.run()
-    damaged = () if findings.unanswered else (await list_damage(cluster)).files
+    damaged = () if findings.unanswered else (await list_damage(cluster, with_accepted=False)).files
     return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()), damaged)

@@ -3,6 +3,7 @@
 Always holds:
 - The operator's decision is one record in etcd, written only if the same groups and stripes wait
   for the same nodes as when the losses were assessed. The leader applies it at most once.
+- The same transaction records the loss, so that it is not forgotten once the groups go on.
 - Before that, the surviving nodes fence every holder that any node knows to be replaced (I6). They
   cannot learn this from the groups' former members, which are gone.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -19,14 +20,17 @@ import trio
 
 from sheepfs.api.analysis.loss_assessment import (
     Assessment,
+    Damage,
     Survivor,
     assess,
     choose,
+    covered_by,
     group_of,
     waiting_groups,
     waiting_stripes,
 )
 from sheepfs.api.client import Client
+from sheepfs.api.damage import all_files
 from sheepfs.api.session import Session
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -48,7 +52,9 @@ from sheepfs.core.splitting import groups_of_stripe, stripe_of
 from sheepfs.core.stored_map import stored_entries
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.core.wire import Op
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
+from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.net.object_lists import learn_fences
 from sheepfs.net.pack_usage import objects_of
 from sheepfs.net.router import Router
@@ -99,7 +105,11 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
             )
         put = Put(session.keys.accepted_loss, AcceptedLoss.of(now.epoch, chosen).encode())
         unchanged = Unchanged(session.keys.map, revision)
-        if await session.store.commit(Transaction([unchanged], [put])) is not None:
+        groups = [(s.pool, s.pg) for s in losses.survivors]
+        waited_for = {node for s in losses.survivors for node in s.waits_for}
+        down = [node for node in waited_for if now.nodes[node].state is NodeState.DOWN]
+        record = await client.catalog.losses.as_change(now, groups, losses.families, down)
+        if await session.store.commit(Transaction([unchanged], [put, *record])) is not None:
             break
     if left := await _wait(session):
         raise TerminalError(
@@ -109,7 +119,22 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
 
 
 async def _forget_digests(client: Client, losses: Assessment) -> None:
-    """Have backups compare anew the snapshots whose contents stale replicas may change.
+    """Have backups compare anew the snapshots whose contents stale replicas may change."""
+    stale = {
+        losses.names.get(what) for what, hit in losses.damage.items() if hit.old + hit.maps_old
+    }
+    if stale:
+        await _stamp(client.catalog, lambda each: each.file in stale)
+
+
+async def note_restored(catalog: Catalog, oids: Collection[int]) -> None:
+    """Have backups compare anew the snapshots that may name objects restored from quarantine."""
+    families = {await catalog.layers.family_of(layer) for layer in set(map(layer_of, oids))}
+    await _stamp(catalog, lambda each: each.record.family in families)
+
+
+async def _stamp(catalog: Catalog, is_changed: Callable[[Snapshot], bool]) -> None:
+    """Remove the digests of snapshots, and stamp them.
 
     The stamp keeps a backup that is running from noting what it has computed before.
     """
@@ -119,21 +144,18 @@ async def _forget_digests(client: Client, losses: Assessment) -> None:
         rest = {key: text for key, text in record.attributes.items() if key != DIGEST}
         return replace(record, attributes=rest | stamp)
 
-    stale = {
-        losses.names.get(what) for what, hit in losses.damage.items() if hit.old + hit.maps_old
-    }
     done: set[int] = set()
-    while stale:
+    while True:
         # Also a disk's later ones, even if they are taken meanwhile: they may inherit a digest.
-        found = sorted(await client.catalog.snapshots.all(), key=lambda each: each.record.id)
-        first = {each.record.vdi: each.record.id for each in found[::-1] if each.file in stale}
+        found = sorted(await catalog.snapshots.all(), key=lambda each: each.record.id)
+        first = {each.record.vdi: each.record.id for each in found[::-1] if is_changed(each)}
         hit = [each for each in found if each.record.id >= first.get(each.record.vdi, math.inf)]
         if not (due := [each for each in hit if each.record.id not in done]):
             return
         for each in due:
             done.add(each.record.id)
             with suppress(SnapshotNotFoundError):
-                await client.catalog.snapshots.update(each.record.vdi, each.tag, edit)
+                await catalog.snapshots.update(each.record.vdi, each.tag, edit)
 
 
 def _situation(cluster_map: ClusterMap) -> object:
@@ -153,18 +175,29 @@ async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
             )
     packed = await _in_waiting_stripes(cluster.router, cluster_map, found)
     named: list[tuple[str, int]] = []
-    unreadable: set[str] = set()
+    unreadable: list[tuple[str, int]] = []
     reader = ObjectReader(cluster.router, 0)
     files = {each.record.map: each.file for each in await cluster.catalog.snapshots.all()}
+    size_of = {each.record.map: each.record.size for each in await all_files(cluster.catalog)}
     names: dict[str, str] = {}
+    sizes: dict[str, int] = {}
+    families: dict[int, list[str]] = {}
     for roots in (await cluster.catalog.roots.all()).values():
+        families[roots.family] = [root.what for root in roots.maps]
         for root in roots.maps:
+            if root.map in size_of:
+                sizes[root.what] = max(size_of[root.map], sizes.get(root.what, 0))
             if root.map in files:
                 names[root.what] = files[root.map]
             touched = _touched(cluster_map, reader, root, packed, unreadable)
             named += [(root.what, oid) async for oid in touched]
-    losses = assess(cluster_map, found.replicas, named, packed)
-    losses.unreadable = sorted(unreadable)
+    losses = assess(cluster_map, found.replicas, named, packed, sizes)
+    for family, whats in families.items():
+        if hit := [losses.damage[what] for what in whats if what in losses.damage]:
+            losses.families[family] = any(each.maps_old or each.maps_lost for each in hit)
+    for what, oid in unreadable:
+        losses.damage.setdefault(what, Damage()).unknown += covered_by(oid, sizes.get(what))
+    losses.unreadable = sorted({what for what, _ in unreadable})
     losses.names = {what: name for what, name in names.items() if what in losses.damage}
     return losses
 
@@ -201,7 +234,7 @@ async def _touched(
     reader: ObjectReader,
     root: RootMap,
     packed: Collection[int],
-    unreadable: set[str],
+    unreadable: list[tuple[str, int]],
 ) -> AsyncIterator[int]:
     """Yield a map's own objects and those it names, if their groups wait or they are `packed`."""
     waiting = waiting_groups(cluster_map)
@@ -216,7 +249,7 @@ async def _touched(
                 if oid in packed or group_of(cluster_map, oid) in waiting:
                     yield oid
         except (ObjectNotFoundError, CorruptError):
-            unreadable.add(root.what)
+            unreadable.append((root.what, map_object(root.map, number)))
 
 
 async def _fence(session: Session, cluster: Cluster, survivors: Iterable[Survivor]) -> None:

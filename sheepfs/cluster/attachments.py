@@ -374,6 +374,11 @@ class Attachments:
             lambda r: dataclasses.replace(r, layer=r.next or r.layer, next=0), more
         )
 
+    async def is_protected(self, family: int, layer: int) -> bool:
+        """See `Attacher`. Raises SheepError."""
+        losses = await self._catalog.losses.all()
+        return any(loss.protects(family, layer, self._router.map) for loss in losses)
+
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Ask the leader to reclaim a family's unused objects. Raises SheepError."""
         await self._catalog.reclaim.add(family, vdi)

@@ -48,6 +48,7 @@ class Keys:
         self.importing = self.root + "importing"
         self.wishes = self.root + "wishes/"
         self.accepted_loss = self.root + "accepted-loss"
+        self.losses = self.root + "losses/"
         self.events = self.root + "events/"
         self.curves = self.root + "curves/"
         self.identities = self.root + "identities/"
@@ -202,6 +203,10 @@ class Keys:
     def wish(self, node: int) -> str:
         """Key of what operators want of a node."""
         return f"{self.wishes}{node}"
+
+    def loss(self, epoch: int) -> str:
+        """Key of the loss that an operator accepted in this epoch."""
+        return f"{self.losses}{epoch}"
 
     def event(self, place: int) -> str:
         """Key of a slot in the ring buffer of events."""

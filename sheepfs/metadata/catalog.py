@@ -14,6 +14,7 @@ from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.holders import Holders
 from sheepfs.metadata.layer_records import LayerRecords
+from sheepfs.metadata.loss_records import LossRecords
 from sheepfs.metadata.node_places import Places
 from sheepfs.metadata.reclaim_requests import ReclaimRequests
 from sheepfs.metadata.roots import RootReader
@@ -72,6 +73,7 @@ class Catalog:
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
         self.roots = RootReader(store, keys)
         self.reclaim = ReclaimRequests(self.records)
+        self.losses = LossRecords(self.records)
 
     async def config(self) -> ClusterConfig:
         """Read the cluster's fixed settings. Raises UsageError if there is no such cluster."""

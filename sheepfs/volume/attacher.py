@@ -50,6 +50,10 @@ class Attacher(Protocol):
         """Have the record's `next` be the VDI's only open layer, and ask for a reclaim."""
         ...
 
+    async def is_protected(self, family: int, layer: int) -> bool:
+        """Return whether a map that was lost, and may come back, could name a layer's objects."""
+        ...
+
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Request a reclaim of a family's unused objects."""
         ...

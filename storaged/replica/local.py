@@ -21,6 +21,7 @@ from sheepfs.net.router import Router
 from storaged.replica.damage import DAMAGED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
+from storaged.replica.given_up import GivenUp
 from storaged.replica.joining import Joins
 from storaged.replica.pack_access import PackAccess
 from storaged.replica.patching import apply_patch
@@ -118,6 +119,7 @@ class Local:
         self.gate = Gate(node, incarnation)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
+        self.given_up = GivenUp(self.gate, store)
         self.damage = DamageRecord(self.gate.place_of)
         self.packs = PackAccess(store, self.gate, self.damage)
         self.counters = Counters()

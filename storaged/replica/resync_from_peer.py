@@ -4,6 +4,7 @@ Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
   had what (I8). Only a member that is peering adopts the copy of another node.
 - After an outage, a returning node keeps in quarantine what an older version replaces (I4).
+  A node that an operator had given up keeps all that is replaced (given_up.py).
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
@@ -43,7 +44,7 @@ from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.entry import Place, StoredObject
 from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import Patch, PatchBuilder
-from storaged.store.waiting import change_if, when_ready
+from storaged.store.waiting import when_ready
 
 log = logging.getLogger(__name__)
 
@@ -291,6 +292,7 @@ class Transfer:
     async def _finish(self, header: Header, exact: bool) -> None:
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
+        number = 0 if local.is_in_sync(oid) else await local.given_up.number_to_copy(oid)
         patch = self._builder.patch(header.version, header.span)
         written = await self._rebaser.shared_patch(oid, patch, self._layout, self._first)
         own = self._store.get(oid)
@@ -303,8 +305,10 @@ class Transfer:
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
         is_newer = own is not None and not is_good and own.version > header.version
-        if is_newer and local.gate.group_of(oid).lost:
-            await self._roll_back(written)
+        if number and own is not None and not is_good and own.version != header.version:
+            await self._roll_back(written, partial(self._store.keep_copy, number=number))
+        elif is_newer and local.gate.group_of(oid).lost:
+            await self._roll_back(written, self._store.keep_newer)
         else:
             await local.patch(oid, written, check=self._check_group)
         join.resynced(oid)
@@ -313,26 +317,26 @@ class Transfer:
         if is_good:
             local.counters.repaired_blocks += len(patch.differs)
 
-    async def _roll_back(self, patch: Patch) -> None:
-        """Replace the copy here by the older one that its group has resumed with.
+    async def _roll_back(self, patch: Patch, keep: Callable[[int], None]) -> None:
+        """Replace the copy here by the one that its group has gone on with.
 
-        The newer copy goes to quarantine, so the patch needs new blocks. Without room for them,
+        `keep` puts this copy in quarantine, so the patch needs new blocks. Without room for them,
         this node waits even if its group needs it, because a flush may exist only in this copy.
         """
         oid, local = self.oid, self._local
         # Check first: once the quarantine shares the blocks, they cannot be overwritten.
         if patch.size:
             self._store.check_room(patch.size, local.resync_floor(*local.gate.place_of(oid), oid))
-        await when_ready(self._store.keep_newer, oid)
+        await when_ready(keep, oid)
         try:
             await local.patch(oid, patch, check=self._check_group)
         finally:  # A patch that is cancelled may have taken effect.
             local.rollbacks += 1
-        log.info("%s: its group resumed with an older copy; quarantined", describe_oid(oid))
+        log.info("%s: its group went on with another copy; quarantined", describe_oid(oid))
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
-        await change_if(lambda _: local.joins.is_current(join), self._store.quarantine, oid)
+        await local.given_up.quarantine_if(lambda _: local.joins.is_current(join), oid)
         join.resynced(oid)

@@ -106,22 +106,25 @@ class Leftovers:
         # Children before their parents: then none has to be retired.
         ours = sorted(ours, key=lambda own: serial_of(layer_of(own.oid)), reverse=True)
 
-        def clear(oid: int) -> str:
+        def clear(oid: int, number: int) -> str:
             if self._gate.map.pools[copies][pg] != group or not self._has_left(copies, pg):
                 raise UnreachableError("the group changed meanwhile")
             now = store.get(oid)
             if now is None or replica.requests.is_held(oid):
                 return "skipped"
-            if all(versions.get(oid, -1) >= now.version for versions in theirs):
+            others = {versions.get(oid, -1) for versions in theirs}
+            # A newer version may be based on less than what an operator gave up with this node.
+            if others == {now.version} or (min(others) >= now.version and not number):
                 store.delete(oid)
                 return "removed"
-            store.quarantine(oid)
+            store.quarantine(oid, number)
             log.warning("%s: this old copy may be the only one; quarantined", describe_oid(oid))
             return "quarantined"
 
         counts, turn = Counter[str](), Turn()
         for own in ours:
-            counts[await when_ready(clear, own.oid)] += 1
+            number = await replica.local.given_up.unused_number(own.oid)
+            counts[await when_ready(clear, own.oid, number)] += 1
             await turn.give_way()
         log.info(
             "group %d of pool %d has moved away: %d objects removed, %d quarantined",

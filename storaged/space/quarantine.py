@@ -5,6 +5,7 @@ Always holds:
   - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
+- A copy that an operator had given up stays as long as that loss is on record.
 - All else stays: it may be the only copy (I4).
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
@@ -101,6 +102,7 @@ class Quarantine:
                     await trio.to_thread.run_sync(self._shards.find)
                     is_counted = True
                 await self._keep_room()
+                await self._replica.local.given_up.note_return()
                 await self.look()
             except SheepError as error:
                 if complaint.due():
@@ -126,6 +128,9 @@ class Quarantine:
             if self._ages.seconds[name] >= keep_s
             and now >= self._asked.get(name, float("-inf")) + AGAIN_EVERY_S
         ]
+        if any(item.loss for item in due):
+            losses = {loss.epoch for loss in await self._catalog.losses.all()}
+            due = [item for item in due if item.loss not in losses]
         clock_s = self._ages.seconds.get(SHARDS, 0.0)
         stripes = self._shards.due(clock_s) if keep_s < inf else []
         if self._pinned.reported or not (due or stripes):

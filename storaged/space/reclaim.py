@@ -5,6 +5,7 @@ Always holds:
   named it (marking.py; docs/internals/snapshots.md says why that needs no lock).
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
 - A map that cannot be read stops the family's reclaim: what it names is unknown.
+- After an accepted loss of maps, the layers that the lost maps may name are left alone.
 - Nothing is freed if etcd was restored from older data: it would miss references.
 - `reclaim/<family>` stays until every node in the map has done its part while none was resyncing.
   So deleted objects come back neither from a node that was down, nor from one that copied them
@@ -23,6 +24,7 @@ import trio
 
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.loss_records import Loss
 from sheepfs.metadata.restore_hold import release_if_settled
 from sheepfs.metadata.root_index import RootIndex
 from sheepfs.monitoring.logs import Complaint
@@ -92,6 +94,8 @@ class Reclaimer:
         self._ledger: Ledger | None = None
         self._basis = 0, 0
         """The leader's term and the last outage, for which the ledger holds."""
+        self._protecting: set[int] = set()
+        """The epochs of the accepted losses that keep layers from being reclaimed."""
         self._all_at = self._trash_at = self._idle_until = 0.0
         self._failed: dict[int, tuple[int, float]] = {}
         """Family whose maps could not be read -> its request's revision, and when to retry."""
@@ -206,15 +210,39 @@ class Reclaimer:
                 self._failed.pop(family, None)
 
         await for_each(mark, chosen, FAMILIES_AT_ONCE)
-        basis = self._leader.term, self._router.map.last_outage
-        if not self._leader.is_leader or basis != self._basis:
+        losses, cluster_map = await self._losses(), self._router.map
+        before = self._protecting
+        self._protecting = {loss.epoch for loss in losses if loss.protects_any(cluster_map)}
+        basis = self._leader.term, cluster_map.last_outage
+        # Maps that were restored meanwhile name layers that the ledger does not know them to use.
+        if not self._leader.is_leader or basis != self._basis or before - self._protecting:
             self._ledger = None
             return
+        for notes in [each for each in marked if each.maps and losses]:
+            marked[notes] = [
+                each
+                for each in marked[notes]
+                if not any(o.protects(notes.family, each.order.layer, cluster_map) for o in losses)
+            ]
         if any(marked.values()):
             await self._carry_out(ledger, marked)
         for notes in marked:
             if not (notes.has_work or notes.waiting):
                 await self._catalog.reclaim.done(notes.family, wanted[notes.family])
+
+    async def _losses(self) -> list[Loss]:
+        """Return the accepted losses, and forget those whose disks and snapshots are all gone."""
+        catalog, losses = self._catalog, []
+        for loss in await catalog.losses.all():
+            async with catalog.roots.current() as index:
+                is_left = any(
+                    index.families[f].pools for f in loss.families & index.families.keys()
+                )
+            if is_left:
+                losses.append(loss)
+            else:
+                await catalog.losses.forget(loss)
+        return losses
 
     async def _carry_out(self, ledger: Ledger, marked: dict[FamilyLedger, list[Verdict]]) -> None:
         verdicts = [each for some in marked.values() for each in some]

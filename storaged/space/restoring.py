@@ -72,16 +72,23 @@ class Restoring:
                 items = {(int(oid), int(version)) for oid, version in request["release"]}
                 answer(client, header, self._release, items)
             else:
-                answer(client, header, self._list, str(request["after"]), "late" in request)
+                more = 2 if "given_up" in request else int("late" in request)
+                answer(client, header, self._list, str(request["after"]), more)
         except MALFORMED as error:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
-    async def _list(self, client: Client, header: Header, after: str, with_late: bool) -> None:
+    async def _list(self, client: Client, header: Header, after: str, more: int) -> None:
+        """`more`: how many of the columns that later releases added are wanted."""
+
         def piece(items: Sequence[PutAside]) -> list[Any]:
             reported, listed = self._pinned.reported, self._pinned.listed
             return [
-                (*item, item[1:] in reported, item.was_newer or item[1:] in listed)
-                + ((item.was_newer,) if with_late else ())
+                (
+                    *item,
+                    item[1:] in reported,
+                    item.was_newer or item[1:] in listed,
+                    *(item.was_newer, item.loss)[:more],
+                )
                 for item in nsmallest(LISTED_AT_ONCE, (i for i in items if i.name > after))
             ]
 

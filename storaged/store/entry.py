@@ -20,6 +20,8 @@ ENTRY = struct.Struct("<QQIHHB?H")
 """A `StoredObject`, as the catalog and the file `summaries` keep it."""
 FIRST_NEWER = (1 << 61) - (1 << 40)
 """Copies in quarantine with this number or a higher one were newer than their groups'."""
+FIRST_GIVEN_UP = FIRST_NEWER + (1 << 32)
+"""A copy that an operator had given up has this number plus the epoch of that loss."""
 
 
 class StoredObject(NamedTuple):
@@ -103,6 +105,11 @@ class PutAside(NamedTuple):
     def was_newer(self) -> bool:
         """Whether its group had resumed with an older copy when this node returned."""
         return self._number >= FIRST_NEWER
+
+    @property
+    def loss(self) -> int:
+        """The epoch in which an operator gave this copy up; 0: none did."""
+        return max(0, self._number - FIRST_GIVEN_UP)
 
     @property
     def _number(self) -> int:

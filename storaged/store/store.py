@@ -186,10 +186,10 @@ class Store:
         if entry := self.get(oid):
             self.change(rows.Delete(oid, entry.version))
 
-    def quarantine(self, oid: int) -> None:
-        """Move an object to quarantine, if it is here."""
+    def quarantine(self, oid: int, number: int = 0) -> None:
+        """Move an object to quarantine, if it is here. `number` is as for `keep_copy`."""
         if entry := self.get(oid):
-            name = rows.quarantined(oid, 1 + secrets.randbits(60))
+            name = rows.quarantined(oid, number or 1 + secrets.randbits(60))
             self.change(rows.Move(oid, entry.version, name))
             self.quarantinings += 1
 
@@ -267,6 +267,12 @@ class Store:
         found: list[PutAside] = []
         await self._visit_quarantine(lambda stat: found.append(PutAside.of(stat)))
         return found
+
+    async def version_in_quarantine(self, oid: int, number: int) -> int | None:
+        """Return the version of the copy with this number; None if there is none."""
+        name = rows.quarantined(oid, number)
+        found = await ask(self._segments.list, range(name, name + 1), 1)
+        return found[0].version if found else None
 
     async def quarantined_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
         """Return the packs that copies in quarantine name, for the object ids that are wanted."""

@@ -162,6 +162,10 @@ class StaticMount:
             self.etcd.record, layer=self.etcd.record.next, next=0
         )
 
+    async def is_protected(self, family: int, layer: int) -> bool:
+        """No loss is ever accepted here."""
+        return False
+
     async def want_reclaim(self, family: int, vdi: int | None = None) -> None:
         """Count how often somebody asked."""
         self.reclaims_wanted += 1

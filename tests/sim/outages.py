@@ -17,6 +17,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.directories import copy_of
+from sim.enumeration.admin import Admin
 from sim.planted_outages import nothing
 from sim.stories import MIB, change, write
 from storaged.membership.log_positions import LogPositions
@@ -63,6 +64,14 @@ async def start(nodes, then_s=3.0):
 async def content(cluster):
     async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
         return [await read_bytes(volume, place * 4 * MIB, 4096) for place in range(3)]
+
+
+async def sheepctl(world, line):
+    with (
+        (admin := Admin(world)).installed(),
+        patch("sheepctl.commands.cluster.go_first_without_memory"),
+    ):
+        return await admin.run(line)
 
 
 async def health(cluster):

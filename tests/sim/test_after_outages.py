@@ -43,7 +43,8 @@ def test_an_accepted_directory_refuses_the_holders_that_were_fenced_since():
         node.disk = before
         await start([node])
         await accept_outdated(cluster)
-        assert not (await list_damage(cluster)).files
+        (file,) = (await list_damage(cluster)).files
+        assert [at.cause for at in file.ranges] == ["accepted-loss"]
         assert await content(cluster) == [NEW] * 3
         with pytest.raises(FencedError):
             await is_token_accepted(cluster.router, vdi, token, 1)

@@ -1,7 +1,6 @@
 """The five rules after a total outage (docs/internals/recovery.md), in the real daemons."""
 
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -12,7 +11,6 @@ from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.damage import list_damage
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sim.directories import copy_of, remove_file
-from sim.enumeration.admin import Admin
 from sim.outages import (
     LATER,
     NEW,
@@ -29,6 +27,7 @@ from sim.outages import (
     losing,
     oldest,
     prepare,
+    sheepctl,
     start,
     unpolled,
 )
@@ -40,14 +39,6 @@ from storaged.store import superblock
 pytestmark = slow
 RECORDED_S = 1.5 * ASK_EVERY_S
 ACCEPT_LOSS, ACCEPT_NODE = "cluster recover --accept-loss", "cluster damage --accept-outdated"
-
-
-async def sheepctl(world, line):
-    with (
-        (admin := Admin(world)).installed(),
-        patch("sheepctl.commands.cluster.go_first_without_memory"),
-    ):
-        return await admin.run(line)
 
 
 @gate_cases("3-dead", "2-late")

@@ -116,10 +116,10 @@ def test_damage_is_told_for_each_map() -> None:
     maps = [oid for oid in (map_object(LAYER, n) for n in range(20)) if pg_of(oid, 2) == 0]
     replicas = {oid: [copy(3)] for oid in waiting[:2]}
     named = [("VDI a", oid) for oid in oids] + [("VDI b", waiting[0]), ("VDI b", maps[0])]
-    found = assess(cluster_map, replicas, named)
+    found = assess(cluster_map, replicas, named, sizes={"VDI b": 1 << 50})
     assert found.damage == {
         "VDI a": Damage(lost=len(waiting) - 2, old=2),
-        "VDI b": Damage(old=1, maps_lost=1),
+        "VDI b": Damage(lost=1 << 19, old=1, maps_lost=1),
     }
     assert found.waits_for == [1]
 

@@ -27,6 +27,7 @@ from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
 from sheepfs.api.drives import Drive, drives_with
 from sheepfs.api.events import Event, list_events
+from sheepfs.api.health import with_losses
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
 from sheepfs.api.nodes import all_wishes, rows_of
@@ -226,6 +227,7 @@ class Outlook:
         drives = await drives_with(self.session, *self.told)
         lost = await find_lost_mounts(self.session, *self.told)
         health = assess(*self.told, members or (), cold, drives, lost)
+        health = await with_losses(self.session, cluster_map, health)
         return ClusterState(rows_of(*self.told, drives), health, drives)
 
     async def _measure(self) -> Mapping[str, Any]:

@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.api.analysis.map_merge import adopt, lost_entries
 from sheepfs.api.analysis.quarantine import (
     QuarantinedCopy,
     list_quarantine,
@@ -35,7 +36,14 @@ from sheepfs.core.errors import (
     RetryableError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import data_object, describe_oid, is_map_object, layer_of, map_object
+from sheepfs.core.geometry import (
+    data_object,
+    describe_oid,
+    index_of,
+    is_map_object,
+    layer_of,
+    map_object,
+)
 from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
@@ -81,6 +89,10 @@ class CheckFindings:
     """What cold data lacks."""
     overruled: dict[int, list[str]] = field(default_factory=dict)
     """A late member had a newer copy: the maps that name it, and who keeps that in quarantine."""
+    given_up: set[int] = field(default_factory=set)
+    """Those of `overruled` whose copies are from before an accepted loss, and were flushed."""
+    overwritten: set[int] = field(default_factory=set)
+    """Those of `given_up` that have been written since."""
 
     @property
     def clean(self) -> bool:
@@ -114,6 +126,8 @@ class CheckFindings:
 
 def _is_at_stake(copy: QuarantinedCopy, keep: str | None) -> bool:
     """Return whether a repair decides on a copy. A newer one may be of an outage long ago."""
+    if keep == "newest":
+        return bool(copy.loss)
     if copy.is_overruled and keep == "quarantined" and not copy.is_diverged:
         # Earlier releases kept theirs however much was written later, and left them out here.
         return copy.is_of_late_member
@@ -132,6 +146,10 @@ class ClusterCheck:
         self._cluster = cluster
         self._reader = ObjectReader(cluster.router, 0)
         self.left_alone: dict[int, str] = {}
+        self._overwritten: set[int] = set()
+        """Objects that a restore of the "newest" has left, because they were written since."""
+        self._incomplete: set[int] = set()
+        """Maps of which such a restore has left entries out, for lack of their data."""
         self._unreadable: set[int] = set()
         """Families with a damaged map: their reclaim does not end while that exists."""
 
@@ -159,6 +177,7 @@ class ClusterCheck:
         named = await self._named(families)
         # Unnamed objects are normal in these layers: they are still being created.
         excused = {layer for roots in families.values() for layer in (*roots.building, *roots.held)}
+        excused |= await self._protected(families)
         findings.objects = len(named)
         for oid in named.keys() | found.replicas.keys():
             replicas = found.replicas.get(oid, [])
@@ -181,6 +200,10 @@ class ClusterCheck:
                 findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
             if oid in named and (keepers := sorted({c.node for c in copies if c.is_overruled})):
                 findings.overruled[oid] = [*named[oid], *(f"node {n}" for n in keepers)]
+            if oid in named and (versions := [copy.version for copy in copies if copy.loss]):
+                findings.given_up.add(oid)
+                if max(versions) < max(self._versions(found, oid).values(), default=0):
+                    findings.overwritten.add(oid)
             if oid in findings.dangling:
                 findings.quarantined[oid] = sorted({copy.node for copy in copies})
         if router.map.cold:
@@ -189,6 +212,16 @@ class ClusterCheck:
                 await trio.sleep(PAUSE_S)
                 findings.shards, is_counting = await self._shards(findings.unanswered)
         return findings
+
+    async def _protected(self, families: dict[int, Roots]) -> set[int]:
+        """Return the layers whose unnamed objects are kept for a map that was lost."""
+        return {
+            layer
+            for loss in await self._cluster.catalog.losses.all()
+            for family in loss.doubtful_maps & families.keys()
+            for layer in families[family].layers
+            if families[family].maps and loss.protects(family, layer, self._cluster.router.map)
+        }
 
     async def _shards(self, unanswered: dict[int, str]) -> tuple[list[str], bool]:
         """Return what cold data lacks, and whether that is only a count; add to `unanswered`."""
@@ -228,6 +261,7 @@ class ClusterCheck:
             keep: whether the "current" data or the "quarantined" copies of late members win.
                 Without it, those copies stay as they are. "overruled" is like "quarantined", and
                 also restores the copies that a release up to 64228979 has listed as overruled.
+                "newest" restores what an accepted loss gave up, except objects written since.
 
         Raises:
             SheepError: etcd or a node does not answer.
@@ -237,10 +271,11 @@ class ClusterCheck:
         quarantine = await self._quarantine({})
         copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
         restored: list[int] = []
+        self._overwritten, self._incomplete = set(), set()
         # A map that is restored may name more.
         while quarantine and (more := await self._restore_named(quarantine, keep)):
             restored += more
-        done = set(restored)
+        done = self._overwritten.union(restored) - self._incomplete
         await release(router, [copy for copy in copies if keep == "current" or copy.oid in done])
         return restored
 
@@ -253,6 +288,7 @@ class ClusterCheck:
         families = await self._cluster.catalog.roots.all()
         named = set(await self._named(families))
         candidates = {oid: quarantine[oid] for oid in quarantine.keys() & named}
+        disks = await self._mergeable(families)
         restored: list[int] = []
 
         async def bring_back(oid: int, copies: list[QuarantinedCopy]) -> None:
@@ -272,14 +308,62 @@ class ClusterCheck:
 
         for oid, chosen in sorted(self._to_restore(candidates, keep, found, families).items()):
             del quarantine[oid]
+            version = max(self._versions(found, oid).values())
             try:
-                if is_map_object(oid) and any(self._versions(found, oid).values()):
+                if keep == "newest" and version and layer_of(oid) in disks and is_map_object(oid):
+                    await self._merge_map(chosen, disks[layer_of(oid)], found, quarantine, restored)
+                elif keep == "newest" and version > max(copy.version for copy in chosen):
+                    if is_map_object(oid):
+                        raise CorruptError("its disk is in the trash, or its loss was dismissed")
+                    self._overwritten.add(oid)
+                elif is_map_object(oid) and version:
                     await replace_map(oid, chosen)
                 else:
                     await bring_back(oid, chosen)
-            except (CorruptError, RetryableError) as error:
+            except (CorruptError, HeldElsewhereError, RetryableError) as error:
                 log.warning("%s is not restored: %s", describe_oid(oid), error)
         return restored
+
+    async def _mergeable(self, families: dict[int, Roots]) -> dict[int, int]:
+        """Return map layer -> disk, where no holder deletes the data before the map names it."""
+        protected = await self._protected(families)
+        disks = await self._cluster.catalog.vdis.all_alive() if protected else []
+        return {record.map: record.id for _, record, _ in disks if record.map in protected}
+
+    async def _merge_map(
+        self,
+        copies: list[QuarantinedCopy],
+        vdi: int,
+        found: Inventory,
+        quarantine: dict[int, list[QuarantinedCopy]],
+        restored: list[int],
+    ) -> None:
+        """Give a disk's map the entries that it has lost, and add what that took to `restored`."""
+        router = self._cluster.router
+        copy, lost = await read_map(router, copies)
+        stored = stored_entries(self._reader, layer_of(copy.oid), 1 << index_of(copy.oid))
+        current = {index: layer async for index, layer in stored}
+
+        def is_written_since(oid: int) -> bool:
+            versions = self._versions(found, oid)
+            is_unknown = not found.unanswered.keys().isdisjoint(versions)
+            return is_unknown or max(versions.values()) > copy.version
+
+        entries, done = lost_entries(current, lost, is_written_since), set(restored)
+        for index, layer in sorted(entries.items()):
+            versions = self._versions(found, oid := data_object(layer, index)) if layer else {}
+            if not layer or oid in done or any(versions.values()):
+                continue
+            if oid in quarantine:
+                await restore(router, quarantine.pop(oid), versions)
+                restored.append(oid)
+            else:
+                # Another lost node may yet bring it, so the copy of the map stays.
+                log.warning("%s is not restored: no node that is up has it", describe_oid(oid))
+                self._incomplete.add(copy.oid)
+                del entries[index]
+        await adopt(self._cluster, vdi, current, entries)
+        restored.append(copy.oid)
 
     def _versions(self, found: Inventory, oid: int) -> dict[int, int]:
         """Return sync member -> its version of an object; 0: it has none."""
@@ -306,7 +390,7 @@ class ClusterCheck:
                 due[oid] = copies
             elif diverged and keep != "current" and layer_of(oid) not in in_use:
                 is_newest = max(copy.version for copy in diverged) >= max(versions.values())
-                if is_newest or keep in ("quarantined", "overruled"):
+                if is_newest or keep in ("quarantined", "overruled", "newest"):
                     due[oid] = diverged
         return due
 

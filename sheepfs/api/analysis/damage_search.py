@@ -35,6 +35,7 @@ LOST_MAP = "lost-map"
 UNEQUAL = "unequal"
 OUTDATED = "outdated"
 UNAVAILABLE = "unavailable"
+ACCEPTED_LOSS = "accepted-loss"
 READABLE = (UNEQUAL,)
 
 Causes = dict[str, int]

@@ -1,7 +1,7 @@
 """What is lost if nodes never return, from the cluster map, replicas and VDI maps. Pure.
 
 Always holds: nothing is reported as safe without proof. If a group continues without its sync
-members, the data on a surviving node may be stale.
+members, the data on a surviving node may be stale. All that a doubtful map covers is doubtful.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from functools import partial
 
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
-from sheepfs.core.geometry import is_map_object, pool_of
+from sheepfs.core.geometry import (
+    MAP_ENTRIES_PER_OBJECT,
+    OBJECT_SIZE,
+    index_of,
+    is_map_object,
+    pool_of,
+)
 from sheepfs.core.outage import awaited, last_members
 from sheepfs.core.stripe_placement import awaited_holders
 from sheepfs.replication.inventory import Replica
@@ -47,7 +53,7 @@ class WaitingStripe:
 
 @dataclass(slots=True)
 class Damage:
-    """What a VDI or snapshot loses. Counts of objects of 4 MiB."""
+    """What a VDI or snapshot loses. Counts of objects of 4 MiB, or of holes of that size."""
 
     lost: int = 0
     old: int = 0
@@ -56,6 +62,8 @@ class Damage:
     """Parts of its map (2 TiB each): all data that they cover is lost."""
     maps_old: int = 0
     """Later writes may read as the old data, or as zeros where there was a hole."""
+    unknown: int = 0
+    """Covered by a map that is old or unreadable: any of them may be lost, besides `lost`."""
 
 
 @dataclass(slots=True)
@@ -65,10 +73,12 @@ class Assessment:
     survivors: list[Survivor] = field(default_factory=list)
     damage: dict[str, Damage] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)
-    """VDIs and snapshots that already lost part of their map; that part is not counted."""
+    """VDIs and snapshots that already lost part of their map; that part counts as `unknown`."""
     stripes: list[WaitingStripe] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
     """The file names of the snapshots in `damage`, whose keys have only their VDIs' ids."""
+    families: dict[int, bool] = field(default_factory=dict)
+    """The families of all in `damage` -> whether a map is hit."""
 
     @property
     def waits_for(self) -> list[int]:
@@ -151,26 +161,40 @@ def assess(
     replicas: Mapping[int, Sequence[Replica]],
     named: Iterable[tuple[str, int]],
     packed: Collection[int] = (),
+    sizes: Mapping[str, int] | None = None,
 ) -> Assessment:
     """Work out what is lost.
 
     Args:
         named: (VDI or snapshot, object id) for every map object and every object a map names.
         packed: the objects that have blocks in stripes that wait.
+        sizes: VDI or snapshot -> its bytes. One that is left out counts as unlimited.
     """
     survivors = choose(cluster_map, replicas)
     node_of = {(s.pool, s.pg): s.node for s in survivors}
     found = Assessment(survivors, stripes=waiting_stripes(cluster_map))
+    waiting = waiting_groups(cluster_map)
     for what, oid in named:
-        node = node_of.get(group_of(cluster_map, oid))
-        if node is None and oid not in packed:
+        group = group_of(cluster_map, oid)
+        if group not in waiting and oid not in packed:
             continue
+        node = node_of.get(group)
         damage = found.damage.setdefault(what, Damage())
         is_there = oid not in packed and any(c.node == node for c in replicas.get(oid, ()))
+        count = 1
         if is_map_object(oid):
+            count = covered_by(oid, (sizes or {}).get(what))
             damage.maps_old += is_there
             damage.maps_lost += not is_there
-        else:
-            damage.old += is_there
-            damage.lost += not is_there
+            damage.unknown += count * is_there
+        damage.old += count * is_there
+        damage.lost += count * (not is_there)
     return found
+
+
+def covered_by(map_oid: int, size_bytes: int | None) -> int:
+    """Return how many objects or holes a map object covers, of a disk of this size."""
+    if size_bytes is None:
+        return MAP_ENTRIES_PER_OBJECT
+    left = -(-size_bytes // OBJECT_SIZE) - index_of(map_oid) * MAP_ENTRIES_PER_OBJECT
+    return max(0, min(left, MAP_ENTRIES_PER_OBJECT))

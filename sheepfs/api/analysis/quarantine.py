@@ -19,6 +19,7 @@ from sheepfs.tasks import gather
 
 CALL_TIMEOUT_S = 30.0
 RELEASED_AT_ONCE = 50_000
+_ALL_COLUMNS = {"overruled": True, "late": True, "given_up": True}
 
 
 class QuarantinedCopy(NamedTuple):
@@ -33,6 +34,8 @@ class QuarantinedCopy(NamedTuple):
     """It is newer than what its group went on with, probably by writes that were never flushed."""
     is_of_late_member: bool = False
     """Like `is_overruled`, but not for the copies that a release up to 64228979 has kept."""
+    loss: int = 0
+    """The epoch in which an operator gave it up with its node; 0: none. It may also be older."""
 
 
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
@@ -40,7 +43,7 @@ async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     found: list[QuarantinedCopy] = []
     while rows := await link.call_json(
         Op.QUARANTINE,
-        {"after": found[-1].name if found else "", "overruled": True, "late": True},
+        {"after": found[-1].name if found else "", **_ALL_COLUMNS},
         timeout_s=CALL_TIMEOUT_S,
     ):
         try:

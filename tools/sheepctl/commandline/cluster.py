@@ -95,11 +95,14 @@ AREA = Area(
         It also lists the newer copies that nodes put in quarantine when they
         returned late from an outage. These probably hold unflushed writes. With
         --repair, --keep current deletes them, and --keep quarantined restores them.
+
+        A node that returns after an accepted loss keeps its flushed data there too.
+        --keep newest restores it, except in objects that were written since.
         """,
         flag(
             "--repair", "delete data that belongs to no disk or snapshot; restore missing replicas"
         ),
-        Argument("--keep", metavar="SIDE", help="current or quarantined"),
+        Argument("--keep", metavar="SIDE", help="current, newest or quarantined"),
     ),
     Command(
         "recovery",
@@ -236,7 +239,11 @@ AREA = Area(
         Clones and the trash are included. A block that one replica can still supply
         is not listed: it is repaired. Exits with 1 if it finds damage, or if a node
         does not answer.
+
+        What an accepted loss may have changed is listed until you dismiss it.
         """,
+        flag("--dismiss", "forget the accepted losses, and free what was kept to undo them"),
+        flag("--yes", "do not ask"),
         flag("--deep", "read all data, to find damage that nobody has noticed"),
         flag("--accept-outdated", "allow reads of outdated data, which may lack flushed writes"),
         module="cluster_damage",
@@ -256,8 +263,9 @@ AREA = Area(
         changes nothing, and exits with 1 if a group or a stripe waits.
 
         With --accept-loss the groups continue with the newest data that is left.
-        Lost data reads as an I/O error, never as zeros. There is no way back:
-        if a lost node joins later, its data is overwritten.
+        Lost data reads as an I/O error. Where a disk's map is old, later writes
+        read as older data or zeros. If a lost node returns before you remove it,
+        sheepctl cluster check offers its data back.
         """,
         flag("--accept-loss", "give up data that exists only on nodes that are down"),
         flag("--yes", "do not ask"),

@@ -146,11 +146,18 @@ def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:
     raw, total = found.provisioned_raw_bytes, found.health.total_bytes
     promised = f"{format_size(found.provisioned_bytes)}, {format_size(raw)} with all copies"
     stored = f"{format_size(found.stored_bytes)} with all copies, snapshots and the trash"
-    if not all(node.answers for node in found.nodes):
-        stored += ", on the nodes that answer"
-    elif total:
+    if total and all(node.answers for node in found.nodes):
         promised += f" ({100 * raw / total:.0f} % of the space)"
-    return [("provisioned", promised), ("stored", stored)]
+    return [("provisioned", promised), ("stored", _as_told(found, stored))]
+
+
+def _as_told(found: ClusterStatus, figure: str) -> str:
+    """Qualify a sum over the nodes, so that a silent node does not pass for one with nothing."""
+    if all(node.answers for node in found.nodes):
+        return figure
+    if any(node.answers for node in found.nodes):
+        return f"{figure}, on the nodes that answer"
+    return "unknown: no node answers"
 
 
 def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
@@ -159,15 +166,20 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
     for problem in backups.problems:
         print(printable(f"backups: {problem.text} ({problem.remedy})"))
     hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
+    space = (
+        f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
+        " (all copies counted)"
+    )
+    blocks = (
+        f"{health.corrupt_blocks} found corrupt, {health.repaired_blocks} repaired,"
+        f" {health.restored_objects} missing objects restored,"
+        f" {health.suspects} objects to be compared"
+    )
     print_facts(
         (
             ("cluster", f"{cluster}, epoch {found.epoch}"),
             ("disks", found.vdis),
-            (
-                "space",
-                f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
-                " (all copies counted)",
-            ),
+            ("space", _as_told(found, space)),
             *(
                 (
                     f"on {c.device_class}",
@@ -177,14 +189,9 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
                 if len(health.classes) > 1
             ),
             *_provisioning(found),
-            *([("hot class", hot)] if health.hot_class != "any" else []),
-            (
-                "blocks",
-                f"{health.corrupt_blocks} found corrupt, {health.repaired_blocks} repaired,"
-                f" {health.restored_objects} missing objects restored,"
-                f" {health.suspects} objects to be compared",
-            ),
-            ("stalled", "; ".join(health.stalled) or "no volume"),
+            *([("hot class", _as_told(found, hot))] if health.hot_class != "any" else []),
+            ("blocks", _as_told(found, blocks)),
+            ("stalled", "; ".join(health.stalled) or _as_told(found, "no volume")),
             *([("backups", str(backups))] if backups.ages else []),
             *(("activity", line) for line in health.activity),
             *(("to do", advice) for advice in health.advice),
@@ -197,7 +204,7 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
             (
                 (
                     *(p.name, p.groups, p.whole, p.degraded, p.stopped, p.joining),
-                    format_size(p.writable),
+                    format_size(p.writable) if health.total_bytes else "unknown",
                 )
                 for p in health.pools
             ),
@@ -211,14 +218,15 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
 
 async def cluster_check(arguments: Namespace) -> int:
     keep = getattr(arguments, "keep", None)
-    sides = ("current", "quarantined", "overruled")
+    sides = ("current", "newest", "quarantined", "overruled")
     if keep is not None and not (arguments.repair and keep in sides):
-        raise UsageError("--keep goes with --repair, and is current, quarantined or overruled")
+        raise UsageError(f"--keep goes with --repair, and is one of {', '.join(sides)}")
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
     findings, restored = report.findings, report.restored
     is_unfinished = keep in ("quarantined", "overruled") and bool(findings.overruled)
+    is_unfinished |= keep == "newest" and bool(findings.given_up)
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
         left = {"left_alone": report.left_alone} if report.left_alone else {}
@@ -252,20 +260,33 @@ async def cluster_check(arguments: Namespace) -> int:
 
 
 def _print_findings(findings: CheckFindings) -> None:
+    kept = findings.overruled.items()
     rows = [
         *_rows("in use, but no node has it", findings.dangling),
         *_rows("in quarantine on nodes", findings.quarantined),
         *_rows("diverged, kept in quarantine", findings.diverged),
-        *_rows("newer copy in quarantine", findings.overruled),
+        *_rows(
+            "newer copy in quarantine", {o: w for o, w in kept if o not in findings.overwritten}
+        ),
+        *_rows("older copy in quarantine", {o: w for o, w in kept if o in findings.overwritten}),
         *_rows("missing on nodes", findings.missing),
         *_rows("unused, on nodes", findings.orphans),
         *_rows("on nodes that are not members", findings.misplaced),
     ]
     if rows:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
-    if findings.overruled:
+    if findings.given_up:
         print(
-            "These newer copies are from nodes that were late after an outage, and probably hold"
+            f"{len(findings.given_up)} of these copies hold flushed data that an accepted loss gave"
+            " up. To bring it back, stop the VMs of these disks, and run:\n"
+            "  sheepctl cluster check --repair --keep newest\n"
+            "That keeps each object of 4 MiB that has been written since. With --keep quarantined"
+            " those writes are undone too, and --keep current deletes the copies."
+        )
+    if findings.overruled.keys() - findings.given_up:
+        print(
+            f"{'The other' if findings.given_up else 'These'} newer copies"
+            " are from nodes that were late after an outage, and probably hold"
             " writes that were never flushed. --repair --keep current deletes them. --repair --keep"
             " quarantined restores them, and undoes all later writes to these objects: use it only"
             " if a guest lacks data since that outage"
@@ -307,6 +328,11 @@ def _as_json(findings: CheckFindings) -> dict[str, object]:
         **({"diverged": objects(findings.diverged)} if findings.diverged else {}),
         **({"quarantined": objects(findings.quarantined)} if findings.quarantined else {}),
         **({"overruled": objects(findings.overruled)} if findings.overruled else {}),
+        **(
+            {"given_up": list(map(describe_oid, sorted(findings.given_up)))}
+            if findings.given_up
+            else {}
+        ),
         **({"shards": findings.shards} if findings.shards else {}),
         "unanswered": findings.unanswered,
     }
@@ -365,9 +391,13 @@ async def _show_recovery(session: Session, as_json: bool) -> bool:
     if as_json:
         rows = [{**asdict(node), "left_s": node.left_s} for node in nodes]
         in_all = None if whole is None else asdict(whole)
-        print_json({"setting": _limits(setting), "recovery": in_all, "nodes": rows})
+        silent = {"unanswered": found.unanswered} if found.unanswered else {}
+        print_json({"setting": _limits(setting), "recovery": in_all, "nodes": rows, **silent})
         return whole is not None
-    print("nothing to recover" if whole is None else sentence(whole))
+    for node_id in found.unanswered:
+        print(f"node {node_id} does not answer: what it has left to copy is unknown")
+    if whole is not None or not found.unanswered:
+        print("nothing to recover" if whole is None else sentence(whole))
     _print_limits(setting)
     if whole is not None:
         print()

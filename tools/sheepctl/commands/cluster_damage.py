@@ -6,9 +6,15 @@ from argparse import Namespace
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from sheepctl.output import answer, print_table
-from sheepfs.api.analysis.damage_search import OUTDATED, UNAVAILABLE
-from sheepfs.api.damage import DamagedFile, DamageReport, accept_outdated, list_damage
+from sheepctl.output import answer, confirm, print_table
+from sheepfs.api.analysis.damage_search import ACCEPTED_LOSS, OUTDATED, UNAVAILABLE
+from sheepfs.api.damage import (
+    DamagedFile,
+    DamageReport,
+    accept_outdated,
+    dismiss_losses,
+    list_damage,
+)
 from sheepfs.api.session import open_cluster
 from sheepfs.service import go_first_without_memory
 from sheepfs.units import format_size
@@ -21,11 +27,20 @@ _REMEDIES = {
     "snapshot": "A snapshot cannot be repaired: sheepctl snapshot delete VDI@TAG --now",
     "trash": "Damaged items in the trash expire, or can be deleted with sheepctl trash purge.",
 }
+_DISMISS = (
+    "Forget the accepted losses? The data that the lost nodes have can then no longer be brought"
+    " back in full."
+)
 
 
 async def cluster_damage(arguments: Namespace) -> int:
     go_first_without_memory()  # It keeps the id of each object.
+    is_dismissing = getattr(arguments, "dismiss", False)
+    if is_dismissing and not arguments.yes:
+        confirm(_DISMISS, "nothing was dismissed")
     async with open_cluster(arguments) as cluster:
+        if is_dismissing:
+            await dismiss_losses(cluster)
         if arguments.accept_outdated:
             await accept_outdated(cluster)
         report = await list_damage(cluster, deep=arguments.deep)
@@ -34,7 +49,10 @@ async def cluster_damage(arguments: Namespace) -> int:
         print_table(("NAME", "KIND", ">FROM BYTE", ">TO BYTE", ">SIZE", "CAUSE"), rows)
         print()
     answer(arguments, asdict(report), *_lines(report, arguments.deep))
-    return 1 if report.files or report.unanswered else 0
+    causes = {at.cause for file in report.files for at in file.ranges}
+    if arguments.accept_outdated:
+        causes.discard(ACCEPTED_LOSS)  # That is what the command was asked for.
+    return 1 if causes or report.unanswered else 0
 
 
 def _rows(file: DamagedFile) -> Iterator[tuple[object, ...]]:
@@ -48,7 +66,9 @@ def _rows(file: DamagedFile) -> Iterator[tuple[object, ...]]:
 def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
     for node, why in sorted(report.unanswered.items()):
         yield f"node {node} did not report its damage: {why}"
-    if not report.files:
+    if report.unanswered and not report.files:
+        yield "the other nodes know of no damage; whether there is any is unknown"
+    elif not report.files:
         yield "no damage found" if deep else "no known damage; --deep reads all data"
     causes = {(file.kind, at.cause) for file in report.files for at in file.ranges}
     if any(cause == UNAVAILABLE for _, cause in causes):
@@ -56,8 +76,16 @@ def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
             "Unavailable data is on nodes that are down: start them, or see sheepctl cluster"
             " recover"
         )
-    for kind in sorted({kind for kind, cause in causes if cause != UNAVAILABLE}):
+    for kind in sorted(
+        {kind for kind, cause in causes if cause not in (UNAVAILABLE, ACCEPTED_LOSS)}
+    ):
         yield _REMEDIES[kind]
+    if any(cause == ACCEPTED_LOSS for _, cause in causes):
+        yield (
+            "Since an accepted loss, these ranges may read as older data or zeros. If a lost node"
+            " is back, sheepctl cluster check offers its data. Otherwise restore the disks, or"
+            " check their file systems. Then end this listing with --dismiss."
+        )
     if any(cause == OUTDATED for _, cause in causes):
         yield (
             "Outdated data may lack flushed writes, so reads fail. To read it as it is: sheepctl"

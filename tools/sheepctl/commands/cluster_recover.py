@@ -55,10 +55,16 @@ async def cluster_recover(arguments: Namespace) -> int:
     return answer(
         arguments,
         {**asdict(losses), "done": True},
-        f"{_counted(losses)} go on. Lost data reads as an I/O error; sheepctl cluster damage lists"
-        " it",
-        *([f"Remove the lost nodes: sheepctl node remove {lost}"] if lost else []),
+        f"{_counted(losses)} go on. sheepctl cluster damage lists what is lost or may be old",
+        *(_about_lost_nodes(lost) if lost else []),
     )
+
+
+def _about_lost_nodes(nodes: str) -> list[str]:
+    return [
+        "If a lost node returns, sheepctl cluster check offers its data back.",
+        f"Remove the lost nodes once you are sure that they will not: sheepctl node remove {nodes}",
+    ]
 
 
 def _down(cluster_map: ClusterMap, losses: Assessment) -> list[int]:
@@ -94,8 +100,8 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         print()
     if losses.unreadable:
         print(
-            f"Parts of the maps of {', '.join(losses.unreadable)} were lost before: the data in"
-            " those parts is not counted."
+            f"Parts of the maps of {', '.join(losses.unreadable)} were lost before: what those"
+            " parts would lose is unknown."
         )
     if not losses.damage:
         print("No disk and no snapshot has anything there.")
@@ -105,9 +111,9 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         (
             (
                 f"snapshot {losses.names[what]}" if what in losses.names else what,
-                format_size(damage.lost * OBJECT_SIZE),
-                format_size(damage.old * OBJECT_SIZE),
-                _map_state(damage.maps_lost, damage.maps_old),
+                _amount(damage.lost, is_known=not damage.unknown),
+                _amount(damage.old, is_known=what not in losses.unreadable),
+                _map_state(damage.maps_lost, damage.maps_old, what in losses.unreadable),
             )
             for what, damage in sorted(losses.damage.items())
         ),
@@ -116,12 +122,24 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         "\nLost: reads and writes there fail with an I/O error; restore it from a backup."
         "\nMay be old: reads return the data from when the remaining node was last in sync."
     )
+    if any(damage.maps_old for damage in losses.damage.values()):
+        print(
+            "An old map makes all that it covers doubtful: data that was written later reads as"
+            " older data or as zeros, without an error."
+        )
     if losses.stripes:
         print("Of lost cold data, blocks stay readable if the shard that has them is left.")
 
 
-def _map_state(lost: int, old: int) -> str:
-    states = []
+def _amount(objects: int, *, is_known: bool) -> str:
+    size = format_size(objects * OBJECT_SIZE)
+    if is_known:
+        return size
+    return f"at least {size}" if objects else "unknown"
+
+
+def _map_state(lost: int, old: int, is_unreadable: bool = False) -> str:
+    states = ["partly unreadable"] if is_unreadable else []
     if lost:
         states.append(f"LOST in {lost} parts of 2 TiB, with all data there")
     if old:
