@@ -130,11 +130,17 @@ class Hosts:
         chance = ("-m", "statistic", "--mode", "random", "--probability", str(share))
         self._rule(host, "INPUT", "!", "-i", "lo", *chance, "-j", "DROP")
 
-    def heal(self) -> None:
-        """End all cuts."""
-        for host in self._cut:
+    def cut_ports(self, host: str, ports: range) -> None:
+        """Let nothing pass between a host and all others that has one of these TCP ports."""
+        match = ("-p", "tcp", "-m", "multiport", "--ports", f"{ports[0]}:{ports[-1]}")
+        for chain, direction in (("INPUT", "-i"), ("OUTPUT", "-o")):
+            self._rule(host, chain, direction, "eth0", *match, "-j", "DROP")
+
+    def heal(self, *hosts: str) -> None:
+        """End all cuts, or only remove the rules of these hosts."""
+        for host in self._cut.intersection(hosts or self._names):
             _run(*self.enter(host), "iptables", "-w", "-F")
-        self._cut.clear()
+            self._cut.remove(host)
 
     def _rule(self, host: str, chain: str, *rule: str) -> None:
         self._cut.add(host)
@@ -145,12 +151,15 @@ class HostsCluster(QuickCluster):
     """A cluster whose etcd, daemons and mounts have a host each.
 
     The mounts are on the hosts `client1`, `client2`, in the order in which they are made.
+    A subclass that places the processes differently passes its own `hosts`.
     """
 
-    def __init__(self, directory: Path, node_count: int = 3, clients: int = 2) -> None:
+    def __init__(
+        self, directory: Path, node_count: int = 3, clients: int = 2, hosts: Hosts | None = None
+    ) -> None:
         nodes = [f"node{number}" for number in range(1, node_count + 1)]
         mounts = [f"client{number}" for number in range(1, clients + 1)]
-        self.hosts = Hosts(["etcd", *nodes, *mounts])
+        self.hosts = hosts or Hosts(["etcd", *nodes, *mounts])
         super().__init__(directory, node_count)
         self.admin_network = self.hosts.network(ADMIN)
 

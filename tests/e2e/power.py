@@ -8,6 +8,7 @@ import shutil
 import signal
 import struct
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted, QuickCluster
@@ -38,14 +39,17 @@ class LosableDisk:
 
     Args:
         kind: "ext4" or "xfs".
+        options: for mkfs.
     """
 
-    def __init__(self, image: Path, path: Path, kind: str, size: str = "1G") -> None:
+    def __init__(
+        self, image: Path, path: Path, kind: str, size: str = "1G", options: Sequence[str] = ()
+    ) -> None:
         self.path = path
         self._image = image
         self._options = ("-o", "nouuid") if kind == "xfs" else ()
         _run("truncate", "-s", size, image)
-        _run(f"mkfs.{kind}", "-q", image)
+        _run(f"mkfs.{kind}", "-q", *options, image)
         path.mkdir(parents=True)
         self.mount()
 

@@ -6,6 +6,8 @@ import signal
 import subprocess
 
 import pytest
+from torture.host_faults import HOST_FAULTS
+from torture.layout import SITES
 from torture.real_faults import FAULTS
 
 from e2e.soak import SOAK, in_soak, slow
@@ -14,6 +16,7 @@ from e2e.torture_process import torture
 QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
 POWER = ["power_cut_node", "power_cut_nodes", "power_cut_site"]
 OTHERS = [name for name in FAULTS if name not in QUICK + POWER]
+ONE_VM = ["--site=separate", "--moves=locks"]
 
 
 def evidence(tmp_path):
@@ -40,7 +43,7 @@ def wait_for_line(process, word):
     ],
 )
 def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
-    options = f"--filesystem={filesystem}", f"--faults={','.join(faults)}"
+    options = "--site=separate", f"--filesystem={filesystem}", f"--faults={','.join(faults)}"
     length = ["600"] if SOAK else ["0", "--light"]
     if faults is OTHERS and not SOAK:
         # Each VM adds as much again to every recovery. The other cases have all three.
@@ -56,8 +59,23 @@ def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
 
 
 @in_soak
+@pytest.mark.parametrize("site", SITES)
+def test_vms_work_without_any_one_host(tmp_path, site):
+    # The sites share the faults, except at full length.
+    faults = [*HOST_FAULTS] if SOAK else [*HOST_FAULTS][SITES.index(site) :: len(SITES)]
+    options = f"--site={site}", f"--faults={','.join(faults)}", "--filesystem=ext4", "--secure"
+    with torture(tmp_path, "6", "0", "--light", *options) as process:
+        output, progress = process.communicate()
+    assert process.returncode == 0, progress + output + evidence(tmp_path)
+    report = json.loads(output)
+    assert (report["site"], report["faults"].keys()) == (site, set(faults))
+    assert report["operations"]["progress checks"] == len(faults)
+    assert not list(tmp_path.iterdir())
+
+
+@in_soak
 def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
-    with torture(tmp_path, "1", "120", "--moves=locks", "--faults=kill_node") as process:
+    with torture(tmp_path, "1", "120", *ONE_VM, "--faults=kill_node") as process:
         wait_for_line(process, "kill_node")
         (kept,) = tmp_path.iterdir()
         # Locks are advisory: the mount that holds the disk takes these writes.
@@ -74,7 +92,7 @@ def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
 
 @in_soak
 def test_ctrl_c_while_a_mount_is_away_leaves_nothing(tmp_path):
-    with torture(tmp_path, "1", "600", "--moves=locks", "--faults=late_mount") as process:
+    with torture(tmp_path, "1", "600", *ONE_VM, "--faults=late_mount") as process:
         wait_for_line(process, "late_mount")
         os.killpg(process.pid, signal.SIGINT)
         output, progress = process.communicate(timeout=120)

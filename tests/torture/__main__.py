@@ -2,15 +2,19 @@
 
   tools/torture 1 1200                      ten minutes on ext4, ten on XFS
   tools/torture 7 60 --filesystem xfs --faults kill_mount,power_cut_site
+  tools/torture 2 0 --site five --count 30 --secure --light
   tools/torture 1 0 --ageing                weeks of schedules and clones: nothing may grow
 
-Starts etcd, three nodes and two mounts in network namespaces of their own, and needs root.
-The seed fixes the order of the faults, but not the timing of real processes.
+Starts a site of three hosts, five hosts, or two hosts and a witness, and needs root. Each host
+is a network namespace with one to four drives, a mount and perhaps a member of etcd. With
+--site separate, etcd, three nodes and two mounts have a host each, and no fault of hosts occurs.
+The seed fixes the site and the order of the faults, but not the timing of real processes.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import shutil
 import signal
@@ -27,6 +31,8 @@ from e2e import partition, power
 from e2e.mounted_cluster import missing_for_mount
 from torture.ageing import AgeingTestbed, age
 from torture.disk_model import Violation
+from torture.host_faults import HOST_FAULTS
+from torture.layout import MOST_FILL_PERCENT, SEPARATE, SITES, Layout, draw
 from torture.moving_vm import MOVES
 from torture.real_faults import FAULTS, read_without_node
 from torture.recorder import Recorder
@@ -34,6 +40,7 @@ from torture.testbed import Testbed, remote_testbed
 from torture.trial import Trial
 
 FILESYSTEMS = ("ext4", "xfs")
+ALL_FAULTS = FAULTS | HOST_FAULTS
 EXIT_CODES = {"passed": 0, "failed": 1, "error": 2, "interrupted": 130}
 HANG_S = 300.0
 
@@ -48,6 +55,14 @@ def _seconds(text: str) -> int:
     return int(text)
 
 
+def _number(most: float, text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number")
+    if int(text) > most:
+        raise argparse.ArgumentTypeError(f"{text} is more than {most}")
+    return int(text)
+
+
 def _names(known: Collection[str], text: str) -> list[str]:
     names = list(dict.fromkeys(text.split(",")))
     for name in names:
@@ -57,11 +72,15 @@ def _names(known: Collection[str], text: str) -> list[str]:
 
 
 def _parser() -> argparse.ArgumentParser:
-    faults = "".join(f"  {name:23}{fault.__doc__}\n" for name, fault in FAULTS.items())
+    faults, of_hosts = (
+        "".join(f"  {name:23}{fault.__doc__}\n" for name, fault in table.items())
+        for table in (FAULTS, HOST_FAULTS)
+    )
     parser = argparse.ArgumentParser(
         prog="tools/torture",
         description=__doc__,
         epilog=f"faults (* may cause I/O errors, and lose unflushed writes):\n{faults}\n"
+        f"faults of hosts, during which VMs must start and write:\n{of_hosts}\n"
         "exit codes: 0 nothing found, 1 a promise was broken, 2 could not run, 130 interrupted",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -70,10 +89,24 @@ def _parser() -> argparse.ArgumentParser:
     add("seconds", metavar="SECONDS", type=_seconds, help="for how long to start new faults")
     for option, known, default, text in (
         ("--filesystem", FILESYSTEMS, FILESYSTEMS, "of the nodes (default: ext4,xfs in turn)"),
-        ("--faults", FAULTS, (), "only these, and each at least once, however long it takes"),
+        ("--faults", ALL_FAULTS, (), "only these, and each at least once, however long it takes"),
         ("--moves", MOVES, MOVES, f"one VM for each way to move (default: {','.join(MOVES)})"),
     ):
         add(option, metavar="NAME,...", type=partial(_names, known), default=default, help=text)
+    add(
+        "--count",
+        metavar="N",
+        type=partial(_number, float("inf")),
+        default=0,
+        help="at least so many faults, however long it takes",
+    )
+    add("--site", choices=[*SITES, SEPARATE.name], help="which hosts (default: by the seed)")
+    add(
+        "--fill",
+        metavar="PERCENT",
+        type=partial(_number, MOST_FILL_PERCENT),
+        help=f"how full the site is, up to {MOST_FILL_PERCENT} (default: by the seed)",
+    )
     add("--directory", default=tempfile.gettempdir(), help="for its files (default: %(default)s)")
     add(
         "--light", action="store_true", help="fewer requests, groups and checks, for a busy machine"
@@ -94,11 +127,20 @@ def _shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
         yield from rng.sample(names, len(names))
 
 
+def _faults(chosen: Sequence[str], layout: Layout, rng: Random) -> Iterator[str]:
+    """Yield the chosen faults, or all. On a site, every second one is then a fault of hosts."""
+    if chosen or not layout.is_site:
+        return _shuffled(chosen or [*FAULTS], rng)
+    pairs = zip(_shuffled([*HOST_FAULTS], rng), _shuffled([*FAULTS], rng), strict=True)
+    return itertools.chain.from_iterable(pairs)
+
+
 def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: Recorder) -> None:
     """Run the share of one file system. This thread only watches, as any I/O may hang."""
     rng = Random(f"{options.seed} {filesystem}")
-    faults = _shuffled(options.faults or [*FAULTS], Random(rng.random()))
+    faults = _faults(options.faults, options.layout, Random(rng.random()))
     seconds = options.seconds / len(options.filesystem)
+    least = max(len(options.faults), options.count / len(options.filesystem))
 
     def ageing() -> None:
         recorder.step(f"starting a cluster on {filesystem}")
@@ -106,7 +148,7 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
         age(root / filesystem, remotes[0], recorder, options.seed, seconds)
 
     def work() -> None:
-        trial = Trial(root / filesystem, remotes[0], recorder, rng)
+        trial = Trial(root / filesystem, options.layout, remotes[0], recorder, rng)
         vms = dict(zip(options.moves, remotes[1:], strict=True))
         if options.secure:
             trial.do(Testbed.use_certificates)
@@ -121,15 +163,15 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
         if options.packing:
             trial.inject(read_without_node)
         for done, name in enumerate(faults):
-            if done >= len(options.faults) and time.monotonic() >= end:
+            if done >= least and time.monotonic() >= end:
                 break
-            trial.inject(FAULTS[name])
+            trial.inject(ALL_FAULTS[name])
         trial.finish()
         if not options.light:
             trial.delete_all()
 
     kind = AgeingTestbed if options.ageing else Testbed
-    with remote_testbed(root / filesystem, 1 + len(options.moves), kind) as remotes:
+    with remote_testbed(root / filesystem, 1 + len(options.moves), kind, options.layout) as remotes:
         thread = recorder.spawn(*(("ageing", ageing) if options.ageing else ("faults", work)))
         while thread.is_alive() and not recorder.ended.wait(0.2):
             if time.monotonic() > recorder.last_step + HANG_S:
@@ -176,14 +218,27 @@ def _print(report: dict[str, Any]) -> None:
         print(f"history.log, the programs' logs and the nodes' disks are in {report['directory']}")
 
 
+def _layout(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Layout:
+    """Return the hosts to run on, or exit if the options do not fit them."""
+    name = options.site
+    if options.ageing or options.packing:
+        if name in SITES:
+            parser.error("--ageing and --packing need separate hosts: leave out --site")
+        name = SEPARATE.name
+    if name == SEPARATE.name and (options.fill or HOST_FAULTS.keys() & options.faults):
+        parser.error("separate hosts have no --fill, and no faults of hosts")
+    return draw(options.seed, name, options.fill)
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the program; return its exit code."""
     parser = _parser()
     options = parser.parse_args(argv)
     if options.ageing and (options.faults or options.packing or options.moves is not MOVES):
         parser.error("--ageing has its own workload: leave out --faults, --moves and --packing")
-    if options.ageing and options.splitting:
-        parser.error("--ageing has no faults: leave out --splitting")
+    if options.ageing and (options.splitting or options.count):
+        parser.error("--ageing has no faults: leave out --splitting and --count")
+    options.layout = _layout(parser, options)
     for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
         if reason:
             parser.exit(EXIT_CODES["error"], f"{parser.prog}: cannot run here: {reason}\n")
@@ -201,6 +256,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "message": message,
         "seed": options.seed,
         "seconds": round(time.monotonic() - recorder.started),
+        "site": options.layout.name,
         "filesystems": options.filesystem,
         "faults": dict(sorted(recorder.faults.items())),
         "operations": dict(sorted(recorder.counts.items())),

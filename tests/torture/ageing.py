@@ -27,9 +27,11 @@ from sheepfs.api.connection import connect_async
 from sheepfs.tasks import plain_errors
 from torture.direct_file import PUNCH_HOLE, fallocate
 from torture.disk_model import Violation
+from torture.layout import SEPARATE
 from torture.recorder import Recorder
-from torture.testbed import MOUNTS, NODES, Remote, Testbed
+from torture.testbed import Remote, Testbed
 
+NODES, MOUNTS = SEPARATE.nodes, SEPARATE.mounts
 LASTING, RESTARTED, REPLACED = NODES
 SAMPLE_S = 0.01
 DAEMON = (
@@ -53,11 +55,9 @@ class _Cluster(QuickCluster):
 class AgeingTestbed(Testbed):
     """On the loopback interface, where the workload's API client reaches it."""
 
-    make_cluster = staticmethod(partial(_Cluster, has_zones=True))
-
-    def address(self, name: str) -> str:
-        """Return where a process listens."""
-        return self._cluster.address(name)
+    @staticmethod
+    def make_cluster(directory, _layout):
+        return _Cluster(directory, has_zones=True)
 
     def pid(self, name: str) -> int | None:
         """Return a process's id."""

@@ -1,4 +1,4 @@
-"""A stand-in for a VM: it uses one disk, moves between two mounts, and has snapshots taken."""
+"""A stand-in for a VM: it uses one disk, moves between mounts, and has snapshots taken."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from torture.recorder import Recorder
 from torture.testbed import Remote, Testbed
 
 MOVES = ("close", "locks", "handover")
-"""How a disk gets to the other mount. Each way has a VM and a disk of that name."""
+"""How a disk gets to another mount. Each way has a VM and a disk of that name."""
 RETRY_S = 0.1
 TAKE_S = 120.0
 KEPT = 2
@@ -48,7 +48,7 @@ class MovingVm:
         cold: Sequence[range],
     ) -> None:
         self.name = name
-        self.host = rng.randrange(2)
+        self.host = rng.randrange(len(mounts))
         self.pinned = threading.Lock()
         self._mounts = mounts
         self._remote = remote
@@ -80,6 +80,10 @@ class MovingVm:
                 with self.pinned, self.io.judging_errors():
                     if not self.io.crashed and not self._recorder.is_resting:
                         action()
+
+    def other_host(self) -> int:
+        """Choose a mount that it does not run on."""
+        return self._rng.choice([n for n in range(len(self._mounts)) if n != self.host])
 
     @contextmanager
     def quiet(self) -> Iterator[None]:
@@ -120,7 +124,8 @@ class MovingVm:
     def _move(self) -> None:
         io, source = self.io, self.io.file
         self._recorder.note(f"moving from {source.path}")
-        target = self._open(1 - self.host)
+        host = self.other_host()
+        target = self._open(host)
         try:
             # A migration's target reads while the source runs, and must not keep what it saw.
             self._retry(target.read_regions)
@@ -133,7 +138,7 @@ class MovingVm:
                 if self._rng.random() < 0.5:
                     io.model.check_crashed(self._retry(target.read_regions))
                 self._take(target)
-                io.file, self.host = target, 1 - self.host
+                io.file, self.host = target, host
                 io.read_regions()
         except OSError:
             source.close()
@@ -174,14 +179,14 @@ class MovingVm:
                 file.read(self._rng.choice(REGIONS))
 
     def read_elsewhere(self) -> None:
-        """Check that the other mount shows what is flushed, whatever it has cached."""
-        with self.quiet(), closing(self._open(1 - self.host)) as file:
+        """Check that another mount shows what is flushed, whatever it has cached."""
+        with self.quiet(), closing(self._open(self.other_host())) as file:
             self.io.flush()
             self.io.model.check_read(self._retry(file.read_regions))
 
     def start_twice(self) -> None:
-        """Check that the other mount refuses a second writer."""
-        file = self._open(1 - self.host)
+        """Check that another mount refuses a second writer."""
+        file = self._open(self.other_host())
         with closing(file), _must_fail(f"a second writer's write to {file.path}", errno.EBUSY):
             self._write_forbidden(file)
 
@@ -216,7 +221,7 @@ class MovingVm:
             self._sheepctl("snapshot", "delete", f"{self.name}@{tag}", "--now")
 
     def _read_snapshot(self, tag: str) -> Image:
-        with closing(self._open(self._rng.randrange(2), f"@{tag}")) as file:
+        with closing(self._open(self._rng.randrange(len(self._mounts)), f"@{tag}")) as file:
             return file.read_regions()
 
     def _check_snapshots(self) -> None:
@@ -224,6 +229,12 @@ class MovingVm:
             check(self._read_snapshot(tag), image, f"snapshot {self.name}@{tag} changed")
 
     # After a fault -----------------------------------------------------------------------------
+
+    def switch_off(self) -> None:
+        """Make no more requests and close the disk, until `boot`."""
+        self.io.crashed = True
+        self.io.stop()
+        self.io.file.close()
 
     def boot(self, host: int, *, read_first: bool = False) -> None:
         """Start again after a crash. Requests to the former file may still be in flight.
@@ -256,9 +267,8 @@ class MovingVm:
             if not io.crashed:
                 io.read_regions()
         if io.crashed:
-            io.stop()
-            io.file.close()
-            self.boot(self._rng.randrange(2))
+            self.switch_off()
+            self.boot(self._rng.randrange(len(self._mounts)))
         self._check_fenced()
 
     def shut_down(self) -> None:

@@ -16,7 +16,7 @@ from signal import SIGCONT, SIGSTOP
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from torture.direct_file import BLOCK
-from torture.testbed import ETCD, MOUNTS, NODES, Testbed
+from torture.testbed import Testbed
 from torture.trial import Trial
 
 Fault = Callable[[Trial], None]
@@ -44,13 +44,13 @@ def _paused(trial: Trial, name: str) -> Iterator[None]:
 
 @contextmanager
 def _cut(trial: Trial, *names: str, how: str = "isolate") -> Iterator[None]:
-    trial.do(Testbed.network, how, *names)
+    trial.do(Testbed.network, how, *(trial.layout.host_of(name).name for name in names))
     yield
     trial.do(Testbed.network, "heal")
 
 
 def _busy_mount(trial: Trial) -> str:
-    return MOUNTS[trial.rng.choice(trial.vms).host]
+    return trial.mount_of(trial.rng.choice(trial.vms))
 
 
 def _is_held(trial: Trial, disk: str) -> bool:
@@ -61,13 +61,13 @@ def _is_held(trial: Trial, disk: str) -> bool:
 @_fault
 def kill_node(trial: Trial) -> None:
     """a daemon is killed"""
-    with _down(trial, Testbed.kill, trial.rng.choice(NODES)):
+    with _down(trial, Testbed.kill, trial.rng.choice(trial.layout.nodes)):
         trial.wait(0, 2, 10)
 
 
 def read_without_node(trial: Trial) -> None:
     """Begin a run with packing: other faults lead to degraded reads only by chance."""
-    with _down(trial, Testbed.kill, trial.rng.choice(NODES)):
+    with _down(trial, Testbed.kill, trial.rng.choice(trial.layout.nodes)):
         for vm in trial.vms:
             with vm.pinned:
                 vm.verify()
@@ -76,14 +76,15 @@ def read_without_node(trial: Trial) -> None:
 @_fault
 def restart_nodes(trial: Trial) -> None:
     """one, two or all daemons are stopped cleanly"""
-    with _down(trial, Testbed.stop, *trial.rng.sample(NODES, trial.rng.randint(1, 3))):
+    nodes = trial.layout.nodes
+    with _down(trial, Testbed.stop, *trial.rng.sample(nodes, trial.rng.choice([1, 2, len(nodes)]))):
         trial.wait(0, 4)
 
 
 @_fault
 def pause_node(trial: Trial) -> None:
     """a daemon hangs"""
-    with _paused(trial, trial.rng.choice(NODES)):
+    with _paused(trial, trial.rng.choice(trial.layout.nodes)):
         trial.wait(4, 12)
 
 
@@ -103,7 +104,7 @@ def _flush_without(trial: Trial, *, leader: bool) -> None:
     nodes = json.loads(trial.remote(Testbed.sheepctl, "cluster", "status", "--json"))["nodes"]
     # For a moment after a fault, nobody may lead.
     node = trial.rng.choice([node for node in nodes if bool(node["leader"]) == leader] or nodes)
-    with _paused(trial, NODES[node["node"] - 1]):
+    with _paused(trial, trial.remote(Testbed.node_at, node["address"])):
         trial.flush_all()
         trial.wait(4)
 
@@ -111,7 +112,7 @@ def _flush_without(trial: Trial, *, leader: bool) -> None:
 @_fault
 def power_cut_node(trial: Trial) -> None:
     """a node loses power, sometimes again while it recovers"""
-    node = trial.rng.choice(NODES)
+    node = trial.rng.choice(trial.layout.nodes)
     for _ in range(trial.rng.randint(1, 2)):
         with _down(trial, Testbed.cut_power, node):
             trial.wait(0, 3)
@@ -151,15 +152,15 @@ def pause_mount(trial: Trial) -> None:
 @_fault
 def kill_stalled_mount(trial: Trial) -> None:
     """a mount's process is killed while its writes wait for a daemon"""
-    with _paused(trial, trial.rng.choice(NODES)):
+    with _paused(trial, trial.rng.choice(trial.layout.nodes)):
         trial.wait(1)
         kill_mount(trial)
 
 
 @_fault
 def kill_etcd(trial: Trial) -> None:
-    """etcd is killed"""
-    with _down(trial, Testbed.kill, ETCD):
+    """all members of etcd are killed"""
+    with _down(trial, Testbed.kill, *trial.layout.etcd):
         trial.wait(1, 14)
 
 
@@ -171,16 +172,18 @@ def kill_command(trial: Trial) -> None:
 
 @_fault
 def isolate_host(trial: Trial) -> None:
-    """a node, a mount or etcd is cut off from all others"""
-    with _cut(trial, trial.rng.choice([*NODES, *MOUNTS, ETCD])):
+    """a host is cut off from all others"""
+    with _cut(trial, trial.rng.choice(trial.layout.hosts).processes[0]):
         trial.wait(4, 16)
 
 
 @_fault
 def cut_link(trial: Trial) -> None:
     """packets between two hosts are dropped (one way or both) or refused"""
-    one = trial.rng.choice([*NODES, *MOUNTS])
-    other = trial.rng.choice([name for name in (*NODES, ETCD) if name != one])
+    layout = trial.layout
+    one = trial.rng.choice([*layout.nodes, *layout.mounts])
+    near = layout.host_of(one).processes
+    other = trial.rng.choice([name for name in (*layout.nodes, *layout.etcd) if name not in near])
     how = trial.rng.choice(["cut", "cut_one_way", "refuse"])
     with _cut(trial, *trial.rng.sample([one, other], 2), how=how):
         trial.wait(4, 16)
@@ -188,7 +191,7 @@ def cut_link(trial: Trial) -> None:
 
 @_fault
 def second_writer(trial: Trial) -> None:
-    """the other mount tries to write to disks that are in use"""
+    """another mount tries to write to disks that are in use"""
     for vm in trial.vms:
         with vm.pinned:
             # A writer may take a disk by hand-over, or if the last fault has ended its lease.
@@ -205,9 +208,9 @@ def take_over(trial: Trial) -> None:
         former.may_fail = True
         with ExitStack() as stack:
             if trouble := trial.rng.choice([None, _paused, _cut]):
-                stack.enter_context(trouble(trial, MOUNTS[vm.host]))
+                stack.enter_context(trouble(trial, trial.mount_of(vm)))
             trial.do(Testbed.sheepctl, "vdi", "unlock", vm.name, "--force")
-            vm.boot(1 - vm.host, read_first=trial.rng.random() < 0.5)
+            vm.boot(vm.other_host(), read_first=trial.rng.random() < 0.5)
         former.stop()
         vm.expect_fenced(former.file)
         vm.read_elsewhere()
@@ -215,14 +218,14 @@ def take_over(trial: Trial) -> None:
 
 @_fault
 def outlast_lease(trial: Trial) -> None:
-    """* a mount hangs beyond its lease, and the other takes a disk without force"""
+    """* a mount hangs beyond its lease, and another takes a disk without force"""
     vm = trial.rng.choice(trial.vms)
     with vm.pinned:
         former = vm.io
         former.may_fail = True
-        with _paused(trial, MOUNTS[vm.host]):
+        with _paused(trial, trial.mount_of(vm)):
             wait_for(lambda: not _is_held(trial, vm.name), DEADLINE_S, "the lease to end")
-            vm.boot(1 - vm.host)
+            vm.boot(vm.other_host())
             vm.io.wide_flush(0)
             trial.wait(0, 0, 50)
         former.stop()
@@ -234,12 +237,12 @@ def outlast_lease(trial: Trial) -> None:
 def power_cut_mount(trial: Trial) -> None:
     """* the host of a mount loses power"""
     with ExitStack() as stack:
-        # The other host's VMs must see no error, so they must not move here.
+        # The other hosts' VMs must see no error, so they must not move here.
         for vm in trial.vms:
             stack.enter_context(vm.pinned)
         mount = _busy_mount(trial)
         trial.allow_crashes([mount])
-        with _down(trial, Testbed.cut_power, mount):
+        with _down(trial, Testbed.cut_power, *trial.layout.host_of(mount).processes):
             trial.wait(0, 3)
 
 
@@ -247,17 +250,19 @@ def power_cut_mount(trial: Trial) -> None:
 def power_cut_nodes(trial: Trial) -> None:
     """* all nodes lose power under running VMs, and return in any order"""
     trial.allow_crashes()
-    trial.do(Testbed.cut_power, *NODES)
-    for node in trial.rng.sample(NODES, len(NODES)):
-        trial.wait(0, 0, 6)
+    trial.do(Testbed.cut_power, *trial.layout.nodes)
+    nodes = trial.layout.nodes
+    for node in trial.rng.sample(nodes, len(nodes)):
+        trial.wait(0, 0, 18 / len(nodes))
         trial.do(Testbed.start, node)
 
 
 @_fault
 def power_cut_site(trial: Trial) -> None:
-    """* all nodes and mounts lose power, and etcd is killed"""
+    """* all nodes, mounts and members of etcd lose power"""
     trial.allow_crashes()
-    with _down(trial, Testbed.cut_power, ETCD, *NODES, *MOUNTS):
+    layout = trial.layout
+    with _down(trial, Testbed.cut_power, *layout.etcd, *layout.nodes, *layout.mounts):
         trial.wait(0, 2)
 
 
@@ -294,13 +299,13 @@ def power_cut_after_flush(trial: Trial) -> None:
 @_fault
 def stale_node_first(trial: Trial) -> None:
     """* all daemons die; the first one back has an older copy of its directory"""
-    stale, *others = trial.rng.sample(NODES, len(NODES))
+    stale, *others = trial.rng.sample(trial.layout.nodes, len(trial.layout.nodes))
     with _down(trial, trial.rng.choice([Testbed.stop, Testbed.kill]), stale):
         trial.do(Testbed.copy_directory, stale)
     trial.wait_healthy()
     trial.flush_all()
     trial.allow_crashes()
-    trial.do(trial.rng.choice([Testbed.kill, Testbed.cut_power]), *NODES)
+    trial.do(trial.rng.choice([Testbed.kill, Testbed.cut_power]), *trial.layout.nodes)
     trial.do(Testbed.restore_directory, stale)
     trial.do(Testbed.start, stale)
     trial.wait(12)

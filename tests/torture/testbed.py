@@ -17,51 +17,46 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
 from e2e import pack_files
 from e2e.mounted_cluster import FEW_GROUPS, Mounted, run
-from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import is_mounted
-from sheepctl.quickstart.processes import ManagedProcess, StartError
+from sheepctl.quickstart.processes import ManagedProcess, StartError, wait_for
+from sheepfs.core.clustermap import endpoint
 from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.keys import Keys
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from torture.cluster import LayoutCluster
 from torture.disk_model import Violation
+from torture.layout import SEPARATE, Layout
 
-NODES = ("node1", "node2", "node3")
-MOUNTS = ("mount", "mount2")
-ETCD = "etcd"
+MOUNT_S = 120.0
+XFS_EXTRA_MIB = 140
+"""XFS needs a drive of 300 MiB, and takes much of that for its log."""
 
 T = TypeVar("T")
 
 
-class _Cluster(HostsCluster):
-    def _describe(self) -> None:
-        super()._describe()
-        for node in self.nodes.values():
-            node.argv = [*node.argv, f"--zone={node.name}"]
-
-    def start_node(self, number: int, wait: bool = True) -> None:
-        """Always wait: ids follow the order of joining, and node1 must be node 1 in the logs."""
-        super().start_node(number)
-
-
 class Testbed:
-    """etcd, three nodes and two mounts, each on a host of its own and known by the names above."""
+    """The hosts of a layout. Its methods take the layout's names of processes and hosts."""
 
-    make_cluster = _Cluster
+    make_cluster = LayoutCluster
 
-    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+    def __init__(self, directory: Path, cleanup: ExitStack, layout: Layout = SEPARATE) -> None:
         self._directory = directory
         self._cleanup = cleanup
-        self._cluster = self.make_cluster(directory / "cluster")
+        self._layout = layout
+        self._hosts = {host.name: host for host in layout.hosts}
+        self._cluster = self.make_cluster(directory / "cluster", layout)
         self._cluster.run = directory / "logs"
-        self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
+        self._mounted = Mounted(self._cluster, directory / layout.mounts[0])
+        self._filesystem = ""
         self._disks: dict[str, LosableDisk] = {}
         self._took_s: dict[Sequence[str], float] = {}
 
@@ -70,21 +65,52 @@ class Testbed:
         self._cluster.secure = True
 
     def build(self, filesystem: str, light: bool, groups: int = 0) -> None:
-        """Make the nodes' disks, and start everything."""
-        cluster = self._cluster
+        """Make the drives, and start everything."""
+        cluster, layout = self._cluster, self._layout
         cluster.node_options = [f"--pgs={groups}"] if groups else [FEW_GROUPS] * light
         cluster.directory.mkdir(parents=True)
-        for number, name in enumerate(NODES, 1):
-            path = self._directory / name
-            self._disks[name] = disk = LosableDisk(path.with_suffix(".img"), path, filesystem, "4G")
-            self._cleanup.callback(_remove, disk)
-            (path / "data").mkdir()
-            cluster.node_directory(number).symlink_to(path / "data")
+        self._filesystem = filesystem
+        self._cleanup.callback(self._remove_drives)
+        for name in layout.drives:
+            self._make_drive(name)
+            (cluster.directory / name).symlink_to(self._directory / name / "data")
         self._cleanup.callback(cluster.destroy)
         cluster.start()
-        self.start(*MOUNTS)
+        if layout.is_site:
+            cluster.sheepctl("cluster", "copies", str(layout.copies))
+            cluster.sheepctl("cluster", "recovery", "--peer-wait=8s")
+        for name in layout.mounts:
+            cluster.mount(self._directory / name)
         # Nodes fail far more often here than the cluster would put up with.
         cluster.sheepctl("node", "patience", "--longest", "0")
+
+    def _make_drive(self, name: str) -> None:
+        path, kind = self._directory / name, self._filesystem
+        size_mib = self._layout.drives[name] + XFS_EXTRA_MIB * (kind == "xfs")
+        # A small ext4 would get blocks of 1 KiB.
+        options = ("-T", "default") if kind == "ext4" else ()
+        image = path.with_suffix(".img")
+        self._disks[name] = LosableDisk(image, path, kind, f"{size_mib}M", options)
+        (path / "data").mkdir(mode=0o700)
+
+    def _remove_drives(self) -> None:
+        with ExitStack() as stack:
+            for disk in self._disks.values():
+                if is_mounted(disk.path):
+                    stack.callback(disk.unmount)
+
+    def address(self, name: str) -> str:
+        """Return where a process listens."""
+        return self._cluster.address(name)
+
+    def node_at(self, address: str) -> str:
+        """Return the daemon that has this address in the cluster map."""
+        return next(node for node in self._layout.nodes if self.address(node) == endpoint(address))
+
+    def status(self) -> str:
+        """Return what `cluster status` prints, however bad it is."""
+        done = self._cluster.sheepctl("cluster", "status", check=False, timeout_s=120)
+        return done.stdout + done.stderr
 
     def sheepctl(self, *arguments: str) -> str:
         """Return the output of a command that must succeed."""
@@ -143,6 +169,16 @@ class Testbed:
             return True
         return False
 
+    def is_given_up(self, host: str) -> bool:
+        """Return whether the leader has stopped waiting for all nodes of a host."""
+        nodes = self._mounted.status().get("nodes", [])
+        for leader in (node["node"] for node in nodes if node["leader"]):
+            done = self._cluster.sheepctl("node", "info", str(leader), "--json", check=False)
+            status = json.loads(done.stdout or "{}").get("status") or {}
+            left_s = status.get("given_up_in_s", {})
+            return all(left_s.get(str(n["node"])) == 0 for n in nodes if n["zone"] == host)
+        return False
+
     def packing_status(self) -> dict[int, dict[str, Any]]:
         """Return that part of STATUS by the process id of each daemon that answers."""
         found = {}
@@ -155,24 +191,31 @@ class Testbed:
 
     def incomplete_packs(self) -> list[str]:
         """Describe the named packs that lack an intact shard."""
-        return pack_files.incomplete_packs([disk.path / "data" for disk in self._disks.values()])
+        return pack_files.incomplete_packs(self._node_directories())
 
     def unnamed_packs(self) -> list[str]:
         """Describe the stored packs that nothing names."""
-        return pack_files.unnamed_packs([disk.path / "data" for disk in self._disks.values()])
+        return pack_files.unnamed_packs(self._node_directories())
+
+    def _node_directories(self) -> list[Path]:
+        return [self._disks[node].path / "data" for node in self._layout.nodes]
 
     def _process(self, name: str) -> ManagedProcess:
         return next(process for process in self._cluster.processes() if process.name == name)
 
     def start(self, *names: str) -> None:
-        """Start processes, without waiting for nodes."""
+        """Start processes, and wait only for the mounts."""
+        mounts = [self._directory / name for name in names if name in self._layout.mounts]
         for name in names:
-            if name in MOUNTS:
-                self._cluster.mount(self._directory / name)
-            elif name == ETCD:
-                self._cluster.start_etcd()
-            else:
+            if name not in self._layout.mounts:
                 self._process(name).start()
+        for path in mounts:
+            self._cluster.start_mount(path)
+        try:
+            for path in mounts:
+                self._cluster.mounts[path].wait_ready(partial(is_mounted, path), MOUNT_S)
+        except StartError as error:
+            raise Violation(f"{error}\n{self.status()}") from error
 
     def send(self, number: signal.Signals, *names: str) -> None:
         """Send a signal to processes."""
@@ -197,39 +240,79 @@ class Testbed:
         self._cluster.replace_mount(self._directory / name)
 
     def cut_power(self, *names: str) -> None:
-        """Switch hosts off: nodes lose what is not durable, and mounts their open files."""
-        disks = [self._disks[name] for name in names if name in NODES]
+        """End processes: their drives lose what is not durable, and mounts their open files."""
+        disks = [self._disks[name] for name in names if name in self._disks]
         self.send(signal.SIGSTOP, *names)
         for disk in disks:
             disk.cut()
         self.kill(*names)
-        for name in set(names).intersection(MOUNTS):
+        for name in set(names).intersection(self._layout.mounts):
             self._cluster.kill_mount(self._directory / name)
         for disk in disks:
             disk.unmount()
             disk.mount()
 
+    def switch_off(self, *hosts: str) -> None:
+        """Cut the power of hosts. They fall silent, and do not even close their connections."""
+        names = [name for host in hosts for name in self._hosts[host].processes]
+        self.send(signal.SIGSTOP, *names)
+        for host in hosts:
+            self._cluster.hosts.isolate(host)
+        self.cut_power(*names)
+
+    def shut_down(self, name: str) -> None:
+        """Stop a host's processes in the order of their units, and switch it off."""
+        host = self._hosts[name]
+        if host.mount:
+            self._cluster.unmount(self._directory / host.mount)
+        self.stop(*host.nodes)
+        if host.etcd:
+            self.stop(host.etcd)
+        for disk in filter(None, map(self._disks.get, host.processes)):
+            disk.unmount()
+            disk.mount()
+        self._cluster.hosts.isolate(name)
+
+    def boot(self, *hosts: str) -> None:
+        """Start hosts that are off, and wait for their mounts."""
+        self._cluster.hosts.heal(*hosts)
+        self.start(*(name for host in hosts for name in self._hosts[host].processes))
+
+    def break_drive(self, node: str) -> None:
+        """Fail all requests to a node's drive from now on."""
+        self._disks[node].cut()
+
+    def swap_drive(self, node: str, former_id: int) -> None:
+        """Start a new node on an empty drive and remove the former, as `drive replace` does."""
+        self.kill(node)
+        disk = self._disks[node]
+        disk.unmount()
+        disk.path.rmdir()
+        disk.path.with_suffix(".img").unlink()
+        self._make_drive(node)
+        self._cluster.start_node(self._layout.nodes.index(node) + 1)
+
+        def is_down() -> bool:
+            return self._mounted.state_of(former_id) == "down"
+
+        wait_for(is_down, DEADLINE_S, f"node {former_id} to be voted out")
+        self.sheepctl("node", "remove", str(former_id))
+
     def copy_directory(self, node: str) -> None:
-        """Copy the data directory of a node that is not running."""
-        root = self._disks[node].path
-        run("cp", "-a", root / "data", root / "copy")
+        """Copy the data directory of a node that is not running. Its drive may have no room."""
+        run("cp", "-a", self._disks[node].path / "data", self._directory / "copy")
 
     def restore_directory(self, node: str) -> None:
         """Put that copy in the directory's place, durably."""
         disk = self._disks[node]
         shutil.rmtree(disk.path / "data")
-        (disk.path / "copy").rename(disk.path / "data")
+        run("mv", self._directory / "copy", disk.path / "data")
         disk.unmount()
         disk.mount()
 
-    def network(self, how: str, *names: str) -> None:
-        """Call a method of `partition.Hosts` with the hosts of these processes."""
-        getattr(self._cluster.hosts, how)(*map(self._cluster.host, names))
-
-
-def _remove(disk: LosableDisk) -> None:
-    if is_mounted(disk.path):
-        disk.unmount()
+    def network(self, how: str, *arguments: Any) -> None:
+        """Call a method of `partition.Hosts`."""
+        getattr(self._cluster.hosts, how)(*arguments)
 
 
 class Remote:
@@ -248,7 +331,7 @@ class Remote:
 
 @contextmanager
 def remote_testbed(
-    directory: Path, callers: int, kind: type[Testbed] = Testbed
+    directory: Path, callers: int, kind: type[Testbed], layout: Layout
 ) -> Iterator[list[Remote]]:
     """Yield a `Remote` for each calling thread; only the first may change the cluster.
 
@@ -256,7 +339,7 @@ def remote_testbed(
     """
     context = multiprocessing.get_context("spawn")
     ours, theirs = zip(*(context.Pipe() for _ in range(callers)), strict=True)
-    process = context.Process(target=_run_testbed, args=(kind, directory, theirs))
+    process = context.Process(target=_run_testbed, args=(kind, directory, layout, theirs))
     process.start()
     for pipe in theirs:
         pipe.close()
@@ -268,12 +351,14 @@ def remote_testbed(
         process.join()
 
 
-def _run_testbed(kind: type[Testbed], directory: Path, pipes: Sequence[Connection]) -> None:
+def _run_testbed(
+    kind: type[Testbed], directory: Path, layout: Layout, pipes: Sequence[Connection]
+) -> None:
     os.setsid()  # Ctrl-C must not interrupt it between two steps of a mount.
     # As under systemd, a mount waits for nodes that are still starting after a power cut.
     os.environ["SHEEPFS_MOUNT_OPTIONS"] = f"--wait 600 {os.getenv('SHEEPFS_MOUNT_OPTIONS', '')}"
     with ExitStack() as cleanup:
-        testbed = kind(directory, cleanup)
+        testbed = kind(directory, cleanup, layout)
         for pipe in pipes[1:]:
             threading.Thread(target=_serve, args=(testbed, pipe), daemon=True).start()
         _serve(testbed, pipes[0])

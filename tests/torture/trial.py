@@ -14,12 +14,16 @@ from torture.checked_io import THINK_S
 from torture.direct_file import COLD_REGIONS, SCRATCH
 from torture.disk_model import SECTOR, Violation
 from torture.family import Family
+from torture.layout import Layout
 from torture.moving_vm import MovingVm
 from torture.packing import Packing
+from torture.progress import BulkDisk, fill
 from torture.recorder import Recorder
-from torture.testbed import MOUNTS, Remote, Testbed
+from torture.testbed import Remote, Testbed
 
 HEAL_S = 180.0
+PROGRESS_S = 120.0
+"""For all VMs to start and flush while a host is gone, even on a busy machine."""
 FIRST_GROUPS, MOST_GROUPS = 2, 512
 LIGHT_THINK_S = 0.5
 BUSY_S = 12.0
@@ -33,12 +37,16 @@ class Trial:
 
     family: Family
 
-    def __init__(self, directory: Path, remote: Remote, recorder: Recorder, rng: Random) -> None:
+    def __init__(
+        self, directory: Path, layout: Layout, remote: Remote, recorder: Recorder, rng: Random
+    ) -> None:
+        self.layout = layout
         self.rng = rng
         self.remote = remote
         self.vms: list[MovingVm] = []
-        self._mounts = [directory / name for name in MOUNTS]
-        self._recorder = recorder
+        self.mounts = [directory / name for name in layout.mounts]
+        self._filling: BulkDisk | None = None
+        self.recorder = recorder
         self._packing: Packing | None = None
         self._light = False
         self._groups = 0
@@ -54,7 +62,7 @@ class Trial:
         splitting: bool,
     ) -> None:
         """Start the cluster, and VMs with these names."""
-        self._recorder.step(f"starting a cluster on {filesystem}")
+        self.recorder.step(f"starting {self.layout} on {filesystem}")
         self._groups = FIRST_GROUPS * splitting
         self.do(Testbed.build, filesystem, light, self._groups)
         self._light = light
@@ -64,22 +72,22 @@ class Trial:
         for name in vms:
             self.do(Testbed.sheepctl, "vdi", "create", name, str(size))
         self.wait_healthy()
+        if self.layout.fill_percent:
+            self._filling = fill(self.mounts[0], self.recorder, self.layout.fill_percent)
         if packing:
-            self._packing = Packing(self.remote, self._recorder)
+            self._packing = Packing(self.remote, self.recorder)
             self._packing.start([*vms])
         for name, remote in vms.items():
             rng = Random(self.rng.random())
-            self.vms.append(
-                MovingVm(name, self._mounts, remote, self._recorder, rng, think_s, cold)
-            )
+            self.vms.append(MovingVm(name, self.mounts, remote, self.recorder, rng, think_s, cold))
         rng = Random(self.rng.random())
-        self.family = Family(self._mounts, self.remote, self._recorder, rng, light)
+        self.family = Family(self.mounts, self.remote, self.recorder, rng, light)
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
-        if self._recorder.ended.is_set():
+        if self.recorder.ended.is_set():
             raise SystemExit  # Ends this thread quietly, before it disturbs the evidence.
-        self._recorder.note(" ".join([method.__name__, *map(str, arguments)]))
+        self.recorder.note(" ".join([method.__name__, *map(str, arguments)]))
         self._keep_busy(LIGHT_STEP_S)
         self.remote(method, *arguments)
 
@@ -90,30 +98,49 @@ class Trial:
         its restarts and checks take, and so most on a busy machine.
         """
         if self._light:
-            self._recorder.busy_until = time.monotonic() + seconds
+            self.recorder.busy_until = time.monotonic() + seconds
 
     def wait(self, *longest_s: float) -> None:
         """Let time pass: between half and all of one of these spans."""
         seconds = self.rng.choice(longest_s) * self.rng.uniform(0.5, 1)
         self._keep_busy(seconds + LIGHT_STEP_S)
-        self._recorder.ended.wait(seconds)
+        self.recorder.ended.wait(seconds)
+
+    def pause(self, seconds: float) -> None:
+        """Let exactly this time pass."""
+        self.recorder.ended.wait(seconds)
+
+    def mount_of(self, vm: MovingVm) -> str:
+        """Return the mount that a VM runs on."""
+        return self.mounts[vm.host].name
+
+    def expect_progress(self, work: Callable[[], None], when: str) -> None:
+        """Do I/O that must neither fail nor wait for the end of the present fault."""
+        began = time.monotonic()
+        thread = self.recorder.spawn(f"progress {when}", work)
+        thread.join(PROGRESS_S)
+        if thread.is_alive():
+            status = self.remote(Testbed.status)
+            raise Violation(f"{when}, VMs cannot work for {PROGRESS_S:g} s:\n{status}")
+        took_s = time.monotonic() - began
+        self.recorder.note(f"VMs work {when}, after {took_s:.1f} s", "progress checks")
 
     def wait_healthy(self) -> None:
-        """Wait until all data has all its copies, and both mounts answer."""
+        """Wait until all data has all its copies, and all mounts answer."""
         began = time.monotonic()
         self._keep_busy(LIGHT_RECOVERY_S)
         while not self.remote(Testbed.is_healthy):
             # Each question runs sheepctl, so a long recovery is asked about less often.
-            if self._recorder.ended.wait(min(0.5 + (time.monotonic() - began) / 4, 5)):
+            if self.recorder.ended.wait(min(0.5 + (time.monotonic() - began) / 4, 5)):
                 break
             for vm in self.vms:
                 vm.io.idle = time.monotonic() > began + BUSY_S
             if time.monotonic() > began + HEAL_S:
-                status = self.remote(Testbed.sheepctl, "cluster", "status")
+                status = self.remote(Testbed.status)
                 raise Violation(f"the cluster did not heal within {HEAL_S:g} s:\n{status}")
         for vm in self.vms:
             vm.io.idle = False
-        for mount in self._mounts:
+        for mount in self.mounts:
             os.statvfs(mount)
 
     def flush_all(self) -> None:
@@ -122,15 +149,16 @@ class Trial:
             with vm.pinned, vm.io.judging_errors():
                 vm.io.wide_flush(0)
 
-    def allow_crashes(self, mounts: Sequence[str] = MOUNTS) -> None:
-        """Excuse I/O errors on these mounts until the present fault is over."""
+    def allow_crashes(self, mounts: Sequence[str] | None = None) -> None:
+        """Excuse I/O errors on these mounts, or on all, until the present fault is over."""
+        mounts = self.layout.mounts if mounts is None else mounts
         for vm in self.vms:
-            vm.io.may_fail |= MOUNTS[vm.host] in mounts
+            vm.io.may_fail |= self.mount_of(vm) in mounts
         self.family.may_fail |= self.family.mount.name in mounts
 
     def inject(self, fault: Callable[[Trial], None]) -> None:
         """Run a fault, wait for the cluster to heal, and verify all disks."""
-        recorder = self._recorder
+        recorder = self.recorder
         began = time.monotonic()
         self.family.change()
         self.family.start()
@@ -153,14 +181,19 @@ class Trial:
             with vm.pinned:
                 vm.verify()
         self.family.verify()
+        if self._filling:
+            self._filling.verify(self.rng.choice(self.mounts), self.rng)
         recorder.calm_since = time.monotonic()
 
     def finish(self) -> None:
         """Read everything once more, and have the cluster compare its replicas."""
-        self._recorder.step("checking all disks, snapshots and replicas")
+        self.recorder.step("checking all disks, snapshots and replicas")
         for vm in self.vms:
             vm.shut_down()
         names = [*(vm.name for vm in self.vms), *self.family.shut_down()]
+        if self._filling:
+            self._filling.verify(self.mounts[0])
+            names.append(self._filling.name)
         self.wait_healthy()
         for name in names:
             self.do(Testbed.sheepctl, "vdi", "check", name, "--deep")
@@ -173,17 +206,17 @@ class Trial:
 
     def delete_all(self) -> None:
         """Check that maps and objects agree, and that no object outlives the disks."""
-        self._recorder.step("deleting all disks")
+        self.recorder.step("deleting all disks")
         self._wait_consistent(empty=False)
         for vdi in json.loads(self.remote(Testbed.sheepctl, "vdi", "list", "--json")):
             self.do(Testbed.sheepctl_when_free, "vdi", "delete", vdi["name"], "--with-snapshots")
         self.do(Testbed.sheepctl, "trash", "purge", "--all")
-        self._recorder.step("waiting for their space")
+        self.recorder.step("waiting for their space")
         self._wait_consistent(empty=True)
 
     def _wait_consistent(self, *, empty: bool) -> None:
         deadline = time.monotonic() + HEAL_S
-        while not self._recorder.ended.wait(0.5):
+        while not self.recorder.ended.wait(0.5):
             try:
                 found = json.loads(self.remote(Testbed.sheepctl, "cluster", "check", "--json"))
                 if empty and (found["objects"] or found["replicas"]):
