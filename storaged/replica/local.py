@@ -13,6 +13,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
+from sheepfs.core.pools import copies_in
 from sheepfs.core.room import is_mirrored
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
@@ -195,8 +196,11 @@ class Local:
         if not self.joins.is_current(join) or join.is_complete:
             return 0
         has_copy = oid is not None and self.store.has(oid)
-        catches_up = has_copy or is_mirrored(self.gate.map, pool, pg)
-        return space.recovery_floor if catches_up else space.rebuild_floor
+        if has_copy or is_mirrored(self.gate.map, pool, pg):
+            return space.recovery_floor
+        group = self.gate.map.pools[pool][pg]
+        takes_over = bool(group.former) or len(group.sync) >= copies_in(pool)
+        return space.rebuild_floor if takes_over else space.rejoin_floor
 
     async def patch(
         self, oid: int, patch: Patch, *, check: Callable[[], None] = lambda: None
