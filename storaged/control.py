@@ -54,6 +54,8 @@ class Control:
         self._client = client
         self._observed = observed
         self.stalled: dict[Client, list[str]] = {}
+        self._failing: dict[Client, list[str]] = {}
+        """A sentence for each VDI of a mount whose flushes fail."""
         self.handlers: dict[int, Handler] = {
             Op.PING: self._ping,
             Op.MAP: self._map,
@@ -79,10 +81,8 @@ class Control:
     def _report(self, client: Client, header: Header, payload: Buffer) -> None:
         content = json_object(payload)
         if "stalled" in content:
-            stalled = content["stalled"]
-            if not isinstance(stalled, list):
-                raise UsageError("stalled is not a list")
-            self.stalled[client] = [str(line)[:500] for line in stalled[:100]]
+            self.stalled[client] = _lines(content, "stalled")
+            self._failing[client] = _lines(content, "failing")
         elif "traffic" in content:
             self.mounts.take(client, content["traffic"])
         elif "observation" in content:
@@ -120,14 +120,27 @@ class Control:
             return
         status = self._status()
         status["stalled"] = [*status.get("stalled", ()), *self.stalled_volumes()]
+        if failing := _of_connected(self._failing):
+            status["complaints"] = [*status.get("complaints", ()), *failing]
         client.reply(header, json.dumps(status).encode())
 
     def stalled_volumes(self) -> list[str]:
         """Return the stalled VDIs that connected mounts report."""
-        self.stalled = {
-            client: lines for client, lines in self.stalled.items() if not client.connection.closed
-        }
-        return sorted({line for lines in self.stalled.values() for line in lines})
+        return _of_connected(self.stalled)
+
+
+def _lines(content: dict[str, Any], key: str) -> list[str]:
+    lines = content.get(key, [])
+    if not isinstance(lines, list):
+        raise UsageError(f"{key} is not a list")
+    return [str(line)[:500] for line in lines[:100]]
+
+
+def _of_connected(reports: dict[Client, list[str]]) -> list[str]:
+    """Drop the reports of clients that have gone, and return the lines of the others."""
+    for client in [client for client in reports if client.connection.closed]:
+        del reports[client]
+    return sorted({line for lines in reports.values() for line in lines})
 
 
 def _observation(client: Client, content: dict[str, Any]) -> Observation:

@@ -17,7 +17,7 @@ from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.net.link import ignore_answer, next_request
+from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
 from sheepfs.volume.frozen import FrozenVolume
@@ -133,16 +133,25 @@ class OpenVolumes:
             yield Account(item, volume.name if volume else name, traffic, stalled)
 
     async def report_stalls(self) -> None:
-        """Show stalled volumes in every daemon's status (I12)."""
-        shown: list[str] = []
+        """Show volumes that are stalled, or whose flushes fail, in every daemon's status (I12)."""
+        # By link, because a daemon forgets a report when the connection ends, as in an outage.
+        shown: dict[Link, bytes] = {}
         while True:
             await sleep_about(STALL_REPORT_S)
             stalled = [f"{v.name}: {v.stalled}" for v in self._volumes.values() if v.stalled]
-            if stalled != shown:
-                shown = stalled
-                body = json.dumps({"stalled": stalled}).encode()
-                for link in list(self._router.links.values()):
+            failing = [
+                f"the flushes of {volume.name} fail: {failure}"
+                for volume in self.vdis()
+                if volume.attached and (failure := volume.attached.flusher.failure)
+            ]
+            if not (stalled or failing or shown):
+                continue
+            body = json.dumps({"stalled": stalled, "failing": failing}).encode()
+            links = list(self._router.links.values())
+            for link in links:
+                if shown.get(link) != body:
                     link.request(Op.REPORT, next_request(), ignore_answer, body)
+            shown = dict.fromkeys(links, body) if stalled or failing else {}
 
     async def close(self) -> None:
         """Flush and detach everything.

@@ -155,7 +155,6 @@ class Snapshots:
                     kept = await self._sealed(volume, held, is_snapshot)
                 async with self._reading(snapshot):
                     await copy_maps(replicator, snapshot.map, target, snapshot.maps)
-                await replicator.unflushed.make_durable()
 
             async def more(draft: Draft) -> None:
                 await catalog.claims.check_not_open(volume.name, vdi)
@@ -275,7 +274,6 @@ class Snapshots:
                     nursery.start_soon(replicator.run)
                     try:
                         await copy_maps(replicator, source.map, target, source.maps)
-                        await replicator.unflushed.make_durable()
                     finally:
                         replicator.close()
                         nursery.cancel_scope.cancel()

@@ -8,6 +8,8 @@ Always holds:
   one that was kept.
 - A copy that cannot be read completely is never chosen (I11). Any other copy of a `sync` member
   will do, because they differ only in writes that were not acknowledged.
+- After a holder's unclean end, a member flushes before its version counts. Otherwise an outage
+  could change bytes that were read (I2), and no flush would report that.
 - A write to an object that is merely unknown asks without a task. That can only find the replicas
   equal: at any other answer, or a new map, a task begins anew.
 """
@@ -15,6 +17,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -23,6 +26,7 @@ import trio
 from sheepfs.core.errors import (
     CorruptError,
     FencedError,
+    NoSpaceError,
     ObjectNotFoundError,
     RetryableError,
     SheepError,
@@ -34,7 +38,7 @@ from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite, Replicas
 from sheepfs.replication.stalls import why_silent
-from sheepfs.replication.unflushed import Unflushed
+from sheepfs.replication.unflushed import ALL_LAYERS, Unflushed
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +56,7 @@ class Resyncer:
 
     Attributes:
         failed: an object could not be resynced on all members.
+        flushes_first: the members may have unflushed writes of an earlier holder.
     """
 
     def __init__(
@@ -65,7 +70,11 @@ class Resyncer:
         on_opened: Callable[[ObjectState, SheepError | None], None],
         on_fenced: Callable[[str], None],
     ) -> None:
-        self.failed = False
+        self.failed = self.flushes_first = False
+        self._repairs: Counter[int] = Counter()
+        """Node -> how many repairs it was asked for."""
+        self._flushed: dict[int, int] = {}
+        """Node -> its `_repairs` when it last began a flush that succeeded."""
         self._opening: dict[ObjectState, None] = {}
         self._asking: dict[ObjectState, int] = {}
         """Those that are opened without a task -> the number of their STAT."""
@@ -125,6 +134,8 @@ class Resyncer:
         sync = cluster_map.pools[pool][pg].sync
         links = [link for node in sync if (link := router.link(node))]
         if len(links) < len(sync) or not cluster_map.writable(pool, pg):
+            return False
+        if self.flushes_first and any(map(self._must_flush, sync)):
             return False
         state.opening = True
         self._opening[state] = None
@@ -281,6 +292,9 @@ class Resyncer:
         refused: list[SheepError],
     ) -> None:
         try:
+            if self._must_flush(link.node):
+                with suppress(NoSpaceError):  # A full node must serve reads (I14).
+                    await self._flush(link)
             header, _ = await link.call(
                 Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._fields(state.oid)
             )
@@ -292,6 +306,18 @@ class Resyncer:
             log.debug("stat of %s at node %d: %s", describe_oid(state.oid), link.node, error)
         except SheepError as error:
             refused.append(error)
+
+    def _must_flush(self, node: int) -> bool:
+        return self.flushes_first and self._flushed.get(node) != self._repairs[node]
+
+    async def _flush(self, link: Link) -> None:
+        """Have a node make all its changes durable. Raises as `Link.call`."""
+        repairs = self._repairs[link.node]
+        await link.call(
+            Op.FLUSH, vdi=self._vdi, token=self._token, version=ALL_LAYERS,
+            timeout_s=REPAIR_TIMEOUT_S,
+        )  # fmt: skip
+        self._flushed[link.node] = repairs
 
     async def _repair(self, node: int, oid: int, source: int, damaged: set[int]) -> bool:
         """Have a node take over the copy of `source`, which may turn out damaged.
@@ -317,6 +343,8 @@ class Resyncer:
             log.info("repair of %s at node %d: %s", describe_oid(oid), node, error)
         else:
             return True
+        finally:
+            self._repairs[node] += 1
         return False
 
     def _fields(self, oid: int) -> dict[str, int]:

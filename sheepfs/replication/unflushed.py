@@ -7,6 +7,8 @@ Always holds:
   members accept that same attempt: they refuse the flush if they have not applied it by then.
 - If all members that had accepted unflushed writes are lost at once, the next flush reports it. No
   flush succeeds before the map names only what is left (sheepfs.volume.losses).
+- *Housekeeping* is flushed like writes, but no flush reports its loss, because this holder has
+  acknowledged it to nobody: deletions, repairs, copies of maps, and what another holder left.
 """
 
 from __future__ import annotations
@@ -75,6 +77,7 @@ class Unflushed:
         groups: groups with complete changes that were not flushed.
         layers: layers of their objects; `ALL_LAYERS` stands for any.
         losses: how often every member that had accepted unflushed changes of a group was lost.
+        housekeeping_losses: the same for groups that had only housekeeping.
         lost: the groups of losses that are not repaired yet.
         is_losing: writes were lost, and the map is not repaired yet.
         turned: set when `is_losing` changes; another event takes its place.
@@ -95,7 +98,7 @@ class Unflushed:
         self._begun = 0
         self.covered = 0
         """The last flush that succeeded, as numbered by `_begun`; see `ObjectState.flush`."""
-        self.losses = 0
+        self.losses = self.housekeeping_losses = 0
         self.lost: set[Group] = set()
         self.is_losing = False
         self.turned = trio.Event()
@@ -103,19 +106,26 @@ class Unflushed:
         self._told = 0
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
-        """Called with each epoch up to which no loss is left to repair."""
+        """Called with each epoch up to which no loss is left to repair; with 0 once no write is
+        left that could be lost."""
+        self._is_watched = False
+        """`on_intact` was last called with an epoch."""
         self.on_fenced = on_fenced
         self._on_lost = on_lost
         self._is_fenced = False
         self._router, self._sender, self._vdi = router, sender, vdi
         self._flushing: set[Group] = set()
+        self._housekeeping: set[Group] = set()
+        """Those of `groups` that have nothing but housekeeping."""
+        self._flushing_housekeeping: set[Group] = set()
+        """The same for `_flushing`."""
         self._last: _Flush | None = None
         self._ahead: dict[ObjectWrite, int] = {}
         """Incomplete writes that were sent ahead of the running flush -> their request numbers."""
 
     def completed(self, writes: Iterable[ObjectWrite]) -> None:
         """Every member has accepted these writes."""
-        ahead = self._ahead
+        ahead, housekeeping = self._ahead, self._housekeeping
         for write in writes:
             state = write.state
             if ahead and write.request and ahead.get(write) == write.request:
@@ -126,18 +136,49 @@ class Unflushed:
                 self.groups.add(state.group)
                 self.layers.add(state.layer)
                 state.flush = self._begun
+                if housekeeping:
+                    housekeeping.discard(state.group)
+        if not self._is_watched:
+            self._tell_intact(self._router.map.epoch)
 
     def add(self, state: ObjectState) -> None:
-        """An object has changed, on all its members or some."""
-        self.groups.add(self._router.map.place(state.oid))
+        """Housekeeping has changed an object, on all its members or some."""
+        self._add_housekeeping({self._router.map.place(state.oid)})
         self.layers.add(state.layer)
         state.flush = self._begun
 
-    def add_everything(self, pools: set[int]) -> None:
-        """Flush all groups of these pools next time, to cover a previous holder's writes."""
+    def add_everything(self, pools: set[int], *, is_acknowledged: bool = True) -> None:
+        """Flush all groups of these pools next time, to cover a previous holder's writes.
+
+        Args:
+            is_acknowledged: that was a process of this mount, and its programs still rely on them.
+        """
         known = self._router.map.pools
-        self.groups.update((pool, pg) for pool in pools for pg in range(len(known.get(pool, ()))))
+        groups = {(pool, pg) for pool in pools for pg in range(len(known.get(pool, ())))}
+        if is_acknowledged:
+            self._give_back(groups, set())
+        else:
+            self._add_housekeeping(groups)
         self.layers.add(ALL_LAYERS)
+
+    def _add_housekeeping(self, groups: set[Group]) -> None:
+        self._housekeeping |= groups - self.groups
+        self.groups |= groups
+
+    def _with_writes(self) -> set[Group]:
+        """Return the groups whose loss a flush has to report."""
+        return (self.groups - self._housekeeping) | (self._flushing - self._flushing_housekeeping)
+
+    def _tell_intact(self, epoch: int) -> None:
+        if not self.lost:
+            self._is_watched = bool(self._with_writes())
+            self.on_intact(epoch if self._is_watched else 0)
+
+    def _succeeded(self, number: int) -> None:
+        """The flush with this number has made its groups durable."""
+        self.covered = number
+        if self._is_watched and len(self.groups) == len(self._housekeeping):
+            self._tell_intact(self._router.map.epoch)
 
     def watch_losses(self, since: int, intact: Callable[[int], None]) -> None:
         """Start watching for lost writes, as the new holder.
@@ -145,7 +186,7 @@ class Unflushed:
         Args:
             since: the last epoch up to which nothing was lost, if this process inherits unflushed
                 writes from a predecessor that died; else 0.
-            intact: called with each such epoch from now on.
+            intact: becomes `on_intact`.
         """
         self.on_intact = intact
         now = self._router.map
@@ -153,7 +194,7 @@ class Unflushed:
 
     def map_changed(self, since: int, new: ClusterMap) -> None:
         """Note whether unflushed changes were lost with the members that left since an epoch."""
-        lost = lost_groups(self.groups | self._flushing, since, new)
+        lost = lost_groups(self._with_writes(), since, new)
         for pool, pg in sorted(lost):
             log.error(
                 "disk %d: group %d of pool %d lost every member with unflushed writes",
@@ -162,12 +203,14 @@ class Unflushed:
             )  # fmt: skip
         if lost:
             self.lose(lost)
-        if not self.lost:
-            self.on_intact(new.epoch)
+        elif lost_groups(self.groups | self._flushing, since, new):
+            self.housekeeping_losses += 1
+        self._tell_intact(new.epoch)
 
     def regroup(self, old: ClusterMap, new: ClusterMap) -> None:
         """Follow a split: any child of a group may have its unflushed changes."""
-        for groups in (self.groups, self._flushing, self.lost):
+        housekeeping = self._housekeeping, self._flushing_housekeeping
+        for groups in (self.groups, self._flushing, self.lost, *housekeeping):
             # In place, since a flush in flight has the same set.
             now = regrouped(groups, old, new)
             groups.clear()
@@ -189,7 +232,7 @@ class Unflushed:
         """The map names only what the first `losses` losses have left; more may have come since."""
         if losses == self.losses:
             self.lost = set()
-            self.on_intact(self._router.map.epoch)
+            self._tell_intact(self._router.map.epoch)
             self._turn(is_losing=False)
 
     def fence(self) -> None:
@@ -227,6 +270,7 @@ class Unflushed:
         """
         router = self._router
         self._flushing, self.groups = self.groups, set()
+        self._flushing_housekeeping, self._housekeeping = self._housekeeping, set()
         layers, self.layers = self.layers, set()
         self._begun = number = self._begun + 1
         try:
@@ -245,11 +289,11 @@ class Unflushed:
                 self._check_usable()
         finally:
             if self._flushing:
-                self.groups |= self._flushing
-                self.layers |= layers
-            self._flushing = set()
+                self._add_housekeeping(self._flushing)
+                self._give_back(self._flushing - self._flushing_housekeeping, layers)
+            self._flushing, self._flushing_housekeeping = set(), set()
         self._check_usable()
-        self.covered = number
+        self._succeeded(number)
 
     def _members(self, groups: set[Group]) -> set[int]:
         pools = self._router.map.pools
@@ -318,6 +362,8 @@ class Unflushed:
         """
         if not (self.groups or behind) or self._is_fenced or not self._intact:
             return False
+        if self._housekeeping:
+            return False  # Only `make_durable` keeps it apart from writes.
         router, sender = self._router, self._sender
         taken, layers = self.groups, self.layers
         groups, began_with = taken.copy(), router.map
@@ -336,7 +382,7 @@ class Unflushed:
             good = good and self._intact and not self._ahead
             self._flushing, self._ahead = set(), {}
             if good:
-                self.covered = number
+                self._succeeded(number)
             else:
                 self._give_back(taken, layers)
             done(good)
@@ -351,7 +397,9 @@ class Unflushed:
         return True
 
     def _give_back(self, groups: set[Group], layers: set[int]) -> None:
+        """Have the next flush cover groups with writes."""
         self.groups |= groups
+        self._housekeeping -= groups
         self.layers |= layers
 
     @property

@@ -81,19 +81,23 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
             maps = held.map.existing
             if target:
                 await copy_maps(held.replicator, held.map.layer, target, maps)
-                await held.replicator.unflushed.make_durable()
         await commit(Captured(size, target, maps, allocated, upcoming))
 
 
 async def copy_maps(replicator: Replicator, source: int, target: int, maps: int) -> None:
     """Copy all map objects of one layer id to another of the same family and pool.
 
-    Durability: with the next flush. Raises: SheepError.
+    Durability: on return. Ordering: no other flush may run. Raises: SheepError.
     """
-    with plain_errors():
-        async with trio.open_nursery() as nursery:
-            for index in set_bits(maps):
-                nursery.start_soon(_copy_map, replicator, source, target, index)
+    unflushed, losses = replicator.unflushed, None
+    # The copies are housekeeping, so the flush succeeds even if an outage has taken them.
+    while losses != unflushed.housekeeping_losses:
+        losses = unflushed.housekeeping_losses
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                for index in set_bits(maps):
+                    nursery.start_soon(_copy_map, replicator, source, target, index)
+        await unflushed.make_durable()
 
 
 async def _copy_map(replicator: Replicator, source: int, target: int, index: int) -> None:

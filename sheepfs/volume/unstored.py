@@ -85,11 +85,11 @@ class Unstored:
 
     @property
     def epoch(self) -> int:
-        """The last epoch up to which no loss is left to repair; 0: not known."""
+        """The last epoch up to which no loss is left to repair; 0: no write is unflushed."""
         return int(self._content().get("epoch", 0))
 
     def intact(self, epoch: int) -> None:
-        """No loss up to this epoch is left to repair."""
+        """No loss up to this epoch is left to repair; 0: no write is unflushed."""
         self._change({"epoch": epoch})
 
     @property
