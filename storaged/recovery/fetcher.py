@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager, nullcontext
+
 import trio
 
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import FLAG_YIELD, Header
 from sheepfs.scheduler import REQUEST_COST
+from storaged.recovery.backoff import Backoff
+from storaged.replica.pacing import PIECE
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
 
 YIELD_S = 0.05
 YIELD_PATIENCE_S = 10.0
-"""Retry interval and timeout for a piece whose source is busy with clients."""
+"""First retry interval, and timeout, for a piece whose source is busy with clients."""
 
 
 class Fetcher:
@@ -21,6 +25,8 @@ class Fetcher:
 
     An object is held only while the fetched data is applied, so clients' changes continue. Blocks
     that changed meanwhile are pulled first, so a copy of mixed versions never counts as in sync.
+
+    Neither node throttles the objects of a group that takes no writes, since clients wait for them.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -37,7 +43,7 @@ class Fetcher:
         join = replica.local.joins.of(oid)
         link = replica.peers.source(*replica.gate.place_of(oid))
         transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
-        async with replica.pacer.piece(replica.priority.work, REQUEST_COST):
+        async with self._piece(oid, REQUEST_COST):
             if store.get(oid) is None:
                 await replica.requests.until_free(oid)
             before = self._version(oid)
@@ -48,7 +54,7 @@ class Fetcher:
 
         try:
             header, is_whole = await self._gather(transfer)
-            async with replica.pacer.piece(replica.priority.work):
+            async with self._piece(oid):
                 if not is_whole:
                     header, _ = await transfer.ask()
                 async with replica.requests.holding(oid):
@@ -65,12 +71,24 @@ class Fetcher:
             raise
         return False
 
+    def _is_stopped(self, oid: int) -> bool:
+        gate = self._replica.gate
+        return not gate.map.writable(*gate.place_of(oid))
+
+    def _piece(self, oid: int, cost: int = PIECE) -> AbstractAsyncContextManager[None]:
+        if self._is_stopped(oid):
+            return nullcontext()
+        return self._replica.pacer.piece(self._replica.priority.work, cost)
+
     def _version(self, oid: int) -> int | None:
         entry = self._replica.store.get(oid)
         return entry.version if entry else None
 
     async def _gather(self, transfer: Transfer) -> tuple[Header, bool]:
         """Ask for all pieces; return the last's header, and whether all are of one version."""
+        if self._is_stopped(transfer.oid):
+            header, _ = await transfer.ask()
+            return header, True
         versions, offset = set(), 0
         while offset < OBJECT_SIZE:
             size = self._replica.pacer.piece_bytes(self._replica.priority.work)
@@ -84,7 +102,7 @@ class Fetcher:
         """Pull the next `size` bytes that differ, once the throttles of both nodes allow it."""
         pacer = self._replica.pacer
         part = {"offset": offset, "span": OBJECT_SIZE - offset, "prev": size // BLOCK_SIZE}
-        give_up = trio.current_time() + YIELD_PATIENCE_S
+        give_up, backoff = trio.current_time() + YIELD_PATIENCE_S, Backoff(YIELD_S)
         while True:
             await pacer.turn(size)
             used = 0
@@ -99,4 +117,4 @@ class Fetcher:
                     raise
             finally:
                 pacer.give_back(size - used)
-            await trio.sleep(YIELD_S)
+            await trio.sleep(backoff.pause_s)

@@ -40,6 +40,10 @@ class Progress:
         """Return the groups whose remaining work is unknown."""
         return [group for group, (objects, _) in self._left.items() if objects < 0]
 
+    def is_unknown(self, group: Group) -> bool:
+        """Return whether a group is among `unknown`."""
+        return group in self._left and self._left[group][0] < 0
+
     def found(self, group: Group, objects: int, size_bytes: int) -> None:
         """Record how much is left of a group."""
         if group in self._left:
@@ -47,8 +51,12 @@ class Progress:
 
     def expect(self, group: Group, objects: int, size_bytes: int, now: float) -> None:
         """Like `begin` and `found` for one group; with no objects, it is finished."""
-        self.begin([*(self._left.keys() - {group}), *([group] if objects else [])], now)
-        self.found(group, objects, size_bytes)
+        if not objects:
+            self._left.pop(group, None)
+        if not self._left:
+            self.begin([group] if objects else [], now)
+        if objects:
+            self._left[group] = [objects, size_bytes]
 
     def done(self, group: Group, expected_bytes: int, moved_bytes: int, now: float) -> None:
         """Record that an object is in sync; `expected_bytes` was the estimate for it."""

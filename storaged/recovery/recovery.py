@@ -9,7 +9,7 @@ Always holds:
 - Fences are learned in a separate task: a client's change must not wait for other groups.
 - A group that is complete is not compared again: from then on the node misses nothing of it.
 - No group waits for all others to be compared. Groups that cannot take writes without this node
-  come first.
+  come first, and neither a pause nor a limit applies to them.
 """
 
 from __future__ import annotations
@@ -40,8 +40,11 @@ from sheepfs.core.pools import copies_in
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
+from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
+from storaged.recovery.backoff import Backoff
 from storaged.recovery.fetcher import Fetcher
+from storaged.recovery.join_queue import JoinQueue
 from storaged.recovery.peer_queries import peering_groups
 from storaged.recovery.progress import Progress
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
@@ -53,6 +56,8 @@ from storaged.store.waiting import change_if
 log = logging.getLogger(__name__)
 
 PARALLEL_GROUPS = 4
+PARALLEL_STOPPED = 8
+"""The least number of objects that are copied at once for groups that take no writes."""
 REPORT_AFTER_S = 1.0
 """The longest delay before a finished group is reported. It need not wait for all others, but
 reports are batched, since each causes a new map."""
@@ -102,6 +107,10 @@ class Recovery:
         self._slots = trio.CapacityLimiter(1)
         """Limits background resyncs. A slot is keyed by `Join` and object: after a group changes,
         the previous `Join` may still be waiting for its source."""
+        self._stopped_slots = trio.CapacityLimiter(PARALLEL_STOPPED)
+        """The same for groups that take no writes, which must not queue behind throttled copies."""
+        self._rest = trio.CancelScope()
+        """Around the wait between two rounds."""
 
     async def run(self) -> None:
         """Resync whenever the map says that this node joins a group."""
@@ -111,17 +120,22 @@ class Recovery:
             nursery.start_soon(self._report_in_time)
 
     async def _recover(self) -> None:
+        backoff = Backoff()
         while True:
             changed = self._local.map_changed
             wait_s = float("inf")
+            self._rest = trio.CancelScope()
             if not await self._round():
-                wait_s = self._rest_s()
-            with trio.move_on_after(wait_s):
+                wait_s = self._rest_s(backoff.pause_s)
+            with self._rest, trio.move_on_after(wait_s):
                 await changed.wait()
+            if changed.is_set():
+                backoff = Backoff()
 
-    def _rest_s(self) -> float:
+    def _rest_s(self, least_s: float) -> float:
         """Return how long to wait after a round that did not finish."""
-        least_s = WAITING_RETRY_S if self.progress.waits or self._waits_for_map else RETRY_DELAY_S
+        if self.progress.waits or self._waits_for_map:
+            least_s = WAITING_RETRY_S
         compared_s, self._compared_s = self._compared_s, 0.0
         before, self._copied = self._copied, self.progress.objects
         if self._copied != before:
@@ -136,9 +150,9 @@ class Recovery:
         if not joins:
             return True
         left = [join for join in joins if not join.is_complete]
-        if self._replica.pacer.setting.paused:
+        if self._replica.pacer.setting.paused and not any(map(self._is_stopped, left)):
             self.progress.waits = PAUSED
-            await self._survey(left)
+            await self._survey_until_next_map(left)
             return False
         if self.progress.waits == PAUSED:
             self.progress.waits = ""
@@ -146,7 +160,7 @@ class Recovery:
             nursery.start_soon(self._survey, left)
             await self._join_all()
             nursery.cancel_scope.cancel()
-        self._waits_for_map = all(join.is_complete for join in joins)
+        self._waits_for_map = all(join.is_complete or self._is_paused(join) for join in joins)
         if self._waits_for_map:
             await self._report()
         # Not finished until the leader's next map says so.
@@ -176,12 +190,27 @@ class Recovery:
 
         It goes in reverse order: the groups that are joined first measure themselves.
         """
+        turn = Turn()
         for join in reversed(joins):
-            if join.group in self.progress.unknown() and self._joins.is_current(join):
+            await turn.give_way()
+            if self.progress.is_unknown(join.group) and self._joins.is_current(join):
                 try:
                     await self._compare(join)
                 except SheepError as error:
                     log.debug("%s cannot be compared yet: %s", join.group, error)
+
+    async def _survey_until_next_map(self, joins: list[Join]) -> None:
+        """A survey may take minutes, and the next map may stop a group."""
+
+        async def survey() -> None:
+            await self._survey(joins)
+            nursery.cancel_scope.cancel()
+
+        changed = self._local.map_changed
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(survey)
+            await changed.wait()
+            nursery.cancel_scope.cancel()
 
     async def _join_all(self) -> None:
         """Join what can be joined, a few groups at a time; what clients wait for comes first.
@@ -189,28 +218,23 @@ class Recovery:
         That may take hours. If another node fails meanwhile, some groups take no writes until this
         node has joined them: those skip the queue.
         """
-        busy: set[JoinedGroup] = set()
-        tried: set[JoinedGroup] = set()
-
-        def waiting() -> list[Join]:
-            joins = self._joins.current()
-            return [join for join in joins if not join.is_complete and join.group not in busy]
+        queue = JoinQueue(self._replica.gate, self._joins, self._urgency)
 
         async def join_one(join: Join) -> None:
-            busy.add(join.group)
-            tried.add(join.group)
-            try:
-                await self._join(join)
-            except SheepError as error:
-                log.debug("%s must wait: %s", join.group, error)
-            finally:
-                busy.remove(join.group)
+            if queue.is_due(join) and not self._is_paused(join):
+                with queue.trying(join):
+                    try:
+                        await self._join(join)
+                    except SheepError as error:
+                        log.debug("%s must wait: %s", join.group, error)
+            # An attempt fails without any wait if its source is out of reach.
+            await trio.lowlevel.checkpoint()
 
         async def worker() -> None:
             while True:
-                if joins := [join for join in waiting() if join.group not in tried]:
-                    await join_one(max(joins, key=self._urgency))
-                elif busy:
+                if join := queue.pop():
+                    await join_one(join)
+                elif queue.busy:
                     with trio.move_on_after(WAITING_RETRY_S):
                         await self._local.map_changed.wait()
                 else:
@@ -219,10 +243,9 @@ class Recovery:
         async def join_stopped() -> None:
             while True:
                 changed, began = self._local.map_changed, trio.current_time()
-                stopped = [join for join in waiting() if self._is_stopped(join)]
-                for join in stopped:
-                    if join in waiting():
-                        await join_one(join)
+                left = [join for join in self._joins.current() if not join.is_complete]
+                stopped = list(filter(self._is_stopped, left))
+                await for_each(join_one, stopped, PARALLEL_GROUPS)
                 rest_s = max(RETRY_DELAY_S, REST * (trio.current_time() - began))
                 with trio.move_on_after(rest_s if stopped else float("inf")):
                     await changed.wait()
@@ -238,6 +261,9 @@ class Recovery:
         """Return whether a group takes no writes without this node."""
         pool, pg, _ = join.group
         return not self._replica.gate.map.writable(pool, pg)
+
+    def _is_paused(self, join: Join) -> bool:
+        return self._replica.pacer.setting.paused and not self._is_stopped(join)
 
     def _urgency(self, join: Join) -> tuple[bool, int, int]:
         """Return a priority: groups that take no writes, then by copies and objects missing."""
@@ -311,6 +337,7 @@ class Recovery:
         (I6). No group waits for another group's source, which may hang.
         """
         asked: set[Link] = set()
+        backoff = Backoff()
 
         async def learn_from(source: Link, joins: list[Join]) -> None:
             await self._learn_from(source, joins)
@@ -331,8 +358,10 @@ class Recovery:
                     if source not in asked:
                         asked.add(source)
                         nursery.start_soon(learn_from, source, joins)
-                with trio.move_on_after(float("inf") if is_done else RETRY_DELAY_S):
+                with trio.move_on_after(float("inf") if is_done else backoff.pause_s):
                     await changed.wait()
+                if changed.is_set():
+                    backoff = Backoff()
 
     async def _learn_from(self, source: Link, joins: list[Join]) -> None:
         """Ask a sync member for all fences.
@@ -344,6 +373,8 @@ class Recovery:
             # A member that is peering has yet to learn the fences itself.
             peering = await peering_groups(source, self._replica.gate.map.epoch)
             joins = [join for join in joins if join.group[:2] not in peering]
+            if not joins:
+                return
             fences = self._replica.fences
             await learn_fences(source, self._replica.gate.map.epoch, fences.table, fences.learn)
         except SheepError as error:
@@ -351,6 +382,8 @@ class Recovery:
             return
         for join in joins:
             join.knows_fences = True
+        if any(map(self._is_stopped, joins)):
+            self._rest.cancel()  # Clients wait, so the next round does not.
 
     # -- one group --------------------------------------------------------------------------
 
@@ -435,19 +468,24 @@ class Recovery:
             wave = sorted(wave, key=lambda oid: not store.has(oid) or oid in join.too_large)
         async with trio.open_nursery() as nursery:
             for oid in wave:
-                if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
+                if self._is_paused(join) or not self._may_fit(oid, sizes.get(oid, 0), join):
                     return
                 self._slots.total_tokens = pacer.setting.parallel
-                await self._slots.acquire_on_behalf_of((join.group, oid))
-                nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join)
+                self._stopped_slots.total_tokens = max(pacer.setting.parallel, PARALLEL_STOPPED)
+                slots = self._stopped_slots if self._is_stopped(join) else self._slots
+                await slots.acquire_on_behalf_of((join.group, oid))
+                nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join, slots)
 
-    async def _resync_one(self, oid: int, size_bytes: int, join: Join) -> None:
-        """Resync an object, unless a client's change has been faster."""
-        counters = self._replica.counters
+    async def _resync_one(
+        self, oid: int, size_bytes: int, join: Join, slots: trio.CapacityLimiter
+    ) -> None:
+        """Resync an object unless a client's change has been faster, and free its slot."""
+        counters, backoff = self._replica.counters, Backoff()
         before, began = counters.pulled_bytes, trio.current_time()
         try:
             while oid not in join.in_sync and self._joins.is_current(join):
-                await self._try_to_resync(oid, join)
+                if not await self._try_to_resync(oid, join):
+                    await trio.sleep(backoff.pause_s)
         except ObjectNotFoundError:
             log.debug("%s: no longer exists", describe_oid(oid))
         except NoSpaceError:
@@ -463,30 +501,36 @@ class Recovery:
                 self.progress.done(join.group, size_bytes, moved, trio.current_time())
                 if join.too_large.pop(oid, None) is not None:
                     self._note_room(True)
-            self._slots.release_on_behalf_of((join.group, oid))
+            slots.release_on_behalf_of((join.group, oid))
 
-    async def _try_to_resync(self, oid: int, join: Join) -> None:
-        """Resync an object if that can be done now. Raises SheepError: it has to wait."""
+    async def _try_to_resync(self, oid: int, join: Join) -> bool:
+        """Make one attempt; return False if a pause is due before the next.
+
+        Raises:
+            SheepError: the object has to wait for the next round.
+        """
         try:
             if await self.fetcher.fetch(oid):
-                return
+                return True
         except UnreachableError:
             raise
         except RetryableError as error:
             log.debug("%s: %s", describe_oid(oid), error)
-            await trio.sleep(RETRY_DELAY_S)
-            return
+            return False
         except CorruptError as error:
             log.info("%s: %s; asking the other members", describe_oid(oid), error)
         # Its source is damaged, or lacks a change: clients' changes of it must wait a while.
         requests = self._replica.requests
-        if oid in join.in_sync or requests.is_held(oid) or not self._joins.is_current(join):
-            await trio.lowlevel.checkpoint()
-            return
+        if oid in join.in_sync or not self._joins.is_current(join):
+            return True
+        if requests.is_held(oid):
+            await requests.until_free(oid)
+            return True
         async with requests.holding(oid):
             problem = await self._replica.resyncer.try_once(oid)
         if problem is not None:
             raise problem
+        return True
 
     def _may_fit(self, oid: int, size_bytes: int, join: Join) -> bool:
         """Return whether an object is worth fetching, as far as room is concerned."""
