@@ -25,6 +25,7 @@ from sheepfs.api.analysis.late_scrubs import scrub_reasons
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.api.analysis.lost_mounts import LostMount
 from sheepfs.api.analysis.placement import placement_advice
+from sheepfs.api.analysis.readiness import unserved_reasons
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import etcd_refusals, hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
@@ -166,6 +167,7 @@ def assess(
     cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
     down = restore_stops(cluster_map, by_node)
     down += _what_stops(cluster_map, pools, bool(answers)) + cold.down
+    down += unserved_reasons(cluster_map, by_node)
     reasons = etcd_refusals(statuses) + [mount.reason for mount in lost_mounts]
     reasons += [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     is_whole = not down and all(pool.whole == pool.groups for pool in pools)

@@ -133,13 +133,17 @@ AREA = Area(
     Command(
         "await-locks",
         """
-        Wait until the locks of a mount that lost power have ended.
+        Wait until guests can use the disks of a new mount.
 
           sheepctl host await-locks /mnt/vdis
 
-        The mount's service runs this at boot, before guests start: their disks
-        would be busy for some seconds. It also ends the alarm about the former
-        mount. Exits with 1 after a minute.
+        The mount's service runs this at boot, before guests start. It waits until
+        the locks of a mount that lost power have ended, and until all placement
+        groups serve. It also ends the alarm about the former mount.
+
+        Exits with 1 if it gives up: after a minute for locks, after 5 minutes for
+        absent nodes (30 s if some pool works without them), and after 10 minutes
+        for groups that are resuming.
         """,
         Argument("mount", metavar="MOUNTPOINT", type=Path, completer=files),
         module="host_locks",

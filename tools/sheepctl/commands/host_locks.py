@@ -1,7 +1,12 @@
-"""`sheepctl host await-locks`: guests start once the locks from before a power cut have ended.
+"""`sheepctl host await-locks`: guests start once their disks can be used.
 
-etcd renews all leases when it starts. So however long the power was off, the disks of the former
-mount stay locked for the first seconds, just when libvirt would start their guests.
+libvirt and Proxmox VE try an automatic start only once, so the mount's unit waits for two things:
+
+- The locks of the former mount have ended. etcd renews all leases when it starts, so however long
+  the power was off, its disks stay locked for the first seconds.
+- The placement groups serve. After an outage they may wait for a late host.
+
+Every wait has a limit, because the rest of the boot waits too.
 
 The unit runs this only for a new mount, so no program waits for the former one any more. The
 command records that, which ends the alarm about a vanished mount.
@@ -9,24 +14,50 @@ command records that, which ends the alarm about a vanished mount.
 
 from __future__ import annotations
 
+import math
 import socket
 from argparse import Namespace
 from contextlib import suppress
 
 import trio
 
-from sheepctl.output import answer
+from sheepctl.output import answer, say
 from sheepfs.api.analysis.lost_mounts import dismiss_lost_mount
+from sheepfs.api.analysis.readiness import Readiness, readiness
 from sheepfs.api.session import open_session
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve
 
 LONGEST_S = 60.0
+"""For the locks."""
 POLL_S = 0.5
+WHOLE_S = 600.0
+"""For everything. It must stay below the unit's TimeoutStartSec, or systemd stops the mount."""
+LATE_HOST_S = 300.0
+"""For absent nodes, without which no disk works."""
+SOUND_POOL_S = 30.0
+"""For absent nodes, from when the disks of some pool work without them."""
+GROUPS_POLL_S = 2.0
+SAY_EVERY_S = 15.0
 
 
 async def host_await_locks(arguments: Namespace) -> int:
-    host, mount = socket.gethostname(), resolve(str(arguments.mount))
+    began, mount = trio.current_time(), resolve(str(arguments.mount))
+    are_locks_gone = await _await_locks(arguments, mount)
+    problems = list(await _await_groups(arguments, began))
+    if not are_locks_gone:
+        problems.append(f"disks may still be locked for {mount}")
+    if not problems:
+        lines = f"no former mount at {mount} has locks", "all groups serve"
+        return answer(arguments, {"ok": True}, *lines)
+    advice = "some guests may fail to start: see sheepctl cluster status"
+    answer(arguments, {"ok": False, "reasons": problems}, *problems, advice)
+    return 1
+
+
+async def _await_locks(arguments: Namespace, mount: str) -> bool:
+    """Return whether the locks of the former mount have ended in time."""
+    host = socket.gethostname()
     former: set[tuple[int, int]] | None = None
     with trio.move_on_after(LONGEST_S):
         while True:
@@ -43,7 +74,42 @@ async def host_await_locks(arguments: Namespace) -> int:
                 if not former:
                     async with open_session(arguments) as session:
                         await dismiss_lost_mount(session, host, mount)
-                    return answer(arguments, {"ok": True}, f"no former mount at {mount} has locks")
+                    return True
             await trio.sleep(POLL_S)
-    answer(arguments, {"ok": False}, f"disks may still be locked for {mount}")
-    return 1
+    return False
+
+
+async def _await_groups(arguments: Namespace, began: float) -> tuple[str, ...]:
+    """Wait until all groups serve, or for too long; return why some do not."""
+    found = Readiness(lacking=("the cluster does not answer",))
+    said_at, sound_since = -math.inf, math.inf
+    with trio.move_on_at(began + WHOLE_S):
+        while (found := await _look(arguments)).reasons:
+            now = trio.current_time()
+            is_sound = found.has_sound_pool and not found.resuming
+            sound_since = min(sound_since, now) if is_sound else math.inf
+            if not found.resuming and now >= min(began + LATE_HOST_S, sound_since + SOUND_POOL_S):
+                break
+            if now >= said_at + SAY_EVERY_S:
+                said_at = now
+                say(f"guests cannot start yet: {'; '.join(found.reasons)}")
+            await trio.sleep(GROUPS_POLL_S)
+    return found.reasons
+
+
+async def _look(arguments: Namespace) -> Readiness:
+    try:
+        async with open_session(arguments) as session:
+            cluster_map = await session.cluster_map()
+            if not cluster_map.nodes:
+                return Readiness()  # A new cluster has no disks to wait for.
+            statuses = await session.statuses(cluster_map)
+    except NO_ANSWER as error:
+        return Readiness(lacking=(f"etcd does not answer: {error}",))
+    # A node that has not seen this map yet cannot say which of its groups are peering.
+    newest = {
+        node: status
+        for node, status in statuses.items()
+        if not isinstance(status, str) and status.get("epoch", math.inf) >= cluster_map.epoch
+    }
+    return readiness(cluster_map, newest)

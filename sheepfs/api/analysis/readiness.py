@@ -1,0 +1,102 @@
+"""Whether the placement groups serve, from the map and the nodes' status. Pure.
+
+The map alone cannot tell. After a blackout it still shows the former runs of all nodes as up, and
+it never shows that a member is peering.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from sheepfs.api.analysis.node_groups import groups_of
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.outage import awaited
+from sheepfs.core.pools import describe_pool
+from sheepfs.core.stripe_placement import unreadable
+
+Answers = Mapping[int, Mapping[str, Any]]
+"""The STATUS of each node that gave one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Readiness:
+    """Why a VM that starts now would have to wait.
+
+    Attributes:
+        resuming: a sentence for each wait that the running nodes will end by themselves.
+        lacking: a sentence for each pool that needs another node, or an operator.
+        has_sound_pool: some replicated pool lacks nothing.
+    """
+
+    resuming: tuple[str, ...] = ()
+    lacking: tuple[str, ...] = ()
+    has_sound_pool: bool = False
+
+    @property
+    def reasons(self) -> tuple[str, ...]:
+        """All of them; none if every group takes reads and writes."""
+        return (*self.lacking, *self.resuming)
+
+
+def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
+    """Judge every group and stripe of the pools that are in use."""
+    up = {n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN}
+    running = (up & answers.keys()) - _restarted(cluster_map, answers)
+    absent: dict[int, set[int]] = {}
+    joining = 0
+    for pool, pg, group in groups_of(cluster_map):
+        nodes = awaited(cluster_map, pool, pg) | (set(group.members) - running)
+        if nodes or len(group.members) < cluster_map.needed(pool):
+            absent.setdefault(pool, set()).update(nodes or group.away)
+        else:
+            joining += not cluster_map.writable(pool, pg)
+    lacking = [
+        f"groups of the pool of {describe_pool(pool)} wait for"
+        f" {'node ' + ', '.join(map(str, sorted(nodes))) if nodes else 'more nodes'}"
+        for pool, nodes in absent.items()
+    ]
+    if any(unreadable(cluster_map, running)):
+        lacking.append("too few nodes are up to read all cold data")
+    resuming = _peering_reasons(cluster_map, answers)
+    if joining:
+        resuming.append(f"{joining} groups take no writes until another node has resynced them")
+    return Readiness(tuple(resuming), tuple(lacking), len(absent) < len(cluster_map.used_pools))
+
+
+def unserved_reasons(cluster_map: ClusterMap, answers: Answers) -> list[str]:
+    """Describe the groups that serve nothing although the map shows their members as up."""
+    restarted = _restarted(cluster_map, answers)
+    count = sum(
+        restarted.issuperset(group.sync) for _, _, group in groups_of(cluster_map) if group.sync
+    )
+    reasons = _peering_reasons(cluster_map, answers)
+    if count:
+        reasons.append(f"{count} groups serve nothing: the leader has yet to readmit their nodes")
+    return reasons
+
+
+def _restarted(cluster_map: ClusterMap, answers: Answers) -> set[int]:
+    """Return the nodes of which the map shows a former run as up."""
+    return {
+        n
+        for n, node in cluster_map.nodes.items()
+        if node.state is not NodeState.DOWN
+        and answers.get(n, {}).get("incarnation", node.incarnation) != node.incarnation
+    }
+
+
+def _peering_reasons(cluster_map: ClusterMap, answers: Answers) -> list[str]:
+    """Describe the groups that are peering, except those that cannot finish without other nodes."""
+    peering = Counter({n: int(answer.get("peering") or 0) for n, answer in answers.items()})
+    if peering.total():
+        peering -= Counter(
+            group.sync[0]
+            for pool, pg, group in groups_of(cluster_map)
+            if len(group.sync) == 1 and awaited(cluster_map, pool, pg)
+        )
+    if not (count := peering.total()):
+        return []
+    return [f"{count} groups serve nothing until their nodes have compared them after an outage"]
