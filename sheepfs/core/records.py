@@ -480,7 +480,7 @@ class RecoveryRecord(Record):
     bandwidth: int = 0
     """Bytes per second that a node copies at most; 0: as fast as clients' requests let it."""
     paused: bool = False
-    """Nothing is copied but what clients write to."""
+    """Nothing is copied but what clients write to, and groups that take no writes."""
     out_after_s: float = 600.0
     """A node down for longer is given up: its share is rebuilt elsewhere."""
     peer_wait_s: float = field(default=60.0, metadata=LATER)
