@@ -38,7 +38,7 @@ for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-co
     test -e /usr/share/man/man1/$program.1.gz
 done
 id sheepfs
-systemd-analyze verify /usr/lib/systemd/system/sheepfs-*
+systemd-analyze verify /usr/lib/systemd/system/sheepfs[-.]*
 grep -q SHEEPFS_ETCD /etc/default/sheepfs
 touch /var/lib/sheepfs/data
 """
@@ -281,6 +281,7 @@ def test_the_programs_of_the_packages_run_a_cluster(tmp_path):
     for page in ("README.md", "guide/how-it-works.md", "pictures/failures.svg"):
         assert (root / "usr/share/doc/sheepctl/docs" / page).exists()
     assert {unit.stem for unit in root.glob("usr/lib/systemd/system/*.service")} == set(JOBS)
+    assert (root / "usr/lib/systemd/system/sheepfs.slice").exists()
     programs = list(root.glob("usr/bin/*"))
     (root / "usr/bin/python3").symlink_to("/usr/bin/python3")
     python = "env", "-u", "PYTHONPATH", "-C", tmp_path, root / "usr/lib/sheepfs/bin/python"

@@ -1,5 +1,6 @@
 """`sheepctl units` on a host whose directories and systemctl are stand-ins."""
 
+import re
 import sysconfig
 
 import pytest
@@ -30,6 +31,23 @@ def test_only_an_etcd_of_ours_gets_the_drop_in(host, tmp_path, is_member):
     assert host[-1] == ("systemctl", "daemon-reload")
     assert main(["units"]) == 0
     assert host[-1] == ("systemctl", "daemon-reload"), "exports are turned on only once"
+
+
+def test_daemons_mount_and_etcd_get_a_slice_beside_those_of_the_vms(host, tmp_path):
+    (tmp_path / "etcd").write_text(host_etcd.MARK)
+    assert main(["units"]) == 0
+
+    def setting(unit, name):
+        (value,) = re.findall(rf"(?m)^{name}=(.*)$", (tmp_path / "etc" / unit).read_text())
+        return value
+
+    for unit in ("sheepfs-storaged@.service", "sheepfs-mount@.service", host_etcd.DROP_IN):
+        parent = setting(unit, "Slice")
+        assert "-" not in parent, "a nested slice competes only within its parent"
+        assert int(setting(parent, "CPUWeight")) > 100
+        assert setting(unit, "MemoryLow")
+        assert setting(parent, "MemoryLow")
+        assert int(setting(unit, "OOMScoreAdjust")) < 0
 
 
 @pytest.mark.parametrize("programs", ["/root/venv/bin", "/srv/my venv/bin", "/srv/100%/bin"])

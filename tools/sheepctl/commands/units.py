@@ -28,7 +28,7 @@ def units(arguments: Namespace) -> int:
     directory = steps.UNITS[0] if is_for_systemd else Path(arguments.directory)
     had_exports = (directory / EXPORT).exists()
     written = []
-    for unit in sorted(_SOURCE.glob("sheepfs-*")):
+    for unit in sorted(_SOURCE.glob("sheepfs[-.]*")):
         written.append(directory / unit.name)
         steps.write(written[-1], unit.read_text().replace(_PROGRAMS_IN_SOURCE, str(programs)))
     if is_for_systemd:
