@@ -27,6 +27,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.features import FEATURES
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Buffer, Header, Op
+from sheepfs.net.backoff import Backoff
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, Network
 
@@ -62,6 +63,7 @@ async def connect(
     timeout_s: float = 2.0,
     maps: bool | str = False,
     network: Network = TCP,
+    backoff: Backoff | None = None,
 ) -> tuple[Connection, Greeting]:
     """Connect to a daemon and greet it.
 
@@ -71,6 +73,8 @@ async def connect(
         cluster: unique id of the cluster; another cluster's daemon refuses.
         client: unique id of this client; a daemon ends an older connection of the same client.
         maps: ask the daemon to send every new cluster map unasked and whole; or `FROM_LEADER`.
+        backoff: a separate timeout for the greeting. The kernel accepts the connection, so only
+            the greeting is slow if the daemon is overloaded.
 
     Raises:
         UnreachableError: nobody there, or no answer in time.
@@ -79,8 +83,10 @@ async def connect(
     """
     transport = None
     try:
-        with trio.fail_after(timeout_s):
+        with trio.fail_after(timeout_s) as scope:
             transport = await network.connect(endpoint(address))
+            if backoff:
+                scope.deadline = trio.current_time() + backoff.timeout_s
             connection = Connection(transport)
             greet = partial(_greet, connection, cluster=cluster, client=client, maps=maps)
             if network.identity is None or not address.startswith(SECURE):
@@ -93,7 +99,12 @@ async def connect(
     except (OSError, ValueError, trio.TooSlowError) as error:
         if transport:
             transport.close()
-        reason = "no answer in time" if isinstance(error, trio.TooSlowError) else str(error)
+        is_late = isinstance(error, trio.TooSlowError)
+        if backoff and transport and is_late:
+            backoff.expired()
+        elif backoff and not transport:
+            backoff.reset()
+        reason = "no answer in time" if is_late else str(error)
         raise UnreachableError(f"storage daemon at {address}: {reason}") from error
     except BaseException:
         if transport:

@@ -40,6 +40,8 @@ REDIAL_PAUSE_S = 5.0
 REDIALS = 3
 REDIALS_WITHIN_S = 60.0
 """This host's own lossy link may stall twice in a row. What keeps stalling is the node's fault."""
+MAX_TRIES = 6
+"""New connections during one silence. More would only burden a node that is overloaded."""
 SICK_PAUSE_S = 1.0
 """At least, between the probes that watch a node which is out already."""
 
@@ -53,6 +55,8 @@ class _Peer:
         self.suspected_until = 0.0
         self.redials = deque([-inf] * REDIALS, maxlen=REDIALS)
         """When its link was last replaced."""
+        self.tries = 0
+        """New connections that were tried since it fell silent."""
         self.requests: deque[float] = deque(maxlen=SAMPLES)
         self.probes = Probes()
         self.probing: trio.CancelScope | None = None
@@ -78,6 +82,8 @@ class _Peer:
             self._link, self._received_bytes = link, received_bytes
         if not is_awaited and not (self.probing and self.is_silent(now)):
             self.heard = now
+        if self.heard == now:
+            self.tries = 0
 
     def is_silent(self, now: float) -> bool:
         """Return whether an answer is overdue."""
@@ -173,9 +179,13 @@ class Observer:
         link = self._router.links.get(node)
         if not link or self._router.map.sickness(node) or trio.current_time() < peer.next_redial:
             return
+        peer.tries += 1
+        if peer.tries > MAX_TRIES:
+            return
         with trio.move_on_after(REDIAL_TIMEOUT_S):
             if await self._router.replace_if_stalled(link, ECHO_BYTES):
                 peer.redials.append(trio.current_time())
+                peer.tries = 0
                 # It takes two looks to hear a new link.
                 peer.heard += 2 * LOOK_EVERY_S
 

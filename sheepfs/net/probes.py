@@ -13,6 +13,7 @@ from sheepfs.core import outliers
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import FLAG_DISK, FLAG_PACED, Op
+from sheepfs.net.backoff import LONGEST_S, Backoff
 from sheepfs.net.link import Link, connect_node
 from sheepfs.net.probe_budget import MAX_PAUSE_S
 from sheepfs.net.transport import TCP, Network
@@ -47,7 +48,11 @@ async def probe_entry(address: str, cluster: str, network: Network = TCP) -> Non
         for size in ENTRY_BYTES
     ]
     steps.append((0, FLAG_DISK, ENTRY_DISK_TIMEOUT_S, "its drive does not complete a write"))
-    async with connect_node(address, cluster, timeout_s=ENTRY_TIMEOUT_S, network=network) as link:
+    # A slow greeting shows a busy processor, which is no reason to keep a node out.
+    patient = Backoff(LONGEST_S)
+    async with connect_node(
+        address, cluster, timeout_s=ENTRY_TIMEOUT_S, network=network, backoff=patient
+    ) as link:
         for size, flags, timeout_s, problem in steps:
             try:
                 await link.call(Op.PROBE, bytes(size), flags=flags, timeout_s=timeout_s)

@@ -9,6 +9,7 @@ Always holds:
 - A watched node that cannot be reached is reported to a few others. The leader pings all itself.
 - A silent connection is replaced: after a long network outage, TCP's backoff would delay the
   retransmission by as long again.
+- A node that accepts connections but answers late gets more time with each attempt.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.map_delta import advance
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.wire import FROM_LEADER, Buffer, Op
+from sheepfs.net.backoff import Backoff
 from sheepfs.net.buffer_budget import BufferBudget
 from sheepfs.net.early_link import EarlyLink
 from sheepfs.net.epoch_proofs import EpochProofs, take_mark
@@ -68,6 +70,8 @@ class _Contact:
         self.is_presumed_up = is_presumed_up
         """No attempt has failed, so requests may wait for the connection."""
         self.used = trio.current_time()
+        self.backoff = Backoff(CONNECT_TIMEOUT_S)
+        """Of greetings and pings."""
 
 
 class Router:
@@ -321,7 +325,7 @@ class Router:
         with contact.scope:
             while self._contacts.get(number) is contact and (node := self.map.nodes.get(number)):
                 try:
-                    if await self._connect(node, contact.link):
+                    if await self._connect(node, contact.link, contact.backoff):
                         delay_s = RECONNECT_MIN_S
                         level = logging.INFO if number in self.watched else logging.DEBUG
                         log.log(level, "connected to node %d at %s", node.id, node.address)
@@ -361,7 +365,7 @@ class Router:
                 self._by_endpoint.setdefault(endpoint(node.address), []).append(node)
         return self._by_endpoint.get(endpoint(address), ())
 
-    async def _connect(self, node: Node, link: EarlyLink) -> bool:
+    async def _connect(self, node: Node, link: EarlyLink, backoff: Backoff) -> bool:
         """Return whether the link was established."""
         if self._is_replaced(node):
             return False
@@ -376,6 +380,7 @@ class Router:
                 timeout_s=CONNECT_TIMEOUT_S,
                 maps=FROM_LEADER if self._skip_node else False,
                 network=self.network,
+                backoff=backoff,
             )
         except SheepError as error:
             log.debug("node %d: %s", node.id, error)
@@ -424,15 +429,16 @@ class Router:
             if has_answered or is_waiting or stays:
                 contact.used = trio.current_time()
             if link.node in self.watched or (is_waiting and not has_answered):
-                await self._ping(link)
+                await self._ping(link, contact.backoff)
             elif self._is_unused(contact, IDLE_S):
                 self._hang_up(contact)
 
-    async def _ping(self, link: Link) -> None:
+    async def _ping(self, link: Link, backoff: Backoff) -> None:
         """Notice a node that went silent while its connection still looks alive."""
-        answered_bytes = link.answered_bytes
+        answered_bytes, sent = link.answered_bytes, trio.current_time()
         try:
-            reply, _ = await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
+            reply, _ = await link.call(Op.PING, timeout_s=max(PING_TIMEOUT_S, backoff.timeout_s))
+            backoff.answered(trio.current_time() - sent)
             self.feed.ping_answered(link, reply)
             if link.node in self.watched:
                 self.heard[link.node, link.incarnation] = trio.current_time()
@@ -444,6 +450,7 @@ class Router:
                 if link.answered_bytes <= answered_bytes:
                     # Only if silent, not merely slow: this resends everything in flight.
                     link.give_up()
+                    backoff.expired()
 
     async def replace_if_stalled(self, link: Link, probe_bytes: int) -> bool:
         """Replace a link that stays silent while a new connection carries a probe.

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 
 import trio
 
@@ -46,6 +45,8 @@ FOLLOW_POLL_S = 3.0
 NEW_LEADER_S = 3.0
 """A new leader gets this long to vote out the nodes that do not reach it."""
 CLAIM_AGAIN_S = 0.01
+NO_LEASE_S = 0.25
+"""No claim can succeed until the next renewal has found that the lease has ended."""
 WATCHER_WAITS_S = 0.2
 OTHER_WAITS_S = 1.0
 UNHEARD_WAITS_S = 2.0
@@ -299,10 +300,12 @@ class Election:
         record = LeaderRecord(me.node, me.incarnation, me.address)
         put = Put(self._keys.leader, record.encode(), me.lease)
         won = None
-        with suppress(LeaseGoneError):
+        try:
             won = await self._store.commit(
                 Transaction([Unchanged(self._keys.leader, revision), *conditions], [put])
             )
+        except LeaseGoneError:
+            await trio.sleep(NO_LEASE_S)
         if won is None:
             self._wake.set()
             await trio.sleep(CLAIM_AGAIN_S)

@@ -5,6 +5,7 @@ Always holds:
   failed together are judged together. Judged one by one, the last would count as the only complete
   copy (I8). The decision waits for silent nodes if a group would be left with only those.
 - A daemon votes nobody out unless it has recently heard from enough hosts to lead.
+- A run that counts as silent gets more time with each ping, in case it is only overloaded.
 - No decision is taken here: `storaged.leader.reachability` and `storaged.leader.standing` judge.
 """
 
@@ -20,6 +21,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import AliveRecord
 from sheepfs.core.votes import count_votes
+from sheepfs.net.backoff import Backoff
 from sheepfs.tasks import sleep_about
 from storaged.leader.decision import as_in_map, leaves_doubtful
 from storaged.leader.reachability import SILENT_AFTER_S, Outcome, Reachability, Run
@@ -33,6 +35,7 @@ Ping = Callable[[str, int], Awaitable[bool]]
 PING_EVERY_S = 1.0
 PING_DEADLINE_S = 1.0
 """A refusal comes at once; longer than this is silence."""
+LONGEST_ROUND_S = 1.5
 ASK_ALL_S = 0.5
 """How long all other runs get to answer before one is voted out."""
 LATELY_S = 2.0
@@ -75,6 +78,8 @@ class Liveness:
         self._reach = Reachability()
         self._addresses: dict[Run, str] = {}
         self._asking: set[Run] = set()
+        self._backoffs: dict[int, tuple[int, Backoff]] = {}
+        """Node -> its run, and the deadline of that run's pings. They outlast a term."""
         self._nursery: trio.Nursery
         self._asked_about: frozenset[Run] = frozenset()
         """Runs that are gone, and since whose failure all others have been pinged."""
@@ -120,13 +125,15 @@ class Liveness:
             task_status.started()
             while True:
                 # A silent run extends a round to its deadline; the next round begins then.
+                # A ping with a longer deadline goes on beside the next rounds.
                 async with trio.open_nursery() as a_round:
-                    a_round.start_soon(self.ask_all)
+                    a_round.start_soon(self._ask_beside, list(self._addresses), LONGEST_ROUND_S)
                     await sleep_about(PING_EVERY_S if self._addresses else 0.05)
 
     async def ask_all(self) -> None:
-        """Ping all watched runs now, and wait for the results."""
-        await self.ask(self._addresses)
+        """Ping all watched runs now, and wait for the results, but no longer than a round."""
+        with trio.move_on_after(LONGEST_ROUND_S):
+            await self.ask(self._addresses)
 
     async def ask(self, runs: Collection[Run]) -> None:
         """Ping those of these runs that are watched, and wait for the results."""
@@ -137,8 +144,8 @@ class Liveness:
                 if run in self._addresses and run not in self._asking:
                     nursery.start_soon(self._ask_one, run, self._addresses[run])
 
-    async def _ask_beside(self, runs: Collection[Run]) -> None:
-        """Ping, and wait at most `ASK_ALL_S`; later results are still recorded."""
+    async def _ask_beside(self, runs: Collection[Run], wait_s: float) -> None:
+        """Ping, and wait at most `wait_s`; later results are still recorded."""
         all_ended = trio.Event()
 
         async def ask() -> None:
@@ -146,7 +153,7 @@ class Liveness:
             all_ended.set()
 
         self._nursery.start_soon(ask)
-        with trio.move_on_after(ASK_ALL_S):
+        with trio.move_on_after(wait_s):
             await all_ended.wait()
 
     async def _ask_one(self, run: Run, address: str) -> None:
@@ -154,16 +161,32 @@ class Liveness:
         try:
             sent = trio.current_time()
             outcome = Outcome.SILENT
-            with trio.move_on_after(PING_DEADLINE_S), suppress(UnreachableError):
+            backoff = self._backoff(run)
+            with trio.move_on_after(backoff.timeout_s) as waiting, suppress(UnreachableError):
                 is_there = await self._ping(address, run[1])
                 outcome = Outcome.ALIVE if is_there else Outcome.DEAD
             if self._addresses.get(run, address) != address:
                 return
-            if self._reach.note(run, outcome, sent, trio.current_time()):
+            now = trio.current_time()
+            is_news = self._reach.note(run, outcome, sent, now)
+            if outcome is Outcome.ALIVE:
+                backoff.answered(now - sent)
+            elif waiting.cancelled_caught and run in self._reach.silent:
+                backoff.expired()
+            if is_news:
                 log.info("ping: node %d at %s is %s", run[0], address, outcome.value)
                 self._on_news()
         finally:
             self._asking.discard(run)
+
+    def _backoff(self, run: Run) -> Backoff:
+        node, incarnation = run
+        if node not in self._backoffs or self._backoffs[node][0] != incarnation:
+            self._backoffs[node] = incarnation, Backoff(PING_DEADLINE_S)
+        return self._backoffs[node][1]
+
+    def _deadline_s(self, run: Run) -> float:
+        return self._backoff(run).timeout_s
 
     # --- judging -------------------------------------------------------------------------------
 
@@ -222,7 +245,8 @@ class Liveness:
         if not gone <= self._asked_about:
             asked = trio.current_time()
             others = self._addresses.keys() - gone
-            await self._ask_beside(others)
+            slowest_s = max(map(self._deadline_s, others & runs), default=PING_DEADLINE_S)
+            await self._ask_beside(others, ASK_ALL_S * slowest_s / PING_DEADLINE_S)
             out = self._reach.unreachable()
             silent = {r for r in others - out if not self._reach.has_answered(r, asked)}
             if not self.is_in_touch(current, alive) or leaves_doubtful(
@@ -261,8 +285,13 @@ class Liveness:
 
     def is_in_touch(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
         """Return whether enough running hosts have answered lately for this one to lead."""
-        since = trio.current_time() - LATELY_S
-        return self._may_lead(current, alive, lambda run: self._reach.has_answered(run, since))
+        now = trio.current_time()
+
+        def is_reached(run: Run) -> bool:
+            lately_s = LATELY_S + self._deadline_s(run) - PING_DEADLINE_S
+            return self._reach.has_answered(run, now - lately_s)
+
+        return self._may_lead(current, alive, is_reached)
 
     def is_cut_off(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
         """Return whether so many running hosts are silent that this one must be cut off."""

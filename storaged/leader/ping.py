@@ -14,6 +14,7 @@ from sheepfs.core.errors import (
     WrongClusterError,
 )
 from sheepfs.core.wire import Op
+from sheepfs.net.backoff import Backoff
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link
 from sheepfs.net.probes import ECHO_BYTES
@@ -23,15 +24,24 @@ from sheepfs.tasks import plain_errors
 
 _GIVE_UP_S = 30.0
 """The caller's deadline comes first; this only keeps a forgotten call from lasting for ever."""
+_DIAL_S = 1.0
+"""Even an overloaded host accepts a connection at once, however long the caller would wait."""
 
 
 async def ping(
-    address: str, incarnation: int, cluster: str, network: Network = TCP, *, echo: bool = False
+    address: str,
+    incarnation: int,
+    cluster: str,
+    network: Network = TCP,
+    *,
+    echo: bool = False,
+    dial_s: float = _GIVE_UP_S,
 ) -> bool:
     """Return whether the daemon at `address` (host:port) is the run `incarnation`.
 
     False: the connection is refused, or somebody else listens there.
     `echo`: it must also answer a request of `ECHO_BYTES`.
+    `dial_s`: how long its host may take to accept the connection.
 
     Raises UnreachableError: inconclusive (no route, a connection reset twice, no answer in 30 s).
     The network or an overloaded daemon may be why.
@@ -42,8 +52,9 @@ async def ping(
                 address,
                 cluster,
                 f"ping-{secrets.token_hex(8)}",
-                timeout_s=_GIVE_UP_S,
+                timeout_s=dial_s,
                 network=network,
+                backoff=Backoff(_GIVE_UP_S),
             )
         except (ProtocolError, WrongClusterError):
             return False
@@ -79,7 +90,7 @@ async def ping_by_link(
                 await _echo(link)
                 return True
             break  # The link was lost. Only a new connection can tell whether the run is over.
-    return await ping(address, incarnation, router.map.cluster, network, echo=True)
+    return await ping(address, incarnation, router.map.cluster, network, echo=True, dial_s=_DIAL_S)
 
 
 async def _echo(link: Link) -> None:

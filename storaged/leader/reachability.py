@@ -54,8 +54,10 @@ class Reachability:
             self.over.add(run)
         else:
             count, since = self._unanswered.get(run, (0, sent))
-            self._unanswered[run] = count + 1, since
-            if count + 1 >= SILENT_PINGS and now - since > SILENT_AFTER_S:
+            # A ping with a longer deadline stands for one in each of its seconds.
+            count += max(1, int(now - sent))
+            self._unanswered[run] = count, since
+            if count >= SILENT_PINGS and now - since > SILENT_AFTER_S:
                 self.silent.add(run)
         if run in self.over or run in self.silent:
             self._answered.discard(run)
