@@ -45,7 +45,7 @@ from storaged.leader.downtime import Downtimes
 from storaged.leader.ejection import Ejection
 from storaged.leader.election import Election
 from storaged.leader.epochlog import log_changes, log_losses
-from storaged.leader.liveness import Liveness, Ping
+from storaged.leader.liveness import ASK_ALL_S, Liveness, Ping
 from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
 from storaged.leader.readmission import Probe, Readmission
@@ -449,7 +449,8 @@ class Leader:
             return False
         self._liveness.watch(seen.alive.values())
         if pings_first:
-            await self._liveness.ask_all()
+            with trio.move_on_after(ASK_ALL_S):
+                await self._liveness.ask_all()
         return self._liveness.is_in_touch(seen.map, seen.alive)
 
     # --- hints and reports ---------------------------------------------------------------------
