@@ -72,10 +72,16 @@ class DamagedFile:
 
 @dataclass(frozen=True, slots=True)
 class DamageReport:
-    """`unanswered`: nodes that are up and did not tell what they know, and why."""
+    """What damage has hit.
+
+    Attributes:
+        unanswered: nodes that are up and did not tell what they know, and why.
+        given_up: nodes of accepted losses that are not removed, and may still have the data.
+    """
 
     files: tuple[DamagedFile, ...]
     unanswered: Mapping[int, str]
+    given_up: tuple[int, ...] = ()
 
 
 class _File(NamedTuple):
@@ -111,7 +117,8 @@ async def list_damage(
     # What was deleted or rolled back meanwhile has lost its objects rightly.
     maps = {file.record.map for file in await all_files(cluster.catalog)} if hit else set()
     found = (DamagedFile(f.name, f.kind, f.record.id, at) for f, at in hit if f.record.map in maps)
-    return DamageReport(tuple(found), suspects.unanswered)
+    given_up = {node for loss in losses for node in loss.nodes if node in router.map.nodes}
+    return DamageReport(tuple(found), suspects.unanswered, tuple(sorted(given_up)))
 
 
 @with_cluster

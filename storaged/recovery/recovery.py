@@ -51,7 +51,6 @@ from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S
 from storaged.replica.replica import Replica
 from storaged.store.format import TABLE_SIZE
-from storaged.store.waiting import change_if
 
 log = logging.getLogger(__name__)
 
@@ -457,7 +456,7 @@ class Recovery:
             if not is_stray(oid) or requests.is_held(oid) or store.get(oid) is None:
                 continue
             async with requests.holding(oid):
-                if await change_if(is_stray, store.quarantine, oid):
+                if await self._local.given_up.quarantine_if(is_stray, oid):
                     log.info("%s: no sync member has it; quarantined", describe_oid(oid))
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:

@@ -48,7 +48,10 @@ async def cluster_damage(arguments: Namespace) -> int:
         rows = [row for file in report.files for row in _rows(file)]
         print_table(("NAME", "KIND", ">FROM BYTE", ">TO BYTE", ">SIZE", "CAUSE"), rows)
         print()
-    answer(arguments, asdict(report), *_lines(report, arguments.deep))
+    content = asdict(report)
+    if not report.given_up:
+        del content["given_up"]
+    answer(arguments, content, *_lines(report, arguments.deep))
     causes = {at.cause for file in report.files for at in file.ranges}
     if arguments.accept_outdated:
         causes.discard(ACCEPTED_LOSS)  # That is what the command was asked for.
@@ -76,15 +79,20 @@ def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
             "Unavailable data is on nodes that are down: start them, or see sheepctl cluster"
             " recover"
         )
+    if report.files and report.given_up:
+        yield (
+            f"Node {', '.join(map(str, report.given_up))} was given up, and may still have this"
+            " data. If it can run again, start it and see sheepctl cluster check before you delete"
+            " anything."
+        )
     for kind in sorted(
         {kind for kind, cause in causes if cause not in (UNAVAILABLE, ACCEPTED_LOSS)}
     ):
         yield _REMEDIES[kind]
     if any(cause == ACCEPTED_LOSS for _, cause in causes):
         yield (
-            "Since an accepted loss, these ranges may read as older data or zeros. If a lost node"
-            " is back, sheepctl cluster check offers its data. Otherwise restore the disks, or"
-            " check their file systems. Then end this listing with --dismiss."
+            "Since an accepted loss, these ranges may read as older data or zeros. Restore the"
+            " disks, or check their file systems. Then end this listing with --dismiss."
         )
     if any(cause == OUTDATED for _, cause in causes):
         yield (
