@@ -17,8 +17,10 @@ FENCE_RANGES = "fence-ranges"
 """The word of level 2, whose daemons enforce fences for ranges of ids."""
 DISK_CLASSES = "disk-classes"
 """The word of level 3, whose programs know pools and object ids with a device class."""
+CLAIMS = "claims"
+"""The word of level 4, whose mounts end the claims of former members before they flush."""
 
-_LEVEL_WORDS = (SCALE, FENCE_RANGES, DISK_CLASSES)
+_LEVEL_WORDS = (SCALE, FENCE_RANGES, DISK_CLASSES, CLAIMS)
 """The word that each level from 1 on adds. To begin a new level, append a word."""
 LEVEL = len(_LEVEL_WORDS)
 """The level of this version."""

@@ -12,7 +12,12 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 
 
 def may_resume(
-    last: AbstractSet[int], back: AbstractSet[int], behind: AbstractSet[int], *, has_waited: bool
+    last: AbstractSet[int],
+    back: AbstractSet[int],
+    behind: AbstractSet[int],
+    *,
+    has_waited: bool,
+    earlier: AbstractSet[int] = frozenset(),
 ) -> bool:
     """Return whether a group may resume without an operator.
 
@@ -24,14 +29,21 @@ def may_resume(
         back: the nodes that are running.
         behind: the nodes whose data directories have less than they acknowledged.
         has_waited: the peer wait is over.
+        earlier: the last members that had left before the outage. They can make up for absent
+            ones, but their own absence holds the group up only during the peer wait.
     """
-    current = (last & back) - behind
-    return bool(current) and (last <= back or (has_waited and 2 * len(current) >= len(last)))
+
+    def are_enough(members: AbstractSet[int]) -> bool:
+        current = (members & back) - behind
+        is_half = has_waited and 2 * len(current) >= len(members)
+        return bool(current) and (members <= back or is_half)
+
+    return are_enough(last) or (has_waited and are_enough(last - earlier))
 
 
 def last_members(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
     """Return the nodes that had every flushed write of a group when they last ran."""
-    return {*cluster_map.pools[pool][pg].sync, *cluster_map.mark(pool, pg).standby}
+    return {*cluster_map.pools[pool][pg].sync, *cluster_map.mark(pool, pg).claimants}
 
 
 def awaited(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
@@ -44,5 +56,7 @@ def awaited(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
     back = {node for node in last if cluster_map.nodes[node].state is not NodeState.DOWN}
     # A second `sync` member shows that the group has resumed: nobody can join it before.
     may_be_peering = mark.is_resumed and len(sync) == 1
-    is_short = may_be_peering and not may_resume(last, back, set(mark.behind), has_waited=True)
+    is_short = may_be_peering and not may_resume(
+        last, back, set(mark.behind), has_waited=True, earlier=set(mark.earlier)
+    )
     return (last - back).union(mark.behind) if is_short or back.isdisjoint(sync) else set()

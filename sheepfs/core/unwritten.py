@@ -1,4 +1,4 @@
-"""What the cluster map knows of a group that has taken no write since it lost members."""
+"""What the cluster map knows of a group that was not written or flushed since members left it."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from typing import Any, NamedTuple
 class Unwritten(NamedTuple):
     """A group's mark. No member accepts a write while the map has it.
 
+    The former members that it names have every flushed write. They have a *claim*: they count as
+    last members after an outage, and may take the group over.
+
     Attributes:
-        is_resumed: all members have restarted. Otherwise it merely has too few members for writes.
-        standby: former `sync` members that have every flushed write, and may take the group over.
-        unflushed: those that have every write only if they stopped cleanly: a flush needs no
-            minimum of members, so one may have succeeded without them.
-        taken_over: the last epoch in which a standby took the group over; 0: never.
-        behind: the `sync` members and standbys that are behind (sheepfs.core.outage).
+        is_resumed: all members have restarted.
+        standby: those that were members when all went down, or have left since.
+        unflushed: only a leader of an earlier release names any. It gives them a claim if they
+            return from a clean stop.
+        taken_over: the last epoch in which a former member took the group over; 0: never.
+        behind: the last members that are behind (sheepfs.core.outage).
+        earlier: those that left while another member kept all writes. They may lack unflushed ones,
+            so no holder flushes the group while the mark names any.
     """
 
     is_resumed: bool = False
@@ -23,6 +28,7 @@ class Unwritten(NamedTuple):
     unflushed: tuple[int, ...] = ()
     taken_over: int = 0
     behind: tuple[int, ...] = ()
+    earlier: tuple[int, ...] = ()
 
     @property
     def is_final(self) -> bool:
@@ -30,9 +36,14 @@ class Unwritten(NamedTuple):
         return not (self.is_resumed and self.nodes)
 
     @property
+    def claimants(self) -> tuple[int, ...]:
+        """The former members that have a claim."""
+        return self.standby + self.earlier
+
+    @property
     def nodes(self) -> tuple[int, ...]:
         """All that may yet replace the `sync` members."""
-        return self.standby + self.unflushed
+        return self.claimants + self.unflushed
 
 
 NO_MARK = Unwritten()
@@ -41,8 +52,11 @@ Marks = Mapping[tuple[int, int], Unwritten]
 
 
 def encode_marks(marks: Marks) -> list[Any]:
-    """Return their JSON."""
-    return [(*group, *(mark if mark.behind else mark[:-1])) for group, mark in marks.items()]
+    """Return their JSON. A row ends early if its last lists are empty."""
+    return [
+        (*group, *(mark if mark.earlier else mark[:-1] if mark.behind else mark[:-2]))
+        for group, mark in marks.items()
+    ]
 
 
 def parse_marks(rows: Any) -> Marks:
@@ -50,8 +64,6 @@ def parse_marks(rows: Any) -> Marks:
     return {(int(pool), int(pg)): _parse_mark(*rest) for pool, pg, *rest in rows}
 
 
-def _parse_mark(
-    is_resumed: Any, standby: Any, unflushed: Any, taken_over: Any, behind: Any = (), *_: Any
-) -> Unwritten:
-    standby, unflushed, behind = (tuple(map(int, ids)) for ids in (standby, unflushed, behind))
-    return Unwritten(bool(is_resumed), standby, unflushed, int(taken_over), behind)
+def _parse_mark(is_resumed: Any, standby: Any, unflushed: Any, epoch: Any, *more: Any) -> Unwritten:
+    standby, unflushed, *lists = (tuple(map(int, ids)) for ids in (standby, unflushed, *more[:2]))
+    return Unwritten(bool(is_resumed), standby, unflushed, int(epoch), *lists)

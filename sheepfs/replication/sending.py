@@ -59,6 +59,7 @@ class Sender:
     """Sends the writes of one attach.
 
     Attributes:
+        token: of the attach.
         under_way: the writes in flight, in the order of the versions.
         makers: the nodes that have made an object, and refused nothing for lack of room since.
             Their word that they have room says nothing of inodes and descriptors.
@@ -69,7 +70,7 @@ class Sender:
         self.makers: set[int] = set()
         self._router = router
         self._vdi = vdi
-        self._token = token
+        self.token = token
         self._parked: dict[ObjectWrite, None] = {}
         self._routes: dict[Group, list[Link]] = {}
         self._shared_routes: dict[frozenset[Link], list[Link]] = {}
@@ -151,7 +152,7 @@ class Sender:
                 self.send_gathered()
             request = next_request()
         if links:
-            flags, vdi, token = FLAG_BEHIND if is_behind else 0, self._vdi, self._token
+            flags, vdi, token = FLAG_BEHIND if is_behind else 0, self._vdi, self.token
             header = prepare(_FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
             for link in links:
                 link.connection.send_prepared(header)
@@ -169,7 +170,7 @@ class Sender:
             payload = BASE.pack(write.base.layer) + payload
         pool, pg = state.group
         unsealed = prepare(
-            write.op, write.flags, request, epoch, self._vdi, pool, pg, self._token,
+            write.op, write.flags, request, epoch, self._vdi, pool, pg, self.token,
             state.oid, write.offset, write.span, write.prev, write.version,
             len(payload), xxh3_64_intdigest(payload) if payload else 0,
         )  # fmt: skip
@@ -192,7 +193,7 @@ class Sender:
             flush = None
             if to_flush and link in to_flush:
                 to_flush.remove(link)
-                flush = self._vdi, self._token, layer
+                flush = self._vdi, self.token, layer
             # With as many nodes as copies all get the same: it is hashed and encrypted once.
             if (share, flush) != former:
                 former, frame = (share, flush), prepare_writes(request, share, flush)
@@ -201,7 +202,7 @@ class Sender:
 
     def _pack(self, writes: Iterable[ObjectWrite]) -> list[_Run]:
         """Number and encode writes, or park them; neighbours with the same members form a run."""
-        routes, epoch, vdi, token = self._routes, self._router.map.epoch, self._vdi, self._token
+        routes, epoch, vdi, token = self._routes, self._router.map.epoch, self._vdi, self.token
         runs: list[_Run] = []
         links: Sequence[Link] = ()
         for write, request in zip(writes, next_requests(), strict=False):

@@ -86,6 +86,8 @@ def why_silent(router: Router, group: Group) -> str:
             f"group {pg} is still comparing its copies after an outage, or needs etcd to record"
             " its first use"
         )
+    if cluster_map.mark(pool, pg).earlier:
+        return f"group {pg} has lost a node, and needs etcd to record its next write"
     why = f"group {pg}: members {', '.join(map(str, found.members))} have not answered"
     up = [n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN]
     # Only the members know whether the request needs a pack.

@@ -3,6 +3,7 @@
 Always holds:
 - A group is in `groups` from the completion of a write until a later flush has succeeded on all
   its members. So a flush covers exactly what was complete before it (I1).
+- No group is flushed while a member that left it may take it over (sheepfs.replication.claims).
 - A flush may be sent right behind writes, to save a round trip. It covers such a write only if all
   members accept that same attempt: they refuse the flush if they have not applied it by then.
 - If all members that had accepted unflushed writes are lost at once, the next flush reports it. No
@@ -25,8 +26,10 @@ from sheepfs.core.wire import Header
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link, describe
 from sheepfs.net.router import Router
+from sheepfs.replication.claims import ask_to_end_claims, claimed
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 from sheepfs.replication.sending import Sender
+from sheepfs.replication.stalls import why_silent
 
 log = logging.getLogger(__name__)
 
@@ -276,7 +279,9 @@ class Unflushed:
         try:
             while self._flushing:
                 cluster_map = router.map
-                if await self._flushed(self._flushing, layers):
+                if waiting := claimed(cluster_map, self._flushing):
+                    await ask_to_end_claims(router, waiting, self._vdi, self._sender.token)
+                elif await self._flushed(self._flushing, layers):
                     now = router.map.pools
                     self._flushing = {
                         (pool, pg)
@@ -388,7 +393,7 @@ class Unflushed:
             done(good)
 
         self._flushing, self.groups, self.layers = taken, set(), set()
-        if not self._send(groups, layers, flushed, bool(behind)):
+        if claimed(began_with, groups) or not self._send(groups, layers, flushed, bool(behind)):
             self._flushing = set()
             self._give_back(taken, layers)
             return False
@@ -410,6 +415,8 @@ class Unflushed:
     def why_stalled(self) -> str:
         """Return why the flush in flight is stalled."""
         router = self._router
+        if waiting := claimed(router.map, self._flushing):
+            return f"a flush waits: {why_silent(router, waiting[0])}"
         away = {node for node in self._members(self._flushing) if router.link(node) is None}
         if last := self._last:
             away.update(link.node for link in last.links if last.request in link.changes)

@@ -82,7 +82,7 @@ def _needed(current: ClusterMap, held: set[int], staying: Collection[int]) -> se
                 needed |= named
     for mark in current.unwritten.values():
         if not mark.is_final:  # The group may be unable to resume without them.
-            needed |= held.intersection(mark.standby)
+            needed |= held.intersection(mark.claimants)
     for _, stripe in unreadable(current, staying):
         needed.update(stripe.nodes.intersection(held))
     return needed

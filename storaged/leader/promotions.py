@@ -114,7 +114,7 @@ def _is_urgent(cluster_map: ClusterMap, report: Joined) -> bool:
     nodes, sick = cluster_map.nodes, cluster_map.sick
     return (
         report.changed < 0
-        or (pool, pg) in cluster_map.unwritten
+        or cluster_map.mark(pool, pg).is_resumed
         or not cluster_map.writable(pool, pg)
         or any(n in sick or nodes[n].is_full for n in groups[pg].sync)
     )

@@ -1,10 +1,13 @@
-"""Which former members of a group have missed no write, and when one takes over. Pure.
+"""Which former members of a group keep a claim to it, and when one takes over. Pure.
 
 Always holds:
-- A group has a mark (sheepfs.core.unwritten) only if no write was acknowledged since it got it.
-- A group that has enough members for writes gets one only when all of them have restarted. It ends
-  when a member asks for that, before the first use. So a single failure costs no extra epoch.
-- A standby takes over only if it is current, and the group may then resume (sheepfs.core.outage).
+- A member that leaves keeps its claim until the group is written or flushed without it, or is whole
+  again. The group's mark (sheepfs.core.unwritten) names such nodes. It ends when a member asks for
+  that, which it does before the first write or flush.
+- A former member takes over only if it is current, and the group may then resume
+  (sheepfs.core.outage).
+- Older mounts flush without asking. While one may be at work, only an outage leaves claims: holders
+  are then told that their unflushed writes may be lost, so no flush can cover these.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.features import CLAIMS
 from sheepfs.core.outage import may_resume
 from sheepfs.core.pools import copies_in
 from sheepfs.core.unwritten import Marks, Unwritten
@@ -22,29 +26,22 @@ Group = tuple[int, int]
 
 
 class Runs(NamedTuple):
-    """The nodes that are up in the next map; those that have not restarted; or did so cleanly."""
+    """The nodes that are up in the next map, and those of them that have not restarted."""
 
     live: AbstractSet[int]
     same: AbstractSet[int]
-    intact: AbstractSet[int]
     aside: AbstractSet[int]
     """Sick ones, which are up only for single copies."""
     behind: AbstractSet[int]
 
 
-def can_resume(current: ClusterMap, group: Group, runs: Runs) -> bool:
-    """Return whether enough of a group's last members are up, once the peer wait is over."""
-    standby = _after_restarts(current.mark(*group), runs).standby
-    last = {*current.pools[group[0]][group[1]].sync, *standby}
-    return may_resume(last, last & runs.live, runs.behind, has_waited=True)
-
-
 def successors(
     current: ClusterMap, runs: Runs, late: Collection[int], given_up: Collection[Group]
 ) -> dict[Group, int]:
-    """Return group -> the standby that becomes its only `sync` member.
+    """Return group -> the former member that becomes its only `sync` member.
 
     Args:
+        current: the map, with the nodes of the next one.
         late: nodes that have been down for the whole peer wait.
         given_up: groups for whose members an operator does not want to wait.
     """
@@ -54,10 +51,17 @@ def successors(
         sync = current.pools[pool][pg].sync
         cannot_peer = mark.is_resumed and len(sync) == 1 and sync[0] in runs.behind
         if cannot_peer or gone.issuperset(sync) or (pool, pg) in given_up:
-            back = [n for n in _after_restarts(mark, runs).standby if n in usable]
-            if back and can_resume(current, (pool, pg), runs):
+            valid = _without_unguarded(mark, sync, current)
+            back = [n for n in valid.claimants if n in usable]
+            if back and _can_resume(valid, sync, runs):
                 found[pool, pg] = back[0]
     return found
+
+
+def _can_resume(mark: Unwritten, sync: Collection[int], runs: Runs) -> bool:
+    """Return whether enough of a group's last members are up, once the peer wait is over."""
+    last, earlier = {*sync, *mark.claimants}, set(mark.earlier)
+    return may_resume(last, last & runs.live, runs.behind, has_waited=True, earlier=earlier)
 
 
 def next_marks(
@@ -76,63 +80,80 @@ def next_marks(
     marks, is_any_down = {}, not runs.live >= following.nodes.keys()
     for pool, groups in following.used_pools.items():
         marked = {pg for each, pg in current.unwritten if each == pool}
+        asked = {pg for each, pg, _ in activated if each == pool and pg in marked}
+        is_in_use = any((pool, pg, groups[pg].changed) in activated for pg in asked)
         for pg, (old, new) in enumerate(zip(current.pools.get(pool, ()), groups, strict=False)):
             if old is new and pg not in marked:
                 continue
-            mark = _after_restarts(current.mark(pool, pg), runs)
+            mark = _without_unguarded(current.mark(pool, pg), old.sync, following)
+            is_writable = following.writable(pool, pg)
             if (pool, pg) in chosen:
-                if chosen[pool, pg] not in mark.standby or not can_resume(
-                    current, (pool, pg), runs
-                ):
+                if chosen[pool, pg] not in mark.claimants or not _can_resume(mark, old.sync, runs):
                     continue  # An operator has accepted a loss, so no other node counts.
-                mark = mark._replace(is_resumed=True, taken_over=current.epoch + 1)
+                mark = Unwritten(True, standby=mark.claimants, taken_over=current.epoch + 1)
             elif (pool, pg, new.changed) in activated:
                 continue
+            elif is_in_use and is_writable and old is new and not mark.is_resumed:
+                continue  # VMs write all over a pool, and each request would cost an epoch.
             mark = _with_leavers(mark, old, new, runs, following.nodes)
-            if len(new.sync) > 1 and following.writable(pool, pg):
-                # The group has resumed, so the standbys that are still down no longer count.
-                mark = mark._replace(standby=tuple(n for n in mark.standby if n in runs.live))
-            mark = _with_behind(mark, new, runs)
-            if mark.is_resumed:
-                # The only member must learn that it is a successor, and health that it is behind.
-                is_telling = bool(mark.taken_over or mark.behind) and len(new.sync) == 1
-                may_grow = bool(mark.nodes or new.joining or new.away) or is_any_down
-                is_needed = is_telling or (may_grow and len(new.sync) < copies_in(pool))
-            else:
-                is_needed = bool(mark.nodes) and not following.writable(pool, pg)
-            if is_needed:
+            if len(new.sync) > 1 and is_writable:
+                mark = _after_resuming(mark, runs)
+            mark = _with_behind(_without_unguarded(mark, new.sync, current, following), new, runs)
+            if _is_needed(mark, new, copies_in(pool), is_any_down):
                 marks[pool, pg] = mark
     return marks
-
-
-def _with_behind(mark: Unwritten, group: PlacementGroup, runs: Runs) -> Unwritten:
-    """Name the last members that are behind. One that is down counts as it did before."""
-    last = sorted((*group.sync, *mark.standby))
-    behind = (n for n in last if n in (runs.behind if n in runs.live else mark.behind))
-    return mark._replace(behind=tuple(behind))
-
-
-def _after_restarts(mark: Unwritten, runs: Runs) -> Unwritten:
-    """Decide about the `unflushed` nodes that are back in a new run."""
-    back = [n for n in mark.unflushed if n in runs.live and n not in runs.same]
-    return mark._replace(
-        standby=(*mark.standby, *(n for n in back if n in runs.intact)),
-        unflushed=tuple(n for n in mark.unflushed if n not in back),
-    )
 
 
 def _with_leavers(
     mark: Unwritten, old: PlacementGroup, new: PlacementGroup, runs: Runs, known: Collection[int]
 ) -> Unwritten:
-    """Add the nodes that leave `sync`, and drop those that enter it."""
+    """Add the nodes that leave `sync`, and drop those that enter it or the cluster has removed."""
     # Either nothing is unflushed, or holders are told that it is lost: no flush can cover it.
     if mark.is_resumed or new.lost != old.lost:
         mark = mark._replace(standby=mark.standby + old.sync)
     else:
-        mark = _after_restarts(mark._replace(unflushed=mark.unflushed + old.sync), runs)
+        # A node whose copy has moved elsewhere is free to delete it.
+        leavers = tuple(n for n in old.sync if n not in runs.same or n in new.members)
+        mark = mark._replace(earlier=mark.earlier + leavers)
     has_restarted = runs.same.isdisjoint(new.sync) and not runs.live.isdisjoint(new.sync)
     return mark._replace(
         is_resumed=mark.is_resumed or has_restarted,
         standby=tuple(n for n in mark.standby if n in known and n not in new.sync),
-        unflushed=tuple(n for n in mark.unflushed if n in known and n not in new.sync),
+        earlier=tuple(n for n in mark.earlier if n in known and n not in new.sync),
     )
+
+
+def _after_resuming(mark: Unwritten, runs: Runs) -> Unwritten:
+    """Have the standbys that are still down count as members that left before the next outage."""
+    absent = tuple(n for n in mark.standby if n not in runs.live)
+    standby = tuple(n for n in mark.standby if n in runs.live)
+    return mark._replace(standby=standby, earlier=mark.earlier + absent)
+
+
+def _without_unguarded(mark: Unwritten, sync: Collection[int], *maps: ClusterMap) -> Unwritten:
+    """Drop the claims that an older mount may have ignored (storaged.recovery.older_programs)."""
+    if not (mark.earlier or mark.unflushed):
+        return mark
+    is_guarded = all(
+        each.nodes[n].supports(CLAIMS)
+        for each in maps
+        for n in (*sync, *mark.claimants)
+        if n in each.nodes
+    )
+    return mark._replace(unflushed=(), earlier=mark.earlier if is_guarded else ())
+
+
+def _with_behind(mark: Unwritten, group: PlacementGroup, runs: Runs) -> Unwritten:
+    """Name the last members that are behind. One that is down counts as it did before."""
+    last = sorted((*group.sync, *mark.claimants))
+    behind = (n for n in last if n in (runs.behind if n in runs.live else mark.behind))
+    return mark._replace(behind=tuple(behind))
+
+
+def _is_needed(mark: Unwritten, group: PlacementGroup, copies: int, is_any_down: bool) -> bool:
+    if not mark.is_resumed:
+        return bool(mark.claimants) and len(group.sync) < copies
+    # The only member must learn that it is a successor, and health that it is behind.
+    is_telling = bool(mark.taken_over or mark.behind) and len(group.sync) == 1
+    may_grow = bool(mark.claimants or group.joining or group.away) or is_any_down
+    return is_telling or (may_grow and len(group.sync) < copies)

@@ -192,6 +192,7 @@ class Announcer:
         self._zone = zone
         self._device_class = device_class
         self._is_behind = is_behind
+        self._features = FEATURES
         self._weight = weight
         self._is_weight_set = is_weight_set
         self._ttl_s = ttl_s
@@ -213,7 +214,7 @@ class Announcer:
         return AliveRecord(
             *(self.node, self.incarnation, self.address, self._zone, self._weight),
             device_class=self._device_class,
-            features=FEATURES,
+            features=self._features,
             is_behind=self._is_behind,
             is_weight_set=self._is_weight_set,
         )
@@ -227,6 +228,11 @@ class Announcer:
     def change_behind(self, is_behind: bool) -> None:
         """Announce whether the node is behind."""
         self._is_behind = is_behind
+        self._again.set()
+
+    def change_features(self, features: str) -> None:
+        """Announce other words as this node's features."""
+        self._features = features
         self._again.set()
 
     async def change_address(self, address: str) -> None:

@@ -1,7 +1,7 @@
 """Peering: how a placement group resumes after all its members were down.
 
-The leader makes one of the last members the group's only `sync` member, and names the others as
-standbys (storaged.leader.standby). That member takes the group through these phases:
+The leader makes one of the last members the group's only `sync` member, and names the others in
+its mark (storaged.leader.standby). That member takes the group through these phases:
 
     WAITING --(sheepfs.core.outage.may_resume)--> COPYING --(all is durable)--> serving
        ^                                             |
@@ -222,7 +222,7 @@ class Peering:
         """Return what the other current last members have. Raises RecoveringError: too few."""
         gate, peers = self._gate, self._replica.peers
         mark = gate.map.mark(*outage.group)
-        reachable = [node for node in mark.standby if peers.can_reach(node)]
+        reachable = [node for node in mark.claimants if peers.can_reach(node)]
         # Listing objects is expensive, so first see whether the answers could be enough.
         self._check_may_resume(outage, reachable, mark.behind)
         heard: dict[int, Holdings] = {}
@@ -239,12 +239,10 @@ class Peering:
         """Raise RecoveringError unless the group may resume with this node and these others."""
         cluster_map, back = self._gate.map, {self._gate.node, *others}
         last = last_members(cluster_map, *outage.group)
-        # Each of these turns out to be a last member too, if it returns from a clean stop.
-        undecided = set(filter(self._is_down, cluster_map.mark(*outage.group).unflushed))
-        outage.absent = (last - back) | undecided
+        earlier = set(cluster_map.mark(*outage.group).earlier)
+        outage.absent = last - back
         has_waited = trio.current_time() >= self._end_of_wait(outage)
-        expected = last if has_waited else last | undecided
-        if not may_resume(expected, back, set(behind), has_waited=has_waited):
+        if not may_resume(last, back, set(behind), has_waited=has_waited, earlier=earlier):
             raise RecoveringError(f"waiting for node {_listed(outage.absent)}")
 
     def _end_of_wait(self, outage: _Outage) -> float:

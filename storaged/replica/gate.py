@@ -137,13 +137,17 @@ class Gate:
         """Keep a group's mark true (sheepfs.core.unwritten)."""
         group = header.pool, header.pg
         mark = self.map.unwritten[group]
-        if header.op == Op.STAT and not header.oid:
+        # A holder sends STAT before a flush, and to settle a write whose outcome is unknown. A
+        # member that left earlier may lack the flushed write, or have applied the unknown one.
+        is_holders = header.token and not header.flags & FLAG_READER
+        is_change = header.op in _CHANGES or (header.op == Op.STAT and is_holders and mark.earlier)
+        if header.op == Op.STAT and not header.oid and not is_change:
             if mark.nodes:
                 raise Refusal(Status.BUSY, "no lease: a standby may have replaced this node")
             return
         # A holder also relies on the versions that it is told. Joining nodes have no token.
         is_read = header.op in _READS or header.token
-        if header.op in _CHANGES or (is_read and not mark.is_final):
+        if is_change or (is_read and not mark.is_final):
             if role is Role.SYNC:
                 self.on_refused_use(group)
             raise Refusal(Status.BUSY, "the map has yet to record that this group is in use")

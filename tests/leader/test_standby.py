@@ -10,9 +10,10 @@ import pytest
 from e2e.soak import slow
 from leader.test_decision import EMPTY, alive, reports
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.features import FEATURES
+from sheepfs.core.features import CLAIMS, FEATURES
 from sheepfs.core.outage import awaited
 from sheepfs.core.records import AcceptedLoss, NodeWish, Patience
+from sheepfs.core.unwritten import Unwritten
 from storaged.leader.decision import Joined, as_in_map, decide
 
 
@@ -98,6 +99,59 @@ def test_a_group_with_all_members_that_it_can_have_keeps_no_mark(weight):
     assert not step(current, records, joined=reports(current, records)).unwritten
 
 
+def in_turn(copies=3):
+    """Return the map after all nodes but the first have failed, one after the other."""
+    current = EMPTY
+    for count in range(copies, 0, -1):
+        current = step(current, running(*range(1, count + 1)), copies)
+    return current
+
+
+@pytest.mark.parametrize("copies", [2, 3, 5])
+def test_members_that_left_in_turn_take_over_if_half_of_all_are_back(copies):
+    half = range(2, 2 + (copies + 1) // 2)
+    too_few = step(in_turn(copies), running(*half[1:], run=2), copies, late={1})
+    assert too_few.pools[copies][0].sync == (1,)
+    after = step(in_turn(copies), running(*half, run=2), copies, late={1})
+    assert after.pools[copies][0].sync[0] in half
+    assert not awaited(after, copies, 0)
+
+
+def test_the_member_that_stayed_longest_needs_none_of_those_that_left():
+    assert not awaited(step(in_turn(), running(1, run=2)), 3, 0)
+
+
+def test_one_request_ends_the_claims_in_all_writable_groups_of_a_pool():
+    current = decide(EMPTY, running(1, 2, 3, 4, 5), set(), {3}, 16, (), 0)
+    current = step(current, running(1, 2, 3))
+    pg = next(pg for _, pg in current.unwritten if current.writable(3, pg))
+    group = current.pools[3][pg]
+    after = step(
+        current, running(1, 2, 3), joined=[Joined(group.sync[0], 0, 3, pg, -group.changed)]
+    )
+    stopped = {(3, pg) for pg in range(16) if not current.writable(3, pg)}
+    assert stopped
+    assert after.unwritten.keys() == stopped
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_a_claim_ends_for_good_once_an_older_program_may_have_flushed(node):
+    records = running(1, 2)
+    records[node] = replace(records[node], features=FEATURES.replace(CLAIMS, ""))
+    current = step(step(step(EMPTY, running(1, 2, 3)), records), running(1, 2))
+    assert not current.unwritten
+
+
+def test_nodes_that_an_earlier_release_named_as_unflushed_have_no_claim():
+    current = replace(in_turn(), unwritten={(3, 0): Unwritten(unflushed=(2, 3))})
+    after = step(current, running(2, 3, run=2), late={1})
+    assert (after.pools[3][0].sync, after.unwritten) == ((1,), {})
+
+
+def test_a_mark_is_stored_so_that_earlier_releases_skip_its_last_list():
+    assert b'"unwritten":{"3":[[3,0,false,[],[],0,[],[3,2]]]}' in in_turn().encoded
+
+
 class Model:
     """One group, and which nodes have all its writes: acknowledged ones, and flushed ones."""
 
@@ -139,7 +193,10 @@ class Model:
                 self.is_dirty, self.dirty = True, set(group.sync)
 
     def flush(self):
-        if self.answers() and self.is_dirty:
+        group = self.group
+        if self.map.mark(self.copies, 0).earlier:
+            self.joined.append(Joined(group.sync[0], 0, self.copies, 0, -group.changed))
+        elif self.answers() and self.is_dirty:
             self.flushed &= self.written
             self.is_dirty = False
             self.dirty -= set(self.group.members)

@@ -1,10 +1,11 @@
 """A model of the rule after an outage (docs/internals/recovery.md), searched exhaustively.
 
 One group holds one object. A copy is the set of the writes in it, and its version is the highest
-of them. Nodes crash and start in any order and any number of times, and the peer wait may end at
-any moment. Node 0 has the bad drive: it may lose its log, or go back to an earlier state.
+of them. Nodes crash, stop cleanly and start in any order and any number of times, and the peer wait
+may end at any moment. A crash may lose a write that is not flushed. Node 0 has the bad drive: it
+may lose its log, or go back to an earlier state.
 
-Not modelled: clean stops, fences, full drives, and an operator who accepts a loss.
+Not modelled: fences, full drives, older programs, and an operator who accepts a loss.
 """
 
 from __future__ import annotations
@@ -26,10 +27,20 @@ class State(NamedTuple):
     up: frozenset
     sync: frozenset
     standby: frozenset = NONE
-    crashed: frozenset = NONE
-    """The `sync` members whose crash the leader has not acted upon yet."""
+    earlier: frozenset = NONE
+    is_resumed: bool = False
+    ended: frozenset = NONE
+    """The `sync` members whose crash or stop the leader has not acted upon yet."""
+    stopped: frozenset = NONE
+    """Those of them that stopped cleanly."""
     is_peering: bool = False
     behind: frozenset = NONE
+    unflushed: frozenset = NONE
+    """The acknowledged write that the holder has yet to flush, unless it was told of a loss."""
+    unlogged: frozenset = NONE
+    """The nodes that have their newest write only in memory."""
+    is_uneven: bool = False
+    """The holder died during a write, and its successor has yet to compare the copies."""
     image: frozenset | None = None
     """An earlier copy of the victim, to which its drive can go back."""
     is_recorded: bool = False
@@ -40,21 +51,26 @@ class State(NamedTuple):
     flushed: frozenset = NONE
     read: frozenset | None = None
     """What was read since the last write."""
+    complete: frozenset = NONE
+    """The nodes without which the group has not been used since they were members."""
     is_unnoticed: bool = False
     """The victim went back by less than the record lags, and has not resynced since."""
 
     @property
     def last(self):
-        return self.sync | self.standby
+        return self.sync | self.standby | self.earlier
 
     @property
     def is_serving(self):
-        return not (self.is_peering or self.crashed)
+        return not (self.is_peering or self.ended)
 
     def with_copy(self, nodes, copy):
         return self._replace(
             copies=tuple(copy if n in nodes else old for n, old in enumerate(self.copies))
         )
+
+    def without_mark(self):
+        return self._replace(standby=NONE, earlier=NONE, is_resumed=False, complete=self.sync)
 
 
 class Violation(AssertionError):
@@ -65,8 +81,30 @@ def version(copy):
     return max(copy | {0})
 
 
+def subsets(nodes):
+    return [frozenset(some) for n in range(len(nodes)) for some in combinations(nodes, n + 1)]
+
+
 class Rule:
-    """The five rules. A test breaks one by overriding a method."""
+    """The five rules, and who is a last member. A test breaks one by overriding a method."""
+
+    def claims_of(self, leavers):
+        return leavers
+
+    def before_write(self, state):
+        return state.without_mark()
+
+    def before_flush(self, state):
+        return state.without_mark() if state.earlier else state
+
+    def before_resync(self, state):
+        return state.without_mark()
+
+    def before_read(self, state):
+        return state.without_mark() if state.is_resumed else state
+
+    def has_lost_nothing(self, state):
+        return state.stopped & state.up
 
     def is_behind(self, has_gap, ends_before_record):
         return has_gap or ends_before_record
@@ -78,13 +116,12 @@ class Rule:
         return own == theirs if is_behind else version(own) == version(theirs)
 
     def resumes(self, state, has_waited):
-        return may_resume(state.last, state.up, state.behind, has_waited=has_waited)
+        return may_resume(
+            state.last, state.up, state.behind, has_waited=has_waited, earlier=state.earlier
+        )
 
     def winner(self, own, copies):
         return max(copies, key=version)
-
-    def standbys_after_read(self, state):
-        return NONE
 
     def quarantines(self, own, theirs):
         return version(own) > version(theirs)
@@ -100,13 +137,14 @@ class Model:
 
     def search(self):
         """Visit every state, and return their number. Raises Violation, with a shortest story."""
-        first = State((NONE,) * len(self.nodes), self.nodes, self.nodes)
+        first = State((NONE,) * len(self.nodes), self.nodes, self.nodes, complete=self.nodes)
         came_from, queue = {first: None}, deque([first])
+        kinds = self._clients, self._runs, self._drive, self._leader, self._peer, self._join
         while queue:
             state = queue.popleft()
             try:
                 self._check_progress(state)
-                for kind in (self._clients, self._faults, self._leader, self._peer, self._join):
+                for kind in kinds:
                     for step, following in kind(state):
                         if following not in came_from:
                             came_from[following] = state, step
@@ -119,39 +157,73 @@ class Model:
                 raise Violation(f"{violation}, after: {'; '.join(steps)}") from None
         return len(came_from)
 
+    def _is_writable(self, state):
+        return 2 * len(state.sync) >= len(self.nodes)
+
     def _check_progress(self, state):
-        current = (state.last & state.up) - state.behind
-        is_due = current and (state.last <= state.up or 2 * len(current) >= len(state.last))
-        if is_due and not (state.is_serving or [*self._leader(state), *self._peer(state)]):
-            raise Violation("the group waits needlessly")
+        if state.is_serving:
+            return
+        for nodes in state.complete, state.sync | state.standby:
+            current = (nodes & state.up) - state.behind
+            is_due = current and (nodes <= state.up or 2 * len(current) >= len(nodes))
+            if is_due and not [*self._leader(state), *self._peer(state)]:
+                raise Violation("the group waits needlessly")
 
     def _clients(self, state):
         if not state.is_serving:
             return
-        copy, *others = {state.copies[n] for n in state.sync}
+        copies = {state.copies[n] for n in state.sync}
+        if state.is_uneven:
+            if self._is_writable(state):
+                after = self.rule.before_resync(state)._replace(is_uneven=False)
+                yield "resync", after.with_copy(state.sync, max(copies, key=version))
+            return
+        copy, *others = copies
         if others or GARBAGE in copy:
             raise Violation("a member serves a bad copy")
         if not state.flushed <= copy:
             raise Violation("a flushed write is undone")
+        if not state.unflushed <= copy:
+            raise Violation("a write is lost, and its holder is not told")
         if state.read not in (None, copy):
             raise Violation("bytes change after they were read")
-        yield "read", state._replace(read=copy, standby=self.rule.standbys_after_read(state))
-        if state.writes < self.most_writes and 2 * len(state.sync) >= len(self.nodes):
-            state = state._replace(writes=state.writes + 1, standby=NONE, read=None)
-            copy |= {state.writes}
-            yield "write and flush", state.with_copy(state.sync, copy)._replace(flushed=copy)
-            dark = state._replace(up=state.up - state.sync, crashed=state.sync)
-            for count in range(1, len(state.sync) + 1):
-                for some in combinations(state.sync, count):
-                    yield f"blackout while {some} log a write", dark.with_copy(some, copy)
+        if state.unflushed:
+            after = self.rule.before_flush(state)
+            yield "flush", after._replace(flushed=copy, unflushed=NONE, unlogged=NONE)
+            return
+        yield "read", self.rule.before_read(state)._replace(read=copy)
+        if state.writes < self.most_writes and self._is_writable(state):
+            yield from self._writes(self.rule.before_write(state), copy)
 
-    def _faults(self, state):
+    def _writes(self, state, copy):
+        number = state.writes + 1
+        state, copy = state._replace(writes=number, read=None), copy | {number}
+        acknowledged = state._replace(unflushed=frozenset({number}), unlogged=state.sync)
+        yield "write", acknowledged.with_copy(state.sync, copy)
+        dark = state._replace(up=state.up - state.sync, ended=state.sync)
+        for some in subsets(state.sync):
+            yield f"blackout while {sorted(some)} log a write", dark.with_copy(some, copy)
+            uneven = state._replace(is_uneven=True).with_copy(some, copy)
+            yield f"the holder dies while {sorted(some)} log a write", uneven
+
+    def _runs(self, state):
         for n in state.up:
-            crashed = state.crashed | (state.sync & {n})
-            yield f"{n} crashes", state._replace(up=state.up - {n}, crashed=crashed)
+            down = state._replace(
+                up=state.up - {n},
+                ended=state.ended | (state.sync & {n}),
+                unlogged=state.unlogged - {n},
+            )
+            yield f"{n} stops", down._replace(stopped=state.stopped | (down.ended - state.ended))
+            crashed = down._replace(stopped=state.stopped - {n})
+            yield f"{n} crashes", crashed
+            if n in state.unlogged:
+                older = state.copies[n] - {version(state.copies[n])}
+                yield f"{n} crashes and loses a write", crashed.with_copy({n}, older)
         for n in self.nodes - state.up:
             yield f"{n} starts", state._replace(up=state.up | {n})
-        if state.faults == self.most_faults:
+
+    def _drive(self, state):
+        if state.faults == self.most_faults or VICTIM in state.unlogged:
             return
         own = state.copies[VICTIM]
         if state.image is None:
@@ -167,6 +239,7 @@ class Model:
     def _harmed(self, state, copy, has_gap):
         is_behind = self.rule.is_behind(has_gap, state.is_recorded)
         return state.with_copy({VICTIM}, copy)._replace(
+            stopped=state.stopped - {VICTIM},
             behind=frozenset({VICTIM}) if is_behind else NONE,
             is_unnoticed=not (has_gap or state.is_recorded),
             faults=state.faults + 1,
@@ -175,28 +248,56 @@ class Model:
         )
 
     def _leader(self, state):
-        if state.crashed and (stayed := state.sync - state.crashed):
-            standby = state.standby and state.last - stayed
-            yield "vote out", state._replace(sync=stayed, standby=standby, crashed=NONE)
+        stayed = (state.sync - state.ended) | self.rule.has_lost_nothing(state)
+        if state.ended and stayed:
+            yield f"{sorted(stayed)} stay", self._with_only(state, stayed)
             return
-        chosen = state.crashed & state.up
+        chosen = state.ended & state.up
         is_stuck = not state.is_serving and not state.sync & self.rule.sources(state)
         if is_stuck and self.rule.resumes(state, True):
             chosen |= self.rule.sources(state)
         for n in chosen:
-            roles = {"sync": frozenset({n}), "standby": state.last - {n}, "crashed": NONE}
-            yield f"{n} is to peer", state._replace(**roles, is_peering=True)
+            earlier = state.earlier if n in state.sync else NONE
+            roles = {"sync": frozenset({n}), "standby": state.last - earlier - {n}}
+            after = state._replace(**roles, earlier=earlier, ended=NONE, stopped=NONE)
+            # The holder is told that its unflushed writes may be lost.
+            yield (
+                f"{n} is to peer",
+                after._replace(is_peering=True, is_resumed=True, unflushed=NONE),
+            )
+
+    def _with_only(self, state, stayed):
+        """Vote the other `sync` members out."""
+        leavers, has_restarted = state.sync - stayed, stayed <= state.ended
+        if state.is_resumed:
+            state = state._replace(standby=state.standby | leavers)
+        else:
+            state = state._replace(earlier=state.earlier | self.rule.claims_of(leavers))
+        state = state._replace(sync=stayed, ended=NONE, stopped=NONE)
+        if has_restarted:
+            state = state._replace(is_resumed=True, is_peering=len(stayed) == 1)
+        return self._settled(state)
+
+    def _settled(self, state):
+        """End the mark of a whole group. In one that has resumed, absent standbys left earlier."""
+        if state.sync == self.nodes and not state.is_peering:
+            return state.without_mark()
+        if len(state.sync) == 1 or not self._is_writable(state):
+            return state
+        absent = state.standby - state.up
+        return state._replace(standby=state.standby - absent, earlier=state.earlier | absent)
 
     def _peer(self, state):
         sources = self.rule.sources(state)
-        if not state.is_peering or state.crashed or not state.sync <= sources:
+        if not state.is_peering or state.ended or not state.sync <= sources:
             return
         for has_waited in (False, True):
             if self.rule.resumes(state, has_waited):
                 (n,) = state.sync
                 copy = self.rule.winner(state.copies[n], [state.copies[s] for s in sources])
-                after = state.with_copy({n}, copy)._replace(is_peering=False)
-                is_alone = len(state.last) == 1 or (len(state.last) == 2 and has_waited)
+                after = state.with_copy({n}, copy)._replace(is_peering=False, unlogged=NONE)
+                is_few = len(state.last - state.earlier) <= 2
+                is_alone = len(state.last) == 1 or (is_few and has_waited)
                 if state.is_unnoticed and is_alone and state.last & state.up == {VICTIM}:
                     # The known gap: nobody is there to show that the last seconds are missing.
                     after = after._replace(flushed=state.flushed & copy, read=None)
@@ -211,9 +312,11 @@ class Model:
             after = state.with_copy({n}, copy)._replace(
                 sync=state.sync | {n},
                 standby=state.standby - {n},
+                earlier=state.earlier - {n},
                 behind=state.behind - {n},
+                complete=state.complete | {n},
                 is_unnoticed=state.is_unnoticed and n != VICTIM,
             )
             if n == VICTIM and state.image is not None and self.rule.records_at_rejoin(own, theirs):
                 after = after._replace(is_recorded=True)
-            yield f"{n} rejoins", after
+            yield f"{n} rejoins", self._settled(after)

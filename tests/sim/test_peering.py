@@ -242,6 +242,7 @@ def test_a_node_that_was_given_up_is_preferred_to_an_older_directory():
         before = copy_of(stale.disk)
         await change(cluster, "v.raw", 0, NEW)
         await end([good], "stop")
+        await change(cluster, "v.raw", 0, NEW)  # Otherwise it would take over by itself.
         await trio.sleep(15)
         await end([stale])
         stale.disk = before

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import completion, read_bytes
-from sheepfs.core.errors import FencedError, SheepError
+from sheepfs.core.errors import FencedError, LostWritesError, SheepError
+from sheepfs.core.features import CLAIMS, FEATURES
 from sheepfs.core.geometry import data_object
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish, RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.net import greeting
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
 from sim.directories import copy_of
@@ -40,8 +43,10 @@ from sim.outages import (
     unpolled,
 )
 from sim.stories import MIB, change, tell, write
+from storaged.recovery import older_programs
 
 pytestmark = slow
+QUIET_S = 3.0
 
 
 @pytest.mark.parametrize(("nodes", "how"), [(2, "kill"), (3, "kill"), (3, "stop in turn")])
@@ -103,22 +108,103 @@ def test_a_node_that_missed_a_write_takes_nothing_over(nodes):
     tell(story, groups=1, nodes=nodes, as_it_is=True)
 
 
-def test_a_node_that_missed_only_a_flush_takes_nothing_over():
+async def lose_power_in_turn(nodes):
+    """Each node is voted out before the next one fails."""
+    for node in nodes:
+        await end([node], "power")
+        await trio.sleep(7)
+
+
+@gate_cases("3")
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_nodes_that_lose_power_seconds_apart_resume_without_the_last_one(nodes):
     async def story(world, cluster):
         await prepare(world, cluster)
-        first, second, last = world.nodes
-        await end([first])
+        *others, last = world.nodes
+        await lose_power_in_turn(others)
+        assert await content(cluster) == [NEW] * 3
+        await end([last], "power")
+        await start(others)
+        assert await content(cluster) == [NEW] * 3
+        await change(cluster, "v.raw", 0, LATER)
+        await start([last])
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_nodes_that_missed_only_a_flush_take_nothing_over(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        *others, last = world.nodes
         async with await opened(cluster) as volume:
             await volume.attach()
             await write(volume, 0, LATER)
             await volume.attached.replicator.settle()
-            await end([second])
+            await end(others)
             await completion(volume.flush)
-        await end([last])
-        await start([first, second], 3 * WAIT_S)
-        assert waiting_groups(world.map())
+            await end([last])
+            await start(others, 3 * WAIT_S)
+            assert waiting_groups(world.map())
+            await start([last])
+
+    tell(story, groups=1, nodes=nodes, as_it_is=True)
+
+
+def test_a_flush_on_the_last_copy_of_three_leaves_time_for_the_rest_of_a_blackout():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        *others, last = world.nodes
+        async with losing(cluster) as volume:
+            await write(volume, 4096, LATER)
+            await volume.attached.replicator.settle()
+            await end(others)
+            outcomes = []
+            volume.flush(outcomes.append)
+            await trio.sleep(WAIT_S - 2)
+            assert "1 of 2 needed members" in volume.stalled
+            await end([last], "power")
+            await start(others, WAIT_S + 10)
+            assert [type(error) for error in outcomes] == [LostWritesError]
+        assert await content(cluster) == [NEW] * 3
 
     tell(story, groups=1, as_it_is=True)
+
+
+def test_a_write_that_only_a_former_member_got_stays_undone_once_the_next_holder_has_asked():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await lose_power_in_turn(world.nodes[:1])
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            assert world.map().mark(2, 0).earlier
+            replicator = volume.attached.replicator
+            await replicator.open(replicator.state(data_object(volume.record.layer, 0)))
+            assert not world.map().unwritten
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_no_member_keeps_a_claim_while_an_older_mount_may_flush():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, second, _ = world.nodes
+        await lose_power_in_turn([first])
+        assert world.map().unwritten
+        address = world.map().nodes[world.map().pools[3][0].sync[0]].address
+        with patch.object(greeting, "FEATURES", FEATURES.replace(CLAIMS, "")):
+            host, name = world.network.host("mount"), world.map().cluster
+            connection, _ = await greeting.connect(address, name, "older", network=host)
+        await trio.sleep(1)
+        assert not world.map().unwritten
+        connection.close()
+        await trio.sleep(2 * QUIET_S + 1)
+        await lose_power_in_turn([second])
+        assert world.map().unwritten
+
+    with patch.object(older_programs, "QUIET_S", QUIET_S):
+        tell(story, groups=1, as_it_is=True)
 
 
 @pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
