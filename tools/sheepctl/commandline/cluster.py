@@ -132,7 +132,7 @@ AREA = Area(
         Argument(
             "--peer-wait", metavar="TIME", help="wait for nodes after a total outage (default 1m)"
         ),
-        flag("--pause", "stop copying"),
+        flag("--pause", "stop copying, except for groups that take no writes"),
         flag("--resume", "resume copying"),
         flag("--watch", "show it every 2 seconds until it is done"),
     ),
