@@ -10,6 +10,7 @@ from e2e.soak import slow
 from fakes.static_cluster import static_cluster
 from fakes.waiting import wait_until
 from sheepfs.core.clustermap import PlacementGroup
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import data_object, make_layer
 from sheepfs.core.records import RecoveryRecord
 from storaged.recovery.backoff import LONGEST_S, Backoff
@@ -80,3 +81,20 @@ async def test_pauses_grow_while_attempts_fail_or_take_long(autojump_clock):
     assert RETRY_DELAY_S < backoff.pause_s < LONGEST_S
     await trio.sleep(3600)
     assert backoff.pause_s == LONGEST_S
+
+
+@slow
+async def test_a_round_yields_between_groups_whose_source_is_out_of_reach(tmp_path, monkeypatch):
+    steps = []
+
+    async def fail_at_once(_):
+        steps.append(trio.lowlevel.current_task()._schedule_points)
+        raise UnreachableError("no sync member of the group can be reached")
+
+    async with static_cluster(tmp_path) as (cluster, _):
+        monkeypatch.setattr("storaged.recovery.recovery.PARALLEL_GROUPS", 1)
+        monkeypatch.setattr(cluster.nodes[3].recovery, "_join", fail_at_once)
+        cluster.publish([1, 2], [3])
+        groups = len(cluster.map.pools[3])
+        await wait_until(lambda: len(steps) >= groups)
+        assert len(set(steps[:groups])) == groups, "the task yields after each attempt"
