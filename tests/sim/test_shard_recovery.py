@@ -15,6 +15,7 @@ from sim.world import down
 from storaged.cold import shard_recovery, shard_server
 from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
+from storaged.store.disk import DiskSpace
 
 pytestmark = slow
 
@@ -46,6 +47,25 @@ def test_the_shards_of_m_dead_nodes_are_rebuilt_and_leave_them_when_they_return(
         await cold.settled()
 
     with_cold_pool(story, code, nodes)
+
+
+def test_a_rebuild_of_shards_leaves_a_tenth_of_the_drive():
+    async def story(world, cold):
+        def set_free(gib):
+            for node in world.nodes:
+                node.disk.space = lambda: DiskSpace(100 << 30, gib << 30)
+
+        await store_some(world, cold)
+        set_free(10)
+        await trio.sleep(15)  # A node reads its drive's size when the leader polls it.
+        with down(dead := cold.in_slot(0)):
+            await dead.kill(power=True)
+            await trio.sleep(OUT_AFTER_S + 15)
+            assert not cold.is_whole()
+            set_free(12)
+            await cold.until(cold.is_whole)
+
+    with_cold_pool(story, "2+1", 4)
 
 
 def test_a_drained_node_keeps_its_shards_until_they_have_moved(monkeypatch):
