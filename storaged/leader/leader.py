@@ -30,7 +30,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
-from sheepfs.core.room import Room
+from sheepfs.core.room import Room, Usage
 from sheepfs.metadata.restore_hold import awaited
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, Store
@@ -90,6 +90,7 @@ class Leader:
         rooms: how full nodes are, as far as known.
         sample: as `Deputy.sample`.
         probe: what a run must pass to enter the map.
+        usage: `rooms` with what each node stores. With None, every rebuild is taken to fit.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class Leader:
         rooms: Callable[[], Mapping[int, Room]] = dict,
         sample: Callable[[], Collection[int] | None] = lambda: None,
         probe: Probe | None = None,
+        usage: Callable[[], Mapping[int, Usage] | None] = lambda: None,
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
@@ -124,7 +126,7 @@ class Leader:
         self._on_map = on_map
         self._out_after_s, self._peer_wait_s = out_after_s, peer_wait_s
         self._leads_since = 0.0
-        self._served, self._wall, self._rooms = served, wall, rooms
+        self._served, self._wall, self._rooms, self._usage = served, wall, rooms, usage
         self._readmission = Readmission(announcer.node, probe, self._decide_soon)
         self._counters = CounterWatch(store, keys)
         self._relief = Relief()
@@ -350,6 +352,7 @@ class Leader:
             late=self._downtimes.longer_than(self._peer_wait_s(), now),
             racks=seen.racks,
             groups=seen.groups,
+            usage=self._usage(),
         )
 
     async def _raise_level(self, seen: EtcdState) -> bool:
