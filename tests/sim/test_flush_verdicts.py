@@ -94,12 +94,13 @@ def test_health_names_a_disk_whose_flushes_fail_until_it_is_closed():
     async def story(mount, _other, tool):
         file = await written(mount)
         await file.write(0, b"b")
-        for _ in range(2):  # Daemons that restart have forgotten the report.
-            await end(mount.world.nodes, "power")
-            await start(mount.world.nodes)
+        await cut_power(mount.world)
+        for node in mount.world.nodes:  # A daemon that restarts has forgotten the report.
+            await end([node], "stop")
+            await start([node])
             await mount.world.wait_whole()
-            await trio.sleep(3)
-            assert (await health(tool)).startswith(f"the flushes of {DISK} fail: unflushed writes")
+        await trio.sleep(3)
+        assert (await health(tool)).startswith(f"the flushes of {DISK} fail: unflushed writes")
         with fails(errno.EIO):
             await file.close()
         await trio.sleep(3)
