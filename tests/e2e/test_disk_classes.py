@@ -16,7 +16,7 @@ from e2e.mounted_cluster import QuickCluster, missing_for_mount
 from e2e.packed_site import MIB, WAIT_S, PackedSite
 from e2e.proxmox.node import Node, missing_for_plugin
 from e2e.soak import in_soak, slow
-from releases import LATEST, unpack
+from releases import unpack
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.pools import DEVICE_CLASSES
 
@@ -151,7 +151,7 @@ def test_commands_df_and_proxmox_follow_the_class(start, tmp_path):
 
 
 def test_classes_are_refused_until_no_older_program_runs(start, tmp_path):
-    former = unpack(LATEST, tmp_path / "former")
+    former = unpack("64228979", tmp_path / "former")
     site, data = start(1, 1, former), random.Random(1).randbytes(MIB)
     cluster = site.cluster
     site.create("old", "1M", 1)

@@ -15,9 +15,9 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import in_soak, only_at_full_length, slow
+from e2e.soak import gate_cases, in_soak, only_at_full_length, slow
 from e2e.stamped_writer import Writer, check, until_fsyncs
-from releases import FIRST, LATEST, STOP_ALL, unpack
+from releases import FIRST, LATEST, ROLLING, STOP_ALL, unpack
 from sheepfs.core.features import UPGRADE
 
 pytestmark = slow
@@ -26,10 +26,10 @@ OURS: dict[str, str] = {}
 """Environment of programs of this version."""
 
 
-@pytest.fixture(scope="module")
-def former(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Environment of programs of the latest release."""
-    return unpack(LATEST, tmp_path_factory.mktemp("former"))
+@pytest.fixture(scope="module", params=ROLLING)
+def former(request, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Environment of programs of a release that may run beside this version."""
+    return unpack(request.param, tmp_path_factory.mktemp("former"))
 
 
 @pytest.fixture
@@ -88,6 +88,7 @@ def go_there_and_back(
         go_on()
 
 
+@gate_cases(LATEST)
 def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:

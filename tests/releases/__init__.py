@@ -7,11 +7,19 @@ After a release, add it to `RELEASES`, and:
 import subprocess
 from pathlib import Path
 
-RELEASES = {"65b9b00": "0.1.0", "b71d4b1": "0.2.0", "31ff734b": "0.2.0", "64228979": "0.3"}
+RELEASES = {
+    "65b9b00": "0.1.0",
+    "b71d4b1": "0.2.0",
+    "31ff734b": "0.2.0",
+    "64228979": "0.3",
+    "cfac6648": "0.4",
+}
 """Commit -> how the version that it reports begins; oldest first."""
 FIRST, *_, LATEST = RELEASES
 STOP_ALL = ["31ff734b", "b71d4b1", FIRST]
 """The releases from which all daemons must stop for an upgrade."""
+ROLLING = [each for each in RELEASES if each not in STOP_ALL]
+"""The releases that may run beside this version."""
 
 
 def unpack(release, directory):

@@ -12,9 +12,10 @@ import trio
 
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS
-from releases import RELEASES, STOP_ALL, unpack
+from releases import ROLLING, unpack
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.record_format import Record
+from sheepfs.core.unwritten import Unwritten
 from storaged.leader.decision import decide
 from storaged.membership.membership import Announcer, ensure_config, register
 from storaged.membership.unmounted import note_place
@@ -26,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 SAMPLES = {"int": 1 << 20, "float": 7.5, "str": "x", "bool": True, "dict[str, str]": {"a": "1"}}
 
 
-@pytest.fixture(scope="module", params=[each for each in RELEASES if each not in STOP_ALL])
+@pytest.fixture(scope="module", params=ROLLING)
 def release(request):
     return request.param
 
@@ -86,6 +87,9 @@ async def test_a_daemon_that_starts_among_older_ones_is_understood(
         await me.run()
     led = decide(older, {node: me.record}, set(), [3], 1, [], 0.0, classes={"hot": "hdd"})
     led = replace(led, sick={2: Sickness(1, "slow")})
+    (group,) = led.pools[3]
+    marks = {(3, 0): Unwritten(True, standby=(3,), behind=(3,), earlier=(4,))}
+    led = replace(led, pools={3: (replace(group, former=(5,)),)}, unwritten=marks)
     rows = [("map", "ClusterMap", older.encoded), ("next map", "ClusterMap", led.encoded)]
     kinds = {KEYS.config: "ClusterConfig", KEYS.nodes: "NodeRecord", KEYS.alive: "AliveRecord"}
     for prefix, name in kinds.items():
