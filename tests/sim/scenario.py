@@ -142,12 +142,16 @@ def _world_of(seed: int, size: Size) -> World:
 
 
 def run(
-    seed: int, size: Size, scenario: Main, prepare: Callable[[World], None] = lambda world: None
+    seed: int,
+    size: Size,
+    scenario: Main,
+    prepare: Callable[[World], None] = lambda world: None,
+    make_world: Callable[[int, Size], World] = _world_of,
 ) -> Outcome:
     """Run a seed; `prepare` may overrule what it has drawn."""
     size = size.of(seed)
     length = size.runs / Size.runs
-    world = _world_of(seed, size)
+    world = make_world(seed, size)
     prepare(world)
     handlers = [HistoryLog(world.history), *[ScrubWatch(world)] * size.watches_scrubs]
     root = logging.getLogger()

@@ -373,6 +373,10 @@ class World:
         self.clients[host.name] = client
         return client
 
+    def make_nodes(self) -> list[SimNode]:
+        """Return the nodes to begin with, each on a host of its own."""
+        return [SimNode(self, i + 1) for i in range(self._node_count)]
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Have all nodes run; whatever still runs at the end is cancelled."""
@@ -393,7 +397,7 @@ class World:
                 patience = Patience(slow_s=Patience().slow_s + 10 * self.network.farthest_s)
                 put = Put(self.keys.setting("patience"), patience.encode())
                 self.etcd.commit(Transaction([], [put]))
-            self.nodes = [SimNode(self, i + 1) for i in range(self._node_count)]
+            self.nodes = self.make_nodes()
             for node in self.nodes:
                 node.start()
                 nursery.start_soon(node.supervise)
