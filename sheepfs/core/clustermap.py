@@ -162,7 +162,7 @@ class ClusterMap:
         retired: pools that no VDI or snapshot used when the map was made.
         deleted_cold: the numbers of cold pools that were deleted.
         restore: set while collection is held after a restore of metadata.
-        unwritten: the groups that have taken no write since they lost members.
+        unwritten: the groups that were neither written nor flushed since they lost members.
         requires: the words that spell `level`; none is ever dropped.
         has_grown: a node has joined since pools can split, and the cluster was not small then.
         splits: the replicated pools that were split.

@@ -46,17 +46,25 @@ def last_members(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
     return {*cluster_map.pools[pool][pg].sync, *cluster_map.mark(pool, pg).claimants}
 
 
+def _last_and_back(cluster_map: ClusterMap, pool: int, pg: int) -> tuple[set[int], set[int]]:
+    last = last_members(cluster_map, pool, pg)
+    return last, {node for node in last if cluster_map.nodes[node].state is not NodeState.DOWN}
+
+
+def will_resume(cluster_map: ClusterMap, pool: int, pg: int) -> bool:
+    """Return whether enough last members are up for a group to resume after the peer wait."""
+    mark, (last, back) = cluster_map.mark(pool, pg), _last_and_back(cluster_map, pool, pg)
+    return may_resume(last, back, set(mark.behind), has_waited=True, earlier=set(mark.earlier))
+
+
 def awaited(cluster_map: ClusterMap, pool: int, pg: int) -> set[int]:
     """Return the last members, down or behind, for lack of which a group cannot serve.
 
     It is empty if the group serves, or if a running member only waits for the peer wait to end.
     """
     sync, mark = cluster_map.pools[pool][pg].sync, cluster_map.mark(pool, pg)
-    last = last_members(cluster_map, pool, pg)
-    back = {node for node in last if cluster_map.nodes[node].state is not NodeState.DOWN}
+    last, back = _last_and_back(cluster_map, pool, pg)
     # A second `sync` member shows that the group has resumed: nobody can join it before.
     may_be_peering = mark.is_resumed and len(sync) == 1
-    is_short = may_be_peering and not may_resume(
-        last, back, set(mark.behind), has_waited=True, earlier=set(mark.earlier)
-    )
+    is_short = may_be_peering and not will_resume(cluster_map, pool, pg)
     return (last - back).union(mark.behind) if is_short or back.isdisjoint(sync) else set()

@@ -14,7 +14,7 @@ class Unwritten(NamedTuple):
 
     Attributes:
         is_resumed: all members have restarted.
-        standby: those that were members when all went down, or have left since.
+        standby: those that were members when all went down, or have left after that outage.
         unflushed: only a leader of an earlier release names any. It gives them a claim if they
             return from a clean stop.
         taken_over: the last epoch in which a former member took the group over; 0: never.

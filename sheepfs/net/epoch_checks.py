@@ -3,7 +3,7 @@
 A node that was voted out and does not know it accepts any client whose map is as old as its own.
 So one member's answer proves nothing. That of all does: a group goes on only through one of its
 `sync` members, which then refuses the old epoch. So does the map in etcd, for all groups.
-Only etcd can speak for a group with standbys (sheepfs.core.unwritten).
+Only etcd can speak for a group that a former member may take over (sheepfs.core.unwritten).
 
 Always holds:
 - Either proof is enough: losing etcd, or a node, stops no read (I10).

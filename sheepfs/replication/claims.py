@@ -7,13 +7,14 @@ has dropped that claim. A flush names no groups, so the nodes cannot enforce thi
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.wire import Op
-from sheepfs.net.link import next_request
+from sheepfs.core.errors import Status
+from sheepfs.core.wire import Header, Op
+from sheepfs.net.link import Link, describe, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group
 
@@ -27,14 +28,21 @@ def claimed(cluster_map: ClusterMap, groups: Collection[Group]) -> list[Group]:
     return sorted(group for group in groups if cluster_map.mark(*group).earlier)
 
 
-async def ask_to_end_claims(router: Router, groups: list[Group], vdi: int, token: int) -> None:
+async def ask_to_end_claims(
+    router: Router, groups: list[Group], vdi: int, token: int, on_fenced: Callable[[str], None]
+) -> None:
     """Have a member of each group ask the leader, and wait a short while for the next map."""
+
+    def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
+        # No other answer matters: only the next map can tell that the claims have ended.
+        if header is not None and header.status == Status.FENCED:
+            on_fenced(describe(bytes(payload or b"")))
+
     cluster_map = router.map
     for pool, pg in groups:
         group = cluster_map.pools[pool][pg]
         fields = {"epoch": group.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
         if link := next(filter(None, map(router.link, group.sync)), None):
-            # The answer is of no use: only the next map can tell that the claims have ended.
-            link.request(Op.STAT, next_request(), lambda *_: None, b"", **fields)
+            link.request(Op.STAT, next_request(), answer, b"", **fields)
     with trio.move_on_after(ASK_AGAIN_S):
         await router.wait_map()

@@ -280,7 +280,8 @@ class Unflushed:
             while self._flushing:
                 cluster_map = router.map
                 if waiting := claimed(cluster_map, self._flushing):
-                    await ask_to_end_claims(router, waiting, self._vdi, self._sender.token)
+                    token = self._sender.token
+                    await ask_to_end_claims(router, waiting, self._vdi, token, self.on_fenced)
                 elif await self._flushed(self._flushing, layers):
                     now = router.map.pools
                     self._flushing = {

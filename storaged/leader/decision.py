@@ -157,7 +157,7 @@ def _marks(
     current: ClusterMap, after: ClusterMap, view: View, joined: Collection[Joined], chosen: Chosen
 ) -> Marks:
     activated = {(each.pool, each.pg, -each.changed) for each in joined if each.changed < 0}
-    return next_marks(current, after, view.runs, chosen, activated)
+    return next_marks(current, after, view.runs, chosen, activated, view.overdue)
 
 
 def _with_rules(current: ClusterMap, classes: Mapping[str, str]) -> ClusterMap:

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.features import CLAIMS
 from sheepfs.core.outage import may_resume
 from sheepfs.core.pools import copies_in
@@ -46,12 +46,12 @@ def successors(
         given_up: groups for whose members an operator does not want to wait.
     """
     found, gone = {}, set(late) - runs.live
-    usable = runs.live - runs.aside - runs.behind
+    usable, unguarded = runs.live - runs.aside - runs.behind, _unguarded(current)
     for (pool, pg), mark in current.unwritten.items():
         sync = current.pools[pool][pg].sync
         cannot_peer = mark.is_resumed and len(sync) == 1 and sync[0] in runs.behind
         if cannot_peer or gone.issuperset(sync) or (pool, pg) in given_up:
-            valid = _without_unguarded(mark, sync, current)
+            valid = _without_unguarded(mark, sync, unguarded)
             back = [n for n in valid.claimants if n in usable]
             if back and _can_resume(valid, sync, runs):
                 found[pool, pg] = back[0]
@@ -70,14 +70,17 @@ def next_marks(
     runs: Runs,
     chosen: Mapping[Group, int],
     activated: Collection[tuple[int, int, int]],
+    overdue: Collection[int],
 ) -> Marks:
     """Return the marks of the map that follows.
 
     Args:
         chosen: group -> the node that replaces all its `sync` members.
         activated: pool, number and `changed` of groups that a member wants to take writes for.
+        overdue: nodes that have been down for so long that they are given up.
     """
     marks, is_any_down = {}, not runs.live >= following.nodes.keys()
+    unguarded = _unguarded(current) | _unguarded(following)
     for pool, groups in following.used_pools.items():
         marked = {pg for each, pg in current.unwritten if each == pool}
         asked = {pg for each, pg, _ in activated if each == pool and pg in marked}
@@ -85,20 +88,25 @@ def next_marks(
         for pg, (old, new) in enumerate(zip(current.pools.get(pool, ()), groups, strict=False)):
             if old is new and pg not in marked:
                 continue
-            mark = _without_unguarded(current.mark(pool, pg), old.sync, following)
+            mark = _without_unguarded(current.mark(pool, pg), old.sync, unguarded)
             is_writable = following.writable(pool, pg)
             if (pool, pg) in chosen:
                 if chosen[pool, pg] not in mark.claimants or not _can_resume(mark, old.sync, runs):
                     continue  # An operator has accepted a loss, so no other node counts.
-                mark = Unwritten(True, standby=mark.claimants, taken_over=current.epoch + 1)
+                if chosen[pool, pg] in mark.earlier:
+                    # The successor relies on the others that left earlier, so all count alike.
+                    mark = Unwritten(standby=mark.claimants)
+                mark = mark._replace(is_resumed=True, taken_over=current.epoch + 1)
             elif (pool, pg, new.changed) in activated:
                 continue
             elif is_in_use and is_writable and old is new and not mark.is_resumed:
-                continue  # VMs write all over a pool, and each request would cost an epoch.
+                # Nobody has asked for this group yet. But VMs write all over a pool, and each
+                # further request would cost an epoch.
+                continue
             mark = _with_leavers(mark, old, new, runs, following.nodes)
             if len(new.sync) > 1 and is_writable:
-                mark = _after_resuming(mark, runs)
-            mark = _with_behind(_without_unguarded(mark, new.sync, current, following), new, runs)
+                mark = _with_two_serving(mark, runs, overdue)
+            mark = _with_behind(_without_unguarded(mark, new.sync, unguarded), new, runs)
             if _is_needed(mark, new, copies_in(pool), is_any_down):
                 marks[pool, pg] = mark
     return marks
@@ -108,8 +116,9 @@ def _with_leavers(
     mark: Unwritten, old: PlacementGroup, new: PlacementGroup, runs: Runs, known: Collection[int]
 ) -> Unwritten:
     """Add the nodes that leave `sync`, and drop those that enter it or the cluster has removed."""
-    # Either nothing is unflushed, or holders are told that it is lost: no flush can cover it.
     if mark.is_resumed or new.lost != old.lost:
+        # No later flush can promise a write that these nodes lack. After an outage nothing is left
+        # to flush, or else the holders are told that their unflushed writes are lost.
         mark = mark._replace(standby=mark.standby + old.sync)
     else:
         # A node whose copy has moved elsewhere is free to delete it.
@@ -123,23 +132,35 @@ def _with_leavers(
     )
 
 
-def _after_resuming(mark: Unwritten, runs: Runs) -> Unwritten:
-    """Have the standbys that are still down count as members that left before the next outage."""
+def _with_two_serving(mark: Unwritten, runs: Runs, overdue: Collection[int]) -> Unwritten:
+    """Update the claims in a group that has several `sync` members and takes writes.
+
+    Its outage is over, so the standbys that are still down count as having left earlier. A node
+    that is given up loses its claim: the members can resume without it, and a mark that stays would
+    slow down reads, and keep cold data from being freed.
+    """
     absent = tuple(n for n in mark.standby if n not in runs.live)
-    standby = tuple(n for n in mark.standby if n in runs.live)
-    return mark._replace(standby=standby, earlier=mark.earlier + absent)
-
-
-def _without_unguarded(mark: Unwritten, sync: Collection[int], *maps: ClusterMap) -> Unwritten:
-    """Drop the claims that an older mount may have ignored (storaged.recovery.older_programs)."""
-    if not (mark.earlier or mark.unflushed):
-        return mark
-    is_guarded = all(
-        each.nodes[n].supports(CLAIMS)
-        for each in maps
-        for n in (*sync, *mark.claimants)
-        if n in each.nodes
+    return mark._replace(
+        standby=tuple(n for n in mark.standby if n in runs.live),
+        earlier=tuple(n for n in mark.earlier + absent if n not in overdue),
     )
+
+
+def _unguarded(cluster_map: ClusterMap) -> set[int]:
+    """Return the nodes whose groups a mount may flush without ending the claims.
+
+    A node shows that by leaving out a word (storaged.recovery.older_programs). If such a node is
+    up, this holds for all nodes: it may be an older daemon, which passes maps on without claims.
+    """
+    older = [node for node in cluster_map.nodes.values() if not node.supports(CLAIMS)]
+    if any(node.state is not NodeState.DOWN for node in older):
+        return set(cluster_map.nodes)
+    return {node.id for node in older}
+
+
+def _without_unguarded(mark: Unwritten, sync: Collection[int], unguarded: set[int]) -> Unwritten:
+    """Drop the claims that an older program may have ignored."""
+    is_guarded = unguarded.isdisjoint((*sync, *mark.claimants))
     return mark._replace(unflushed=(), earlier=mark.earlier if is_guarded else ())
 
 

@@ -143,7 +143,7 @@ class Gate:
         is_change = header.op in _CHANGES or (header.op == Op.STAT and is_holders and mark.earlier)
         if header.op == Op.STAT and not header.oid and not is_change:
             if mark.nodes:
-                raise Refusal(Status.BUSY, "no lease: a standby may have replaced this node")
+                raise Refusal(Status.BUSY, "no lease: a former member may have replaced this node")
             return
         # A holder also relies on the versions that it is told. Joining nodes have no token.
         is_read = header.op in _READS or header.token

@@ -121,6 +121,18 @@ def test_the_member_that_stayed_longest_needs_none_of_those_that_left():
     assert not awaited(step(in_turn(), running(1, run=2)), 3, 0)
 
 
+def test_a_standby_that_takes_over_needs_no_member_that_left_earlier():
+    first_back = step(step(step(EMPTY, running(1, 2, 3)), running(2, 3)), running(2, run=2))
+    after = step(first_back, running(3, run=2), late={1, 2})
+    assert (after.pools[3][0].sync, awaited(after, 3, 0)) == ((3,), set())
+
+
+def test_a_node_that_is_given_up_keeps_its_claim_only_beside_a_single_member():
+    for members in running(1, 2), running(1):
+        after = step(step(EMPTY, running(1, 2, 3)), members, overdue={3})
+        assert (3 in after.mark(3, 0).earlier) == (len(members) == 1)
+
+
 def test_one_request_ends_the_claims_in_all_writable_groups_of_a_pool():
     current = decide(EMPTY, running(1, 2, 3, 4, 5), set(), {3}, 16, (), 0)
     current = step(current, running(1, 2, 3))
@@ -134,12 +146,12 @@ def test_one_request_ends_the_claims_in_all_writable_groups_of_a_pool():
     assert after.unwritten.keys() == stopped
 
 
-@pytest.mark.parametrize("node", [1, 2])
+@pytest.mark.parametrize("node", [1, 9])
 def test_a_claim_ends_for_good_once_an_older_program_may_have_flushed(node):
-    records = running(1, 2)
-    records[node] = replace(records[node], features=FEATURES.replace(CLAIMS, ""))
-    current = step(step(step(EMPTY, running(1, 2, 3)), records), running(1, 2))
-    assert not current.unwritten
+    current = step(step(EMPTY, running(1, 2, 3)), running(1, 2))
+    assert current.unwritten
+    older = {node: replace(running(node)[node], features=FEATURES.replace(CLAIMS, ""))}
+    assert not step(step(current, running(1, 2) | older), running(1, 2)).unwritten
 
 
 def test_nodes_that_an_earlier_release_named_as_unflushed_have_no_claim():

@@ -257,9 +257,11 @@ class Model:
         if is_stuck and self.rule.resumes(state, True):
             chosen |= self.rule.sources(state)
         for n in chosen:
-            earlier = state.earlier if n in state.sync else NONE
+            earlier = NONE if n in state.earlier else state.earlier
             roles = {"sync": frozenset({n}), "standby": state.last - earlier - {n}}
             after = state._replace(**roles, earlier=earlier, ended=NONE, stopped=NONE)
+            if self.rule.resumes(state, True) and not self.rule.resumes(after, True):
+                raise Violation("the group waits needlessly")
             # The holder is told that its unflushed writes may be lost.
             yield (
                 f"{n} is to peer",

@@ -12,6 +12,7 @@ from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
+from sheepfs.api.analysis.readiness import readiness
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import FencedError, LostWritesError, SheepError
 from sheepfs.core.features import CLAIMS, FEATURES
@@ -20,7 +21,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.net import greeting
-from sheepfs.net.fencing import is_token_accepted
+from sheepfs.net.fencing import fence_everywhere, is_token_accepted
 from sheepfs.net.link import Link
 from sim.directories import copy_of
 from sim.outages import (
@@ -124,7 +125,9 @@ def test_nodes_that_lose_power_seconds_apart_resume_without_the_last_one(nodes):
         await lose_power_in_turn(others)
         assert await content(cluster) == [NEW] * 3
         await end([last], "power")
-        await start(others)
+        await start(others, 8)
+        assert "take over after the peer wait" in await health(cluster)
+        assert "peer wait" in readiness(world.map(), {}).resuming[0]
         assert await content(cluster) == [NEW] * 3
         await change(cluster, "v.raw", 0, LATER)
         await start([last])
@@ -168,6 +171,21 @@ def test_a_flush_on_the_last_copy_of_three_leaves_time_for_the_rest_of_a_blackou
             await start(others, WAIT_S + 10)
             assert [type(error) for error in outcomes] == [LostWritesError]
         assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_a_holder_that_was_replaced_learns_that_when_it_flushes_a_group_with_claims():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        async with losing(cluster) as volume:
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            await end(world.nodes[:1])
+            await fence_everywhere(cluster.router, volume.record.id, volume.attachment.token + 1)
+            assert world.map().unwritten
+            with trio.fail_after(1), pytest.raises(FencedError):
+                await completion(volume.flush)
 
     tell(story, groups=1, as_it_is=True)
 

@@ -31,7 +31,7 @@ from sheepfs.api.analysis.restore_health import etcd_refusals, hold_lines, resto
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.outage import awaited
+from sheepfs.core.outage import awaited, will_resume
 from sheepfs.core.pools import (
     ANY,
     DEVICE_CLASSES,
@@ -366,10 +366,10 @@ def _waiting_reasons(cluster_map: ClusterMap) -> list[str]:
         f"{n} ({'down' if cluster_map.nodes[n].state is NodeState.DOWN else 'behind'})"
         for n in nodes
     )
-    return [
-        f"{len(groups)} groups serve nothing, and wait for the data of node {named}. If that is"
-        " gone for good: sheepctl cluster recover --accept-loss"
-    ]
+    remedy = "If that is gone for good: sheepctl cluster recover --accept-loss"
+    if all(will_resume(cluster_map, *group) for group in groups):
+        remedy = "Other nodes have that data too, and take over after the peer wait"
+    return [f"{len(groups)} groups serve nothing, and wait for the data of node {named}. {remedy}"]
 
 
 def _pool_reasons(pool: PoolHealth, nodes: int, is_whole: bool) -> list[str]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.outage import awaited
+from sheepfs.core.outage import awaited, will_resume
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.stripe_placement import unreadable
 
@@ -46,10 +46,12 @@ def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
     up = {n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN}
     running = (up & answers.keys()) - _restarted(cluster_map, answers)
     absent: dict[int, set[int]] = {}
-    joining = 0
+    joining = replacing = 0
     for pool, pg, group in groups_of(cluster_map):
         nodes = awaited(cluster_map, pool, pg) | (set(group.members) - running)
-        if nodes or len(group.members) < cluster_map.needed(pool):
+        if up.isdisjoint(group.sync) and will_resume(cluster_map, pool, pg):
+            replacing += 1
+        elif nodes or len(group.members) < cluster_map.needed(pool):
             absent.setdefault(pool, set()).update(nodes or group.away)
         else:
             joining += not cluster_map.writable(pool, pg)
@@ -61,6 +63,8 @@ def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
     if any(unreadable(cluster_map, running)):
         lacking.append("too few nodes are up to read all cold data")
     resuming = _peering_reasons(cluster_map, answers)
+    if replacing:
+        resuming.append(f"{replacing} groups wait for an absent node until the peer wait is over")
     if joining:
         resuming.append(f"{joining} groups take no writes until another node has resynced them")
     return Readiness(tuple(resuming), tuple(lacking), len(absent) < len(cluster_map.used_pools))
