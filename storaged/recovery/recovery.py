@@ -99,6 +99,8 @@ class Recovery:
         self._reporting = trio.Lock()
         self._compared_s = 0.0
         """How long the comparisons of a round took, not counting the survey."""
+        self._counted_bytes = 0
+        """How far `pulled_bytes` has been added to the progress. Parallel resyncs share it."""
         self._copied = 0
         """Objects that were copied before a round."""
         self._waits_for_map = False
@@ -496,7 +498,8 @@ class Recovery:
             log.debug("%s: cannot be resynced yet: %s", describe_oid(oid), error)
         finally:
             if oid in join.in_sync:
-                moved = counters.pulled_bytes - before
+                moved = counters.pulled_bytes - max(before, self._counted_bytes)
+                self._counted_bytes = counters.pulled_bytes
                 self.progress.done(join.group, size_bytes, moved, trio.current_time())
                 if join.too_large.pop(oid, None) is not None:
                     self._note_room(True)
