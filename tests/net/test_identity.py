@@ -5,13 +5,14 @@ from __future__ import annotations
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from sheepfs.core.errors import (
@@ -441,3 +442,28 @@ async def test_who_has_a_certificate_of_a_replaced_authority_is_shut_out(
         replace(tmp_path / "mount" / CERTIFICATE, new.certify(me.id, me.name, key.public_key()))
         async with connect_node(address, CLUSTER, network=stranger) as link:
             await link.call(Op.PING)
+
+
+@pytest.mark.parametrize(("step_s", "is_greeted"), [(4.0, True), (6.0, False)])
+async def test_an_overloaded_daemon_has_time_for_each_step_of_a_greeting(
+    make: Make,
+    monkeypatch: pytest.MonkeyPatch,
+    mock_clock: MockClock,
+    step_s: float,
+    is_greeted: bool,
+) -> None:
+    run_sync = trio.to_thread.run_sync
+
+    async def slowly(step: Any, *arguments: Any, **options: Any) -> Any:
+        owner = getattr(step, "__self__", None)
+        if isinstance(owner, TlsTransport) and owner._is_server:
+            mock_clock.jump(step_s)
+        elif isinstance(owner, ssl.SSLObject) and owner.server_side:
+            mock_clock.jump(step_s / 4)  # The client's second message has four records.
+        return await run_sync(step, *arguments, **options)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", slowly)
+    async with daemon(make(Role.NODE)) as (address, _):
+        with nullcontext() if is_greeted else pytest.raises(UnreachableError):
+            async with connect_node(address, CLUSTER, timeout_s=60, network=make(Role.MOUNT)):
+                pass
