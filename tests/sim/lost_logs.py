@@ -41,8 +41,10 @@ async def content_after_start(world, cluster):
 
 
 async def listed(cluster):
+    """Return the causes of damage that makes reads fail. Health must report it too."""
     await trio.sleep(IDLE_S)
-    causes = {at.cause for file in (await list_damage(cluster)).files for at in file.ranges}
+    report = await list_damage(cluster, with_accepted=False)
+    causes = {at.cause for file in report.files for at in file.ranges}
     assert bool(causes) == bool(await health(cluster))
     return causes
 

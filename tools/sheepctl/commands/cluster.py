@@ -240,7 +240,9 @@ async def cluster_check(arguments: Namespace) -> int:
             answer(arguments, None, f"DAMAGED: {names}; sheepctl cluster damage lists the ranges")
         for reason in report.left_alone:
             print(f"left alone: {reason}")
-        if (findings.diverged or findings.quarantined) and not arguments.repair:
+        # For the data of an accepted loss, a plain repair would restore only a part.
+        is_restorable = findings.diverged or findings.quarantined.keys() - findings.given_up
+        if is_restorable and not arguments.repair:
             print("sheepctl cluster check --repair restores from quarantine")
         elif findings.diverged:
             print(
