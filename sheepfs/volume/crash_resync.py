@@ -87,6 +87,7 @@ class CrashResync:
                 await sweep()
                 await trio.lowlevel.checkpoint_if_cancelled()
                 replicator.is_resynced = True
+                replicator.resyncer.flushes_first = False
         finally:
             self.end_is_clear.set()
             self.ended.set()

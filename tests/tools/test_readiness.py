@@ -92,6 +92,13 @@ async def test_a_boot_goes_on_in_the_end_and_says_why(
     assert re.search(why, capsys.readouterr().out)
 
 
+async def test_the_wait_does_not_keep_systemd_from_restarting_a_crashed_mount(
+    await_locks, autojump_clock, monkeypatch
+):
+    monkeypatch.setenv("MAINPID", str(1 << 23))  # Above Linux's highest process id.
+    assert await await_locks(PEERING) == (1, 0)
+
+
 async def test_a_pool_that_waits_for_ever_does_not_end_the_wait_for_another(
     await_locks, autojump_clock
 ):

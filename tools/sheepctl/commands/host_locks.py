@@ -15,6 +15,7 @@ command records that, which ends the alarm about a vanished mount.
 from __future__ import annotations
 
 import math
+import os
 import socket
 from argparse import Namespace
 from contextlib import suppress
@@ -90,11 +91,19 @@ async def _await_groups(arguments: Namespace, began: float) -> tuple[str, ...]:
             sound_since = min(sound_since, now) if is_sound else math.inf
             if not found.resuming and now >= min(began + LATE_HOST_S, sound_since + SOUND_POOL_S):
                 break
+            if _has_mount_ended():
+                break
             if now >= said_at + SAY_EVERY_S:
                 said_at = now
                 say(f"guests cannot start yet: {'; '.join(found.reasons)}")
             await trio.sleep(GROUPS_POLL_S)
     return found.reasons
+
+
+def _has_mount_ended() -> bool:
+    """Return whether the unit's mount has crashed. systemd restarts it only after this command."""
+    pid = os.environ.get("MAINPID", "")
+    return pid.isdecimal() and not os.path.exists(f"/proc/{pid}")
 
 
 async def _look(arguments: Namespace) -> Readiness:
