@@ -95,6 +95,7 @@ def test_health_names_a_disk_whose_flushes_fail_until_it_is_closed():
         file = await written(mount)
         await file.write(0, b"b")
         await cut_power(mount.world)
+        await trio.sleep(3)
         for node in mount.world.nodes:  # A daemon that restarts has forgotten the report.
             await end([node], "stop")
             await start([node])
