@@ -262,7 +262,13 @@ class Liveness:
         Args:
             former: the last leader. If it has yielded in an even split, its whole half must.
         """
-        return self._is_enough(self._links(), self._has_company() or not self.was_heard(former))
+        wins_tie = self._has_company() or not self.was_heard(former)
+        return self._is_enough(self._links(), wins_tie and not self._is_out(self._served()))
+
+    def _is_out(self, current: ClusterMap) -> bool:
+        """Return whether this node is voted out. With its outdated copies, it must win no tie."""
+        me = current.nodes.get(self._node)
+        return me is not None and me.state is NodeState.DOWN
 
     def share_unheard(self) -> float:
         """Return the fraction of the linked hosts that were not heard lately."""
@@ -311,8 +317,5 @@ class Liveness:
             alive[run[0]].zone in yielded and not self._reach.has_answered(run, self._leads_since)
             for run in others
         )
-        # A host that was voted out has outdated copies: it must not vote the other half out.
-        me = current.nodes.get(self._node)
-        is_out = me is not None and me.state is NodeState.DOWN
-        wins_tie = not is_out and (is_heir or self._has_company())
+        wins_tie = not self._is_out(current) and (is_heir or self._has_company())
         return self._is_enough(((alive[run[0]].zone, is_reached(run)) for run in others), wins_tie)

@@ -42,7 +42,8 @@ def voters(
 def may_lead(others: int, reached: Fraction | int, has_company: bool) -> bool:
     """Return whether a daemon may lead if it reaches `reached` of the `others` that run.
 
-    Both count hosts, and leave out one vote for the daemon's own side.
+    Both count hosts. `others` is the number of running hosts less one, and `reached` is the votes
+    of all nodes that the daemon reaches, its own included, less one.
     `has_company`: there is other evidence that it is not the one that is cut off.
     """
     mine, all_hosts = 1 + reached, 1 + others

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -9,6 +11,7 @@ from leader.test_leader import cluster_of, the_leader, until
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.outliers import Observation
 from storaged.leader.complaints import Complaints
+from storaged.leader.liveness import Liveness
 
 
 def down(cluster):
@@ -44,6 +47,20 @@ async def test_of_two_hosts_the_leaders_yields_at_once_and_stays_out(autojump_cl
         await the_leader(cluster).announcer.withdraw()
         await trio.sleep(6)
         assert the_leader(cluster) not in yielding
+
+
+async def test_a_node_that_is_voted_out_does_not_stand_in_a_tie(autojump_clock):
+    zones = enumerate("aabb", 1)
+    nodes = {n: Node(n, NodeState.ACTIVE, f"h:{n}", n, zone, 1.0) for n, zone in zones}
+    heard = {(1, 1): -60.0, (2, 2): -60.0, (4, 4): trio.current_time()}
+    liveness = Liveness(
+        *(3, None, lambda: heard, lambda: False, lambda: None),
+        zone="b",
+        served=lambda: ClusterMap(1, "c", nodes),
+    )
+    assert liveness.may_stand((1, 1))
+    nodes[3] = replace(nodes[3], state=NodeState.DOWN)
+    assert not liveness.may_stand((1, 1))
 
 
 @pytest.mark.parametrize("lost", ["a", "b"])
