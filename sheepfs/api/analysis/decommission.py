@@ -9,6 +9,7 @@ from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.pools import copies_in
 from sheepfs.core.room import NEARLY_FULL, portions, room_of, rooms_by_class, together
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.units import format_size
@@ -56,17 +57,38 @@ def data_objections(
         chosen = {n for name in cluster_map.chosen_classes for n in cluster_map.of_class(name)}
         sets = [*(peers for peers in sets if peers <= chosen), set(known)]
     for peers in sets:
-        if reasons := list(_about_room(nodes, {node: known[node] for node in peers})):
-            yield from reasons
-            return
+        for whose, heirs in _heirs(nodes, peers, cluster_map):
+            if reasons := list(_about_room(nodes, {node: known[node] for node in heirs}, whose)):
+                yield from reasons
+                return
 
 
-def _about_room(nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]]) -> Iterator[str]:
+def _heirs(
+    nodes: Sequence[int], peers: set[int], cluster_map: ClusterMap
+) -> Iterator[tuple[str, set[int]]]:
+    """Yield each set of `peers` that must have room for its own leaving nodes, after its name."""
+    yield "the others' drives", peers
+    zone_of = {n: node.zone for n, node in cluster_map.nodes.items() if n in peers}
+    zones = {zone for n, zone in zone_of.items() if n not in nodes}
+    pools = (
+        pool
+        for pool, groups in cluster_map.used_pools.items()
+        if any(node in group.sync for group in groups for node in peers.intersection(nodes))
+    )
+    # With no more zones than copies, every other zone has a copy of each group already.
+    if len(zones) <= max(map(copies_in, pools), default=0):
+        for zone in sorted(zones):
+            yield f"the other drives of {zone}", {n for n in zone_of if zone_of[n] == zone}
+
+
+def _about_room(
+    nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]], whose: str
+) -> Iterator[str]:
     data = sum(int(known[node].get("used") or 0) for node in nodes if node in known)
     left = together(portions({n: s for n, s in known.items() if n not in nodes}).values())
     if data and left._replace(free=left.free - data).used > NEARLY_FULL:
         yield (
-            f"its {format_size(data)} of data would fill the others' drives to more than"
+            f"its {format_size(data)} of data would fill {whose} to more than"
             f" {NEARLY_FULL:.0%}: {format_size(left.free)} are free there. Add drives, or delete"
             " what is not needed"
         )

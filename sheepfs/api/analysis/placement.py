@@ -8,14 +8,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.group_counts import ON_LIGHTEST, advised
-from sheepfs.core.pools import copies_in, describe_pool
+from sheepfs.core.pools import class_of_pool, copies_in, describe_pool
 from sheepfs.core.racks import racks_of_zones
+from sheepfs.core.spread import places_for
 
 OVERLOADED = 1.25
 NAMED = 5
+NO_ROOM = "no suitable drive has room for them"
+NO_PLACE = "every other host has its copy already"
 
 
 def placement_advice(cluster_map: ClusterMap) -> list[str]:
@@ -45,18 +48,21 @@ def placement_advice(cluster_map: ClusterMap) -> list[str]:
 
 def _unfilled(cluster_map: ClusterMap) -> list[str]:
     """Explain why nothing is rebuilt although nodes were given up."""
-    gone = {
-        node
-        for pool, groups in cluster_map.used_pools.items()
-        for group in groups
-        if len(group.members) + len(group.away) < copies_in(pool)
-        for node in group.former
-    }
-    if not gone:
-        return []
+    gone: dict[str, set[str]] = {}
+    down = [n for n in cluster_map.nodes.values() if n.state is NodeState.DOWN and n.weight > 0]
+    for pool, groups in cluster_map.used_pools.items():
+        device_class = class_of_pool(pool)
+        present = (node.zone for node in candidates(cluster_map, device_class).values())
+        absent = (node.zone for node in down if node.is_of(device_class))
+        places = places_for(copies_in(pool), present, absent).members
+        for group in groups:
+            if group.former and (count := len(group.members) + len(group.away)) < copies_in(pool):
+                why = NO_ROOM if count < places else NO_PLACE
+                gone.setdefault(why, set()).update(map(str, group.former))
     return [
-        f"the copies of node {_some([str(node) for node in gone])} are not rebuilt, because no"
-        " suitable drive has room for them: bring back or replace what is missing"
+        f"the copies of node {_some(nodes)} are not rebuilt, because {why}:"
+        " bring back or replace what is missing"
+        for why, nodes in sorted(gone.items())
     ]
 
 
