@@ -16,6 +16,8 @@ FULL = 0.99
 ALL_FULL = 0.8
 """When the disks are fuller on average, nothing moves: none has room to spare."""
 _MOST_HEADROOM = 4 << 30
+_AS_LARGE = 0.98
+"""Drives of one nominal size differ a little."""
 
 
 def rebuild_headroom(total_bytes: int) -> int:
@@ -31,13 +33,21 @@ def least_headroom(total_bytes: int) -> int:
     return min(total_bytes // 7, _MOST_HEADROOM)
 
 
-def is_mirrored(cluster_map: ClusterMap, pool: int, pg: int) -> bool:
+def is_mirrored(cluster_map: ClusterMap, pool: int, pg: int, node: int | None = None) -> bool:
     """Return whether a group's sync members have the whole pool, as with three nodes and copies.
 
     A node that joins them needs no `rebuild_headroom`: it only gets what they already have.
+
+    Args:
+        node: the node that joins. It must be as large as the smallest of them.
     """
     groups = cluster_map.pools[pool]
     members = set(groups[pg].sync)
+    if node is not None:
+        nodes = cluster_map.nodes
+        smallest = min((nodes[n].weight for n in members if n in nodes), default=0.0)
+        if node not in nodes or nodes[node].weight < _AS_LARGE * smallest:
+            return False
     return all(members.issubset(group.sync) for group in groups)
 
 

@@ -4,6 +4,7 @@ Pure. Always holds, for stripes made here from stripes made here:
 - A stripe has k+m slots, and a slot keeps its position. Without a legal node it is empty.
 - No node is in a stripe twice, as a slot's node or its former one. No zone is given more than m
   slots; one that moves counts in both zones, because the move may end either way.
+- An absent zone keeps its place: no other zone gets more slots of a stripe because of it.
 - A slot's `holder` has its shard of every named pack, since packs are written only while all slots
   are filled (C2). A holder is forgotten only when its successor has reported (I4), so one that was
   given up and returns is used again.
@@ -25,7 +26,8 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.placement import Plan, Rows, candidate, plan_now
+from sheepfs.core.placement import AnyCandidate, Plan, Rows, candidate, plan_now
+from sheepfs.core.spread import Places, places_for
 from sheepfs.core.stripe_layouts import capacity
 from sheepfs.core.stripes import Code, Slot, Stripe
 
@@ -75,6 +77,7 @@ def next_stripes(
     epoch: int,
     plan: Plan = plan_now,
     speed: int = 1,
+    absent: Collection[str] = (),
 ) -> tuple[Stripe, ...]:
     """Return a cold pool's stripes for the next map; equal ones if there is nothing to change.
 
@@ -84,6 +87,7 @@ def next_stripes(
         epoch: that of the next map.
         plan: gives the targets. Until it does, no slot gets another node.
         speed: a factor for `MOVES_PER_NODE`.
+        absent: the zone of each node that was given up, but not removed.
     """
     reports = {report for report in filled if _is_up(report.node, nodes)}
     rows = {}
@@ -104,15 +108,15 @@ def next_stripes(
         each = (rows.get(pg, stripe.slots) for pg, stripe in enumerate(stripes))
         return [sorted(slot.node for slot in row if slot.node is not None) for row in each]
 
-    # Asked for more than the zones can take, placement would put over m in one.
-    targets = plan(candidates, capacity(code, candidates), len(stripes), previous)
+    places = _places(code, candidates, absent)
+    targets = plan(candidates, places.members, len(stripes), previous)
     if targets is not None:
         new = [pg for pg in rows if not stripes[pg].changed]
         for pg in new[NEW_AT_ONCE:]:
             del rows[pg]
         for pg, row in rows.items():
             if not _is_lost(row, code, nodes):
-                _rebuild(row, pg, code, nodes, targets[pg], candidates)
+                _rebuild(row, pg, places.in_one_zone, nodes, targets[pg], candidates)
             if stripes[pg].changed:
                 _begin_anew(row, code)
             else:
@@ -125,6 +129,17 @@ def next_stripes(
         if tuple(row) != stripes[pg].slots:
             following[pg] = _stamped(stripes[pg], row, epoch)
     return tuple(following)
+
+
+def _places(code: Code, candidates: Mapping[int, AnyCandidate], absent: Collection[str]) -> Places:
+    """Return how many of a stripe's slots can have a node, and how many in one zone."""
+    present = [node.zone for node in candidates.values()]
+    if not set(absent) <= set(present):
+        kept = places_for(code.shards, present, absent)
+        if kept.in_one_zone < code.parity:
+            return kept
+    # Asked for more than the zones can take, placement would put over m in one.
+    return Places(capacity(code, candidates), code.parity)
 
 
 def _unsettled(stripes: Sequence[Stripe], nodes: Nodes) -> Iterator[int]:
@@ -251,7 +266,7 @@ def _settled(row: Sequence[Slot], code: Code, nodes: Nodes) -> list[Slot]:
 def _rebuild(
     row: list[Slot],
     pg: int,
-    code: Code,
+    in_one_zone: int,
     nodes: Nodes,
     target: Collection[int],
     candidates: Collection[int],
@@ -269,7 +284,7 @@ def _rebuild(
                 (zones[nodes[n].zone], racks[nodes[n].rack], xxh3_64_intdigest(b"%d" % n, pg), n)
                 for n in choice
                 if nodes[n].is_up and nodes[n].takes_shards
-                if n not in named and zones[nodes[n].zone] < code.parity
+                if n not in named and zones[nodes[n].zone] < in_one_zone
             ]
             if ranked:
                 row[index] = Slot(min(ranked)[-1], slot.former)

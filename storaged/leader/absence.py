@@ -4,23 +4,16 @@ Always holds:
 - A group remembers the nodes that it gave up (`former`), and a node that returns gets those groups
   back first. So it copies only what has changed.
 - That memory is only a hint: a former member rejoins like any other node (I8).
-- A host takes over the copies of its own dead drive, or second copies, only if all of them fit. A
-  drive that a rebuild has filled would soon refuse the writes of every group that it is in.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from sheepfs.core.clustermap import Node, NodeState, PlacementGroup
-from sheepfs.core.placement import Rows
-from sheepfs.core.room import NEARLY_FULL, Room, Usage, together
 from sheepfs.core.spread import Places
 from storaged.leader.view import View
-
-AS_FULL = 0.02
-"""Drives whose usage differs by less than this share count as equally full."""
 
 
 def of_returning_hosts(known: Mapping[int, Node], live: Collection[int]) -> set[int]:
@@ -62,7 +55,9 @@ def with_returned(
 def next_former(
     old: PlacementGroup, new: PlacementGroup, target: Sequence[int] | None, copies: int, view: View
 ) -> tuple[int, ...]:
-    """Return a group's next `former`.
+    """Return a group's next `former`: the nodes that it has lost while they were down.
+
+    A node that runs again is remembered only until it is clear that the group will not move to it.
 
     Args:
         target: the nodes that the group is to move to; None if there is no plan yet.
@@ -71,68 +66,11 @@ def next_former(
     def is_remembered(node: int) -> bool:
         if node in view.live:
             return target is None or node in target
-        # A node that was removed stays until its copy is rebuilt: it shows that this is a rebuild.
+        # A removed node never returns. It is kept until its copy is rebuilt, so that the status
+        # can say whose copies are missing.
         return node in view.absent or node in view.candidates or len(new.sync) < copies
 
     left = (n for n in (*old.away, *old.members) if n not in view.live)
     named = (*new.members, *new.away)
     former = (n for n in dict.fromkeys((*left, *old.former)) if n not in named)
     return tuple(filter(is_remembered, former))[:copies]
-
-
-def without_room(
-    targets: Rows,
-    groups: Sequence[PlacementGroup],
-    row_of: Callable[[int], Sequence[int]],
-    view: View,
-    usage: Mapping[int, Usage],
-) -> Rows:
-    """Return a pool's targets, without the rebuilds that would overfill a zone.
-
-    Only a zone that must have a copy of every group is judged. In a larger cluster, relief moves
-    groups to other zones.
-    """
-    zones = {node.zone for node in view.candidates.values() if node.weight > 0}
-    if len(zones) > max(map(len, targets)) or len(set(view.zones.values())) == 1:
-        return targets
-    short = [pg for pg, target in enumerate(targets) if len(row_of(pg)) < len(target)]
-    for zone in sorted(zones) if short else ():
-        own = {n for n, node in view.candidates.items() if node.zone == zone and node.weight > 0}
-        held = [len(own.intersection(row_of(pg))) for pg in range(len(groups))]
-        gaps = {
-            pg
-            for pg in short
-            if len(own.intersection(targets[pg])) > held[pg]
-            and _burdens(groups[pg], zone, view, has_copy=held[pg] > 0)
-        }
-        if gaps and any(held) and not _fits(own & view.live, len(gaps) / sum(held), view, usage):
-            targets = [
-                _with_gap(row_of(pg), target, zone, view) if pg in gaps else target
-                for pg, target in enumerate(targets)
-            ]
-    return targets
-
-
-def _with_gap(row: Sequence[int], target: Sequence[int], zone: str, view: View) -> list[int]:
-    """Return a target that adds nothing in a zone. A group with a gap does not move for balance."""
-    kept = [n for n in row if n in view.candidates and view.candidates[n].weight > 0]
-    closed = {zone, *(view.zones[n] for n in kept)}
-    return [*kept, *(n for n in target if view.zones[n] not in closed)]
-
-
-def _burdens(group: PlacementGroup, zone: str, view: View, *, has_copy: bool) -> bool:
-    """Return whether a new copy in a zone stands in for its own dead drive, or is its second."""
-    named = (*group.former, *group.away, *group.members)
-    gone = [n for n in named if n not in view.candidates and n not in view.live]
-    return any(has_copy or view.zones.get(n) == zone for n in gone)
-
-
-def _fits(nodes: Collection[int], growth: float, view: View, usage: Mapping[int, Usage]) -> bool:
-    """Return whether some nodes are known to have room for their data to grow by a share."""
-    if not all(n in usage for n in nodes):
-        return False  # A new leader learns it within seconds, and a rebuild cannot be taken back.
-    total, free = together(usage[n].room for n in nodes)
-    after = Room(total, free - int(growth * sum(usage[n].stored for n in nodes)))
-    # A zone that gets no fuller than the others costs the VMs no room.
-    others = (usage[n].room.used for n in view.candidates if n in usage and n not in nodes)
-    return after.used <= max(NEARLY_FULL, max(others, default=0.0) + AS_FULL)

@@ -65,12 +65,14 @@ def next_cold_pools(
     nodes: Nodes,
     filled: Collection[tuple[int, Filled]],
     plans: Plans,
+    absent: Collection[int] = (),
 ) -> dict[int, ColdPool]:
     """Return the next map's cold pools. One that exists keeps its code.
 
     Args:
         current: the map to follow, with the nodes, groups and class rules of the next one.
         filled: the reports of nodes, each with its pool.
+        absent: the nodes that were given up, but not removed.
     """
     wanted, pg_count = inputs.cold_wanted or {}, inputs.pg_count
     new = {pool: ColdPool(code, (Stripe.new(code),) * pg_count) for pool, code in wanted.items()}
@@ -88,6 +90,7 @@ def next_cold_pools(
             current.epoch + 1,
             plans(number),
             inputs.speed,
+            [current.nodes[n].zone for n in absent if n in own],
         )
         following[number] = pool if stripes == pool.stripes else replace(pool, stripes=stripes)
     return following

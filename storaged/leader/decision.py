@@ -27,6 +27,7 @@ Pure. Always holds, for every map made here from a map made here:
   only while it still waits for them.
 - An absent host keeps its place: its copies are rebuilt only on hosts that have none of the group.
   A node that returns gets back the groups that it had (storaged.leader.absence).
+- A node is given new copies only as far as it has room (storaged.leader.room_check).
 - A device class only narrows the candidates (sheepfs.core.device_classes): the other nodes are
   emptied like draining ones. A node that is down counts for its class until it is given up.
 """
@@ -61,6 +62,7 @@ from storaged.leader.group_decision import Chosen, Groups, new_groups, next_pool
 from storaged.leader.nodes import admitted, next_nodes, without_removed
 from storaged.leader.planner import Plans
 from storaged.leader.reachability import Run
+from storaged.leader.relief import stalled_nodes
 from storaged.leader.standby import next_marks, successors
 from storaged.leader.view import Inputs, View
 from storaged.leader.view import Joined as Joined
@@ -99,7 +101,7 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     pools = next_pools(current, view, inputs, chosen, plans)
     pools = dict(sorted((pools | _new_pools(ruled, view, inputs, plans)).items()))
     holders, filled = _shard_holders(nodes, view, given_up), _filled(current, view, inputs.joined)
-    cold = next_cold_pools(replace(ruled, pools=pools), inputs, holders, filled, plans)
+    cold = next_cold_pools(replace(ruled, pools=pools), inputs, holders, filled, plans, view.absent)
     nodes = _with_activity(nodes, pools)
     if not view.removed.isdisjoint(nodes):
         nodes = without_removed(nodes, wishes, _named(pools, cold, holders))
@@ -242,6 +244,7 @@ def _view(
         overdue=set(inputs.overdue),
         behind={n for n, record in live.items() if record.is_behind},
         zones={n: node.zone for n, node in nodes.items()},
+        stalled=stalled_nodes(nodes, inputs.usage or {}),
     )
 
 

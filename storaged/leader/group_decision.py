@@ -13,11 +13,11 @@ from dataclasses import dataclass, replace
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.placement import Candidate, Plan, Rows
 from sheepfs.core.pools import copies_in
-from sheepfs.core.room import Usage
 from sheepfs.core.spread import Places
-from storaged.leader.absence import next_former, with_returned, without_room
+from storaged.leader.absence import next_former, with_returned
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.planner import Plans
+from storaged.leader.room_check import Forecast, RoomCheck
 from storaged.leader.view import Inputs, Joined, View
 
 Groups = tuple[PlacementGroup, ...]
@@ -45,6 +45,7 @@ def next_pools(
 ) -> dict[int, Groups]:
     """Return the next groups of all existing pools."""
     renewed = _renewed(current, view, plans)
+    forecast = None if inputs.usage is None else Forecast(current, inputs.usage, view)
     drafts = {}
     for pool, groups in current.pools.items():
         if pool not in renewed:
@@ -53,7 +54,7 @@ def next_pools(
             complete = _complete(current, pool, own, inputs.joined)
             needed = current.needed(pool)
             standings = _standings(groups, pool, needed, own, complete, chosen, places)
-            drafts[pool] = _Draft(groups, pool, own, standings, plans(pool), places, inputs.usage)
+            drafts[pool] = _Draft(current, pool, own, standings, plans(pool), places, forecast)
     pending = [move for draft in drafts.values() for move in draft.pending()]
     under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]
     for pool, pg in to_begin(pending, under_way, len(view.live), inputs.speed):
@@ -91,19 +92,21 @@ class _Draft:
 
     def __init__(
         self,
-        groups: Groups,
+        current: ClusterMap,
         pool: int,
         view: View,
         standings: dict[int, _Standing],
         plan: Plan,
         places: Places,
-        usage: Mapping[int, Usage] | None,
+        forecast: Forecast | None,
     ) -> None:
+        groups = current.pools[pool]
         self._groups, self._pool, self._view, self._standings = groups, pool, view, standings
         self._copies, self._places = copies_in(pool), places
         self._targets = plan(view.candidates, places.members, len(groups), self._previous) or ()
-        if self._targets and standings and usage is not None:
-            self._targets = without_room(self._targets, groups, self._row, view, usage)
+        if self._targets and forecast is not None:
+            check = RoomCheck(current, pool, view, places.in_one_zone, forecast, self._row)
+            self._targets = check.corrected(self._targets)
         self._aims = {pg: self._aims_of(pg, standing) for pg, standing in standings.items()}
         """Each group's targets for this epoch."""
 
@@ -242,7 +245,10 @@ def _standing(
     # The last members may have been given up long ago: a node that the group only waits for
     # does not count as a copy.
     kept = [n for n in known if n in view.candidates or (n in stay and n in view.live)]
-    row = [n for n in kept if n in stay or n not in view.full]
+    # A stalled node gives up only groups that it was taking over, not those that it returns to.
+    is_taken_over = group.former or len(stay) >= places.members
+    stuck = {*view.full, *view.stalled} if is_taken_over else view.full
+    row = [n for n in kept if n in stay or n not in stuck]
     return _Standing(group, stay, with_returned(row, stay, group, places, view), kept, is_cut)
 
 

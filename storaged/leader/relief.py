@@ -27,6 +27,7 @@ from sheepfs.core.room import (
     FULL,
     NEARLY_FULL,
     Room,
+    Usage,
     average_used,
     can_relieve,
     least_headroom,
@@ -88,6 +89,15 @@ def full_nodes(
             is_relieved = has_room and shares.get(n, node.share) < 1
             found[n] = is_short and (is_relieved or _stands_in(cluster_map, node, rooms))
     return {n: is_full for n, is_full in found.items() if is_full != cluster_map.nodes[n].is_full}
+
+
+def stalled_nodes(nodes: Mapping[int, Node], usage: Mapping[int, Usage]) -> set[int]:
+    """Return the nodes that have stopped a rebuild for lack of room, and are being relieved."""
+    return {
+        n
+        for n, (room, _) in usage.items()
+        if n in nodes and nodes[n].share < 1 and _stops_rebuild(room, rebuild_headroom(room.total))
+    }
 
 
 def _stands_in(cluster_map: ClusterMap, node: Node, rooms: Mapping[int, Room]) -> bool:

@@ -121,6 +121,8 @@ class View:
     """Nodes that would be candidates if they had not been down for too long."""
     zones: Mapping[int, str] = field(default_factory=dict)
     """The zone of every node."""
+    stalled: AbstractSet[int] = frozenset()
+    """Nodes that have no room to go on with a rebuild, and whose share was cut."""
 
     @property
     def runs(self) -> Runs:

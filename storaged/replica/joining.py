@@ -5,7 +5,7 @@ A copy is *in sync* when it equals a sync member's.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -46,6 +46,8 @@ class Join:
     """The copied data is durable too, so the node reports the group as resynced."""
     too_large: dict[int, int] = field(default_factory=dict)
     """Objects whose patches found no room -> their sizes at the source then."""
+    had_objects: bool | None = None
+    """Whether the node had objects of the group when it began to join; None if it does not join."""
 
     def resynced(self, oid: int) -> None:
         """An object equals a sync member's."""
@@ -68,10 +70,16 @@ class Joins:
 
     Whenever a group changes, the node starts over: it may have been out of the group in an epoch
     that it never saw.
+
+    Args:
+        has_objects: (pool, pg) -> whether the node stores any object of that group.
     """
 
-    def __init__(self, gate: Gate) -> None:
+    def __init__(
+        self, gate: Gate, has_objects: Callable[[int, int], bool] = lambda pool, pg: False
+    ) -> None:
         self._gate = gate
+        self._has_objects = has_objects
         self._joins: dict[tuple[int, int], Join] = {}
 
     def of(self, oid: int) -> Join:
@@ -83,8 +91,18 @@ class Joins:
         changed = self._gate.map.pools[pool][pg].changed
         known = self._joins.get((pool, pg))
         if known is None or known.group.changed != changed:
-            known = self._joins[pool, pg] = Join(JoinedGroup(pool, pg, changed))
+            had_objects = self._had_objects(pool, pg, known)
+            known = Join(JoinedGroup(pool, pg, changed), had_objects=had_objects)
+            self._joins[pool, pg] = known
         return known
+
+    def _had_objects(self, pool: int, pg: int, before: Join | None) -> bool | None:
+        if self._gate.node not in self._gate.map.pools[pool][pg].joining:
+            return None
+        # What an unfinished join has copied does not make the group the node's own.
+        if before is not None and before.had_objects is not None and not before.is_complete:
+            return before.had_objects
+        return self._has_objects(pool, pg)
 
     def current(self) -> list[Join]:
         """Return the `Join` of each group that the node joins now, and forget all others."""

@@ -119,7 +119,7 @@ class Local:
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
         self.peers = Peers(router, self.gate)
-        self.joins = Joins(self.gate)
+        self.joins = Joins(self.gate, lambda pool, pg: len(store.groups.members(pool, pg)) > 0)
         self.given_up = GivenUp(self.gate, store)
         self.damage = DamageRecord(self.gate.place_of)
         self.packs = PackAccess(store, self.gate, self.damage)
@@ -196,11 +196,11 @@ class Local:
         if not self.joins.is_current(join) or join.is_complete:
             return 0
         has_copy = oid is not None and self.store.has(oid)
-        if has_copy or is_mirrored(self.gate.map, pool, pg):
+        if has_copy or is_mirrored(self.gate.map, pool, pg, self.gate.node):
             return space.recovery_floor
         group = self.gate.map.pools[pool][pg]
         takes_over = bool(group.former) or len(group.sync) >= copies_in(pool)
-        return space.rebuild_floor if takes_over else space.rejoin_floor
+        return space.rejoin_floor if join.had_objects and not takes_over else space.rebuild_floor
 
     async def patch(
         self, oid: int, patch: Patch, *, check: Callable[[], None] = lambda: None

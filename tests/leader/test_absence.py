@@ -117,7 +117,7 @@ def test_an_absent_host_keeps_its_place_and_each_drive_gets_its_own_groups_back(
     site.give_up(site.drives("c"))
     assert site.hosts_of_groups() == {left}
     assert all(not g.away and is_whole(site.map, pool, g) for g in site.groups)
-    assert "are not rebuilt" in placement_advice(site.map)[-1]
+    assert "not rebuilt, because every other host has its copy" in placement_advice(site.map)[-1]
     site.start(site.drives("c"))
     assert site.copies() == before
     assert site.joined <= before
@@ -173,6 +173,16 @@ def test_a_host_keeps_its_shards_on_the_drives_that_have_them():
     before = [stripe.slots for stripe in site.map.cold[16].stripes]
     site.give_up(site.drives("c"))
     site.start(site.drives("c"))
+    assert [stripe.slots for stripe in site.map.cold[16].stripes] == before
+
+
+def test_an_absent_host_keeps_its_place_in_stripes():
+    site = Site(dict.fromkeys("abcd", (1, 1)), cold_wanted={16: Code(2, 2)})
+    before = [stripe.slots for stripe in site.map.cold[16].stripes]
+    site.give_up(site.drives("d"))
+    for stripe in site.map.cold[16].stripes:
+        assert sorted(site.records[s.node].zone for s in stripe.slots if s.node) == ["a", "b", "c"]
+    site.start(site.drives("d"))
     assert [stripe.slots for stripe in site.map.cold[16].stripes] == before
 
 
@@ -262,7 +272,7 @@ def storing(share, other_files=0.0):
 
 @pytest.mark.parametrize(
     ("usage", "fits"),
-    [(storing(0.4), True), (storing(0.45), False), (storing(0.1, 0.6), True), ({}, False)],
+    [(storing(0.4), True), (storing(0.5), False), (storing(0.1, 0.6), True), ({}, False)],
     ids=["fits", "too full", "a shared file system", "not known yet"],
 )
 def test_a_dead_drive_is_rebuilt_on_its_own_host_only_if_it_fits(usage, fits):
@@ -277,12 +287,12 @@ def test_a_dead_drive_is_rebuilt_on_its_own_host_only_if_it_fits(usage, fits):
 
 
 def test_second_copies_do_not_fill_two_hosts_until_a_removed_one_is_replaced():
-    site = Site(THREE, usage=storing(0.6))
+    site = Site(THREE, usage=storing(0.8))
     site.give_up([5, 6])
     site.wishes = {node: NodeWish(node, removed=True) for node in (5, 6)}
     site.settle()
     assert site.hosts_of_groups() == {"ab"}
-    site.add("d")
+    site.add("d", 2)
     site.settle()
     assert site.hosts_of_groups() == {"abd"}
 

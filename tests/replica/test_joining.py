@@ -85,6 +85,21 @@ def test_what_is_known_of_a_group_ends_with_its_change() -> None:
     assert not joins.current()
 
 
+def test_objects_that_an_unfinished_join_has_copied_do_not_count_as_had_before() -> None:
+    gate, stored = Gate(4, 1), set()
+    joins = Joins(gate, lambda pool, pg: bool(stored))
+
+    def had_objects(group: PlacementGroup) -> bool | None:
+        gate.set_map(ClusterMap(group.changed, "", {}, {3: (group,)}))
+        return joins.of_group(3, 0).had_objects
+
+    assert had_objects(PlacementGroup(7, (1,), (4,))) is False
+    stored.add(5)
+    assert had_objects(PlacementGroup(8, (1,), (4, 2))) is False
+    assert had_objects(PlacementGroup(9, (1, 4))) is None
+    assert had_objects(PlacementGroup(11, (1,), (4,))) is True
+
+
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 20)), max_size=40))
 def test_a_set_of_object_ids_is_as_any_other(changes: list[tuple[bool, int]]) -> None:
     expected: set[int] = set()

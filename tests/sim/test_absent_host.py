@@ -77,7 +77,7 @@ def test_a_host_that_was_given_up_takes_no_room_and_gets_its_own_groups_back():
 def test_a_dead_drive_is_rebuilt_on_its_host_only_when_there_is_room():
     async def story(world, cluster):
         await fill(world, cluster, 40 * GIB)
-        world.nodes[4].disk.space = lambda: DiskSpace(100 * GIB, 14 * GIB)
+        world.nodes[4].disk.space = lambda: DiskSpace(100 * GIB, 10 * GIB)
         await trio.sleep(15)  # The leader polls the drives' usage.
         with down(dead := world.nodes[5]):
             await dead.kill(power=False)

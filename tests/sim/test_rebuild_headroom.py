@@ -1,10 +1,12 @@
 """A rebuild that does not fit leaves room for the writes of clients."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
+import pytest
 import trio
 
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import AliveRecord, RecoveryRecord
 from sheepfs.core.room import Room, rebuild_headroom
@@ -12,12 +14,19 @@ from sim.stories import change, tell
 from sim.world import down
 from storaged.leader.decision import decide
 from storaged.leader.relief import SETTLED_S, Relief
+from storaged.leader.room_check import RoomCheck
+from storaged.replica.gate import Gate
+from storaged.replica.joining import Joins
+from storaged.replica.local import Local
 from storaged.store.disk import DiskSpace
 
 MIB, GIB = 1 << 20, 1 << 30
 
 
-def test_a_rebuild_waits_rather_than_take_the_room_for_writes():
+def test_a_rebuild_waits_rather_than_take_the_room_for_writes(monkeypatch):
+    # The node must stop by itself: the leader's estimate can be wrong.
+    monkeypatch.setattr(RoomCheck, "corrected", lambda self, targets: targets)
+
     async def story(world, cluster):
         def set_free(disk, free):
             disk.space = lambda: DiskSpace(100 * GIB, free)
@@ -60,3 +69,25 @@ def test_the_leader_relieves_a_node_before_clients_have_used_up_that_room():
     assert not look(headroom, 0)
     assert look(headroom, SETTLED_S)[3].keys() == {"share"}
     assert look(headroom // 3, SETTLED_S + 1)[3]["is_full"]
+
+
+@pytest.mark.parametrize(
+    ("weight", "had_objects", "floor"),
+    [(2, False, "recovery"), (1, True, "rejoin"), (1, False, "rebuild")],
+    ids=["as large as the others", "its own group", "a new group"],
+)
+def test_the_room_that_a_joining_node_leaves(weight, had_objects, floor):
+    weights = {1: 2, 2: 2, 3: weight}
+    nodes = {n: Node(n, NodeState.ACTIVE, f"h{n}:1", 1, f"h{n}", w) for n, w in weights.items()}
+    gate = Gate(3, 1)
+    gate.set_map(ClusterMap(5, "c", nodes, {3: (PlacementGroup(5, (1, 2), (3,)),)}))
+    space = SimpleNamespace(
+        recovery_floor="recovery", rejoin_floor="rejoin", rebuild_floor="rebuild"
+    )
+    local = SimpleNamespace(
+        gate=gate,
+        joins=Joins(gate, lambda pool, pg: had_objects),
+        directory=SimpleNamespace(space=space),
+        awaited=(),
+    )
+    assert Local.resync_floor(local, 3, 0) == floor
