@@ -4,6 +4,7 @@ Always holds:
 - The operator's decision is one record in etcd, written only if the same groups and stripes wait
   for the same nodes as when the losses were assessed. The leader applies it at most once.
 - The same transaction records the loss, so that it is not forgotten once the groups go on.
+  The leader deletes that record if no group does.
 - Before that, the surviving nodes fence every holder that any node knows to be replaced (I6). They
   cannot learn this from the groups' former members, which are gone.
 """

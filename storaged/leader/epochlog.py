@@ -94,6 +94,17 @@ def _log_sickness(before: ClusterMap, after: ClusterMap) -> None:
         )  # fmt: skip
 
 
+def has_applied_loss(seen: EtcdState, after: ClusterMap | None) -> bool:
+    """Return whether, in the next map, any group goes on with the node that an operator chose."""
+    if seen.accepted is None or after is None:
+        return False
+    return any(
+        group.lost == after.epoch and group.sync == (node,)
+        for (pool, pg), (node, _) in seen.accepted.chosen().items()
+        for group in after.pools.get(pool, ())[pg : pg + 1]
+    )
+
+
 def log_losses(seen: EtcdState, after: ClusterMap) -> None:
     """Log the groups that continue without their last copies because an operator accepted it."""
     for (pool, pg), (node, _) in (seen.accepted.chosen() if seen.accepted else {}).items():

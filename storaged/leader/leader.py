@@ -44,7 +44,7 @@ from storaged.leader.decision import Joined, as_in_map
 from storaged.leader.downtime import Downtimes
 from storaged.leader.ejection import Ejection
 from storaged.leader.election import Election
-from storaged.leader.epochlog import log_changes, log_losses
+from storaged.leader.epochlog import has_applied_loss, log_changes, log_losses
 from storaged.leader.liveness import ASK_ALL_S, Liveness, Ping
 from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
@@ -389,6 +389,8 @@ class Leader:
             # The accepted loss was applied or came too late: it must not apply to a later map.
             conditions.append(Unchanged(self._keys.accepted_loss, seen.accepted_revision))
             changes.append(Delete(self._keys.accepted_loss))
+            if seen.accepted and not has_applied_loss(seen, following):
+                changes.append(Delete(self._keys.loss(seen.accepted.epoch)))
         if following is not None:
             return await write_map(
                 self._store, self._keys, seen.stored, following, conditions, changes

@@ -804,8 +804,10 @@ async def test_groups_go_on_by_an_operators_word_and_the_word_is_gone(
         node = await lose_all_members(cluster)
         before = cluster.map
         assert any(node not in g.sync for g in before.pools[3])
+        await put(cluster, KEYS.loss(before.epoch), word(cluster, node))
         await put(cluster, KEYS.accepted_loss, word(cluster, node))
         await until(lambda: KEYS.accepted_loss not in cluster.server.keys)
+        assert KEYS.loss(before.epoch) in cluster.server.keys
         for old, new in zip(before.pools[3], cluster.map.pools[3], strict=True):
             assert new.sync == (node,)
             assert new.changed > old.changed or node in old.sync
@@ -833,13 +835,15 @@ async def test_a_word_does_nothing_once_a_node_with_the_data_is_back(
     async with cluster_of(4) as cluster:
         node = await lose_all_members(cluster)
         given = word(cluster, node)
-        holders = {n for g in cluster.map.pools[3] for n in g.sync} - {node}
+        holders = {1, 2, 3, 4} - {node}
         for holder in holders:
             cluster.start(holder)
         await until(lambda: all(cluster.states()[n] is not NodeState.DOWN for n in holders))
         before = [g.sync for g in cluster.map.pools[3]]
+        await put(cluster, KEYS.loss(given.epoch), given)
         await put(cluster, KEYS.accepted_loss, given)
         await until(lambda: KEYS.accepted_loss not in cluster.server.keys)
+        assert KEYS.loss(given.epoch) not in cluster.server.keys, "nothing was lost"
         assert [g.sync for g in cluster.map.pools[3]] == before
 
 
