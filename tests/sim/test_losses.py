@@ -284,6 +284,26 @@ def test_a_stripe_goes_on_without_its_lost_nodes_only_when_told_to(code, count, 
     with_packs(story, code, count)
 
 
+@in_soak
+def test_lost_cold_data_is_listed_unread_and_heals_when_its_nodes_return():
+    async def story(world, cold):
+        await cold.pack()
+        await snapshot(cold)
+        client, machines = await client_of(cold), [cold.in_slot(0), cold.in_slot(2)]
+        with down(*machines):
+            for node in machines:
+                await node.kill(power=True)
+            await trio.sleep(30)
+            await accept_loss(client, *await assess_loss(client))
+            await until_health(cold, names_the_list)
+            assert (await listed(cold))[SNAPSHOT, "snapshot"] == RANGES["pack"]
+        await until_health(cold, is_ok)
+        assert not await listed(cold)
+        await cold.check_reads()
+
+    with_packs(story, "2+1", 5)
+
+
 async def backed_up(cold):
     """Back up the disk, with a block in a second segment; return what restores it."""
     client, repository = await client_of(cold), Repository(MemoryStore(), Key.generate())

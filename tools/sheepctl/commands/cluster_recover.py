@@ -56,6 +56,8 @@ async def cluster_recover(arguments: Namespace) -> int:
         arguments,
         {**asdict(losses), "done": True},
         f"{_counted(losses)} go on. sheepctl cluster damage lists what is lost or may be old",
+        *["Lost cold data is listed once the nodes have counted their shards."]
+        * bool(losses.stripes),
         *(_about_lost_nodes(lost) if lost else []),
     )
 
