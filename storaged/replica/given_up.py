@@ -60,8 +60,15 @@ class GivenUp:
         return await change_if(is_due, partial(self._store.quarantine, number=number), oid)
 
     async def note_return(self) -> None:
-        """Once this node is in sync everywhere, record that its objects are no longer special."""
+        """Once this node is in sync everywhere, record that its objects are no longer special.
+
+        Until then, notice the losses that are dismissed: that changes no map.
+        """
         await self._read_since(self._gate.map.last_outage)
+        if self.records is not None and self._losses:
+            async with self._reading:
+                on_record = {loss.epoch for loss in await self.records.all()}
+                self._losses = [loss for loss in self._losses if loss.epoch in on_record]
         if self.records is None or not self._losses or not self._has_rejoined():
             return
         await self._store.flush()

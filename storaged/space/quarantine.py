@@ -5,7 +5,8 @@ Always holds:
   - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
-- A copy that an operator had given up stays as long as that loss is on record.
+- A copy that an operator had given up stays as long as that loss is on record. Then it goes at
+  once, if no map names it or the group has a good copy of any version.
 - All else stays: it may be the only copy (I4).
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
@@ -16,7 +17,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from math import inf
 
 import trio
@@ -125,7 +126,7 @@ class Quarantine:
         due = [
             item
             for name, item in found.items()
-            if self._ages.seconds[name] >= keep_s
+            if (keep_s < inf if item.loss else self._ages.seconds[name] >= keep_s)
             and now >= self._asked.get(name, float("-inf")) + AGAIN_EVERY_S
         ]
         if any(item.loss for item in due):
@@ -146,7 +147,9 @@ class Quarantine:
             unnamed = []
         removed = await self._remove(unnamed)
         rest = [i for i in due if i.name not in removed and layer_of(i.oid) not in held]
-        removed |= await self._remove([item for item in rest if await self._is_spare(item)])
+        spare = [item for item in rest if not item.loss and await self._is_spare(item)]
+        spare += await self._replaced(item for item in rest if item.loss)
+        removed |= await self._remove(spare)
         self._asked |= {item.name: now for item in due if item.name not in removed}
         if removed:
             log.info("%d objects in quarantine are no longer needed: removed", len(removed))
@@ -194,6 +197,36 @@ class Quarantine:
                 continue
             unnamed += [i for i in items if layer_of(i.oid) in of_it and not seen.may_name(i.oid)]
         return unnamed, held
+
+    async def _replaced(self, dismissed: Iterable[PutAside]) -> list[PutAside]:
+        """Return the copies whose objects are undamaged on all sync members, in any version.
+
+        The group need not be whole: this node may be waiting for the room to rejoin it.
+        """
+        gate, replaced = self._replica.gate, []
+        groups = defaultdict(list)
+        for item in dismissed:
+            if gate.map.pools.get(pool_of(item.oid)):
+                groups[gate.place_of(item.oid)].append(item)
+        for group in groups:
+            members, items = gate.sync_members(*group), groups[group]
+            try:
+                for node in members:
+                    good = await self._good_copies(node, group, items)
+                    items = [item for item in items if item.oid in good]
+            except SheepError as error:
+                log.debug("group %d: its copies stay in quarantine for now: %s", group[1], error)
+                continue
+            replaced += items if members else []
+        return replaced
+
+    async def _good_copies(
+        self, node: int, group: tuple[int, int], items: Iterable[PutAside]
+    ) -> Container[int]:
+        if node != self._replica.gate.node:
+            return await self._leftovers.versions(node, *group)
+        own = (self._replica.store.get(item.oid) for item in items)
+        return {copy.oid for copy in own if copy is not None and not copy.damaged}
 
     async def _is_spare(self, item: PutAside) -> bool:
         """Return whether the cluster is known to have other copies of an object."""
