@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 import trio
 
@@ -18,6 +17,7 @@ from sheepfs.api.analysis.damage_search import (
     UNAVAILABLE,
     Causes,
 )
+from sheepfs.api.analysis.files import all_files as all_files
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.client import with_cluster
@@ -34,13 +34,11 @@ from sheepfs.core.geometry import (
     map_object,
 )
 from sheepfs.core.kv import Transaction
-from sheepfs.core.names import snapshot_file
 from sheepfs.core.outage import awaited
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import bit_ranges, set_bits
 from sheepfs.core.stored_map import BITMAP_SIZE, stored_entries
 from sheepfs.feedback import progress
-from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.loss_records import Loss
 from sheepfs.net.damage_queries import ALL_BLOCKS, forget_outdated
 from sheepfs.net.router import Router
@@ -82,12 +80,6 @@ class DamageReport:
     files: tuple[DamagedFile, ...]
     unanswered: Mapping[int, str]
     given_up: tuple[int, ...] = ()
-
-
-class _File(NamedTuple):
-    name: str
-    kind: str
-    record: VdiRecord | SnapshotRecord
 
 
 @with_cluster
@@ -178,17 +170,6 @@ def _awaits_a_node_that_is_behind(router: Router) -> bool:
     marks = router.map.unwritten.items()
     behind = (node for group, mark in marks if awaited(router.map, *group) for node in mark.behind)
     return any(router.link(node) for node in behind)
-
-
-async def all_files(catalog: Catalog) -> list[_File]:
-    """Return the disks and snapshots, those in the trash included."""
-    files = [_File(name, "disk", record) for name, record, _ in await catalog.vdis.all_alive()]
-    files += [_File(each.file, "snapshot", each.record) for each in await catalog.snapshots.all()]
-    for item, _ in await catalog.trash.all():
-        name = snapshot_file(item.name, item.tag) if item.tag else item.name
-        record = (SnapshotRecord if item.tag else VdiRecord).decode(item.record.encode())
-        files.append(_File(name, "trash", record))
-    return sorted(files, key=lambda file: file[:2])
 
 
 class _PageSkipper(ObjectReader):

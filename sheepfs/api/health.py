@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -142,7 +143,8 @@ async def with_losses(session: Session, cluster_map: ClusterMap, health: Health)
         if back := ", ".join(map(str, sorted(loss.nodes & up))):
             advice.append(
                 f"node {back} is back after that loss: sheepctl cluster check offers the data that"
-                " can still be restored"
+                " can still be restored. If the node lacks room, sheepctl cluster damage --dismiss"
+                " deletes that data"
             )
     return replace(health, advice=(*health.advice, *advice))
 
@@ -161,7 +163,7 @@ async def get_recovery(session: Session) -> RecoveryStatus:
 
 @with_cluster
 async def check_consistency(
-    cluster: Cluster, *, repair: bool = False, keep: str | None = None
+    cluster: Cluster, *, repair: bool = False, keep: str | None = None, disks: Collection[str] = ()
 ) -> ConsistencyReport:
     """Compare the maps of all VDIs and snapshots with the objects that the nodes have.
 
@@ -170,6 +172,7 @@ async def check_consistency(
         keep: "current" or "quarantined": the side that a repair keeps of an object written on both.
             "overruled" is like "quarantined", and restores the overruled copies too.
             "newest" restores what an accepted loss gave up, except objects written since.
+        disks: `keep` applies only to these disks and their snapshots. "newest" needs them.
     """
     # Imported late: the health query needs none of the data path.
     from sheepfs.api.analysis.cluster_check import ClusterCheck
@@ -177,7 +180,7 @@ async def check_consistency(
     from sheepfs.api.losses import note_restored
 
     check = ClusterCheck(cluster)
-    restored = await check.restore(keep) if repair else []
+    restored = await check.restore(keep, disks) if repair else []
     if restored:
         await note_restored(cluster.catalog, restored)
     findings = await check.run()

@@ -349,7 +349,8 @@ class SiteFaults:
         host.boot()
         with self._within(REST_S, f"{host.name} has rejoined"):
             await self.site.wait_whole()
-        await self.admin.must("cluster check --repair --keep newest")
+        disks = f"--disk {self.bulk.name}"
+        await self.admin.must(f"cluster check --repair --keep newest {disks}")
         await self.bulk.verify(host)
         await self.admin.must("cluster damage --dismiss")
 

@@ -8,19 +8,24 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
+from sheepfs.api.analysis.map_merge import lost_entries
+from sheepfs.api.analysis.quarantine import list_quarantine, release
 from sheepfs.api.damage import list_damage
-from sheepfs.callbacks import read_bytes
-from sheepfs.core.geometry import index_of, is_map_object
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.geometry import data_object, index_of, is_map_object, make_layer
 from sheepfs.core.names import LOSS
 from sheepfs.core.records import QuarantineRecord
 from sim.directories import copy_of, roll_back
 from sim.outages import LATER, NEW, OLD, ZEROS, configure, end, sheepctl, start
 from sim.stories import MIB, change, tell
+from storaged.replica.resync_from_peer import Transfer
 
 pytestmark = slow
 
 OBJECT = 4 * MIB
 DISMISS = "cluster damage --dismiss"
+NEWEST = "cluster check --repair --keep newest"
 
 
 @pytest.fixture(autouse=True)
@@ -49,11 +54,13 @@ async def listed(cluster):
     return {file.name: [(at.start, at.end, at.cause) for at in file.ranges] for file in files}
 
 
-async def diverge(world, cluster, meanwhile=None):
+async def diverge(world, cluster, meanwhile=None, before=None):
     """One node has two old objects. The other has four new ones, and dies; return it."""
     configure(world, "quarantine", QuarantineRecord(keep_s=0))
     await cluster.catalog.vdis.create("v.raw", 5 * OBJECT, 2)
     await fill(cluster, OLD, 0, 1)
+    if before:
+        await before()
     lost, stale = world.nodes
     await end([stale], "power")
     await fill(cluster, NEW, 0, 1, 2)
@@ -81,8 +88,9 @@ async def take_the_offer(world):
     assert "cluster check offers" in await succeed(world, "cluster status")
     _, output = await sheepctl(world, "cluster check")
     assert "never flushed" not in output
-    await succeed(world, re.search(r"^  sheepctl (.*)", output, re.MULTILINE)[1])
-    assert "quarantine" not in await succeed(world, "cluster check")
+    assert "each of these disks: v.raw\n" in output
+    await succeed(world, re.search(r"^  sheepctl (.*)NAME", output, re.MULTILINE)[1] + "v")
+    assert "--repair" not in await succeed(world, "cluster check")
 
 
 @gate_cases("newest")
@@ -103,13 +111,17 @@ def test_flushed_data_comes_back_although_the_disk_was_written_since(keep):
             await take_the_offer(world)
             assert LOSS in (await cluster.catalog.snapshots.all())[0].record.attributes
         else:
-            await succeed(world, f"cluster check --repair --keep {keep}")
+            await succeed(world, f"cluster check --repair --keep {keep} --disk v")
         expected = {
             "newest": [NEW, LATER, NEW, NEW, LATER],
             "quarantined": [NEW, NEW, NEW, NEW, ZEROS],
             "current": [OLD, LATER, ZEROS, ZEROS, LATER],
         }
         assert await content(cluster) == expected[keep]
+
+        if keep == "newest":  # The copy of the object that was written since is the only one.
+            assert "older copy in quarantine" in await succeed(world, "cluster check")
+            await succeed(world, "cluster check --repair --keep current")
 
         # What the node misses from now on has nothing to do with the loss.
         await end([lost])
@@ -214,6 +226,112 @@ def test_a_loss_in_some_groups_lists_their_objects_and_no_later_ones(has_left):
         assert await listed(cluster) == {"v@after.raw": ranges}
 
     tell(story, groups=4, nodes=2, as_it_is=True)
+
+
+async def quarantined(cluster):
+    links = cluster.router.all_links()
+    return [copy for link in links for copy in await list_quarantine(link)]
+
+
+def test_a_disk_that_was_restored_since_the_loss_changes_only_if_it_is_named():
+    async def story(world, cluster):
+        async def take_good_snapshot():
+            await cluster.catalog.vdis.create("w.raw", 5 * OBJECT, 2)
+            await change(cluster, "w.raw", 0, NEW)
+            await snapshot(cluster, "good")
+
+        lost = await diverge(world, cluster, before=take_good_snapshot)
+        await succeed(world, "cluster recover --accept-loss")
+        cluster.names_changed()
+        disk, good = [(await cluster.lookup(name)).id for name in ("v.raw", "v@good.raw")]
+        async with cluster.opened(disk) as target, cluster.opened(good) as source:
+            await target.attach()
+            await cluster.resize(disk, 0)
+            at = 0
+            while at < 5 * OBJECT:
+                at += await cluster.copy_range(source, at, target, at, 5 * OBJECT - at)
+            await completion(target.flush)
+        await fill(cluster, LATER, 1)
+        await return_and_wait(world, lost)
+        for choice, expected in [
+            ("newest", 1),
+            ("quarantined", 1),
+            ("newest --disk w", 0),
+            ("current --disk w", 0),
+        ]:
+            code, output = await sheepctl(world, f"cluster check --repair --keep {choice}")
+            assert code == expected, output
+            assert "each of these disks: v.raw" in output
+            assert "If you have restored it since, that is partly undone" in output
+            assert await content(cluster) == [OLD, LATER, ZEROS, ZEROS, ZEROS]
+        assert "no disk x.raw" in (await sheepctl(world, f"{NEWEST} --disk x"))[1]
+        output = await succeed(world, "cluster check --repair --keep current --disk v")
+        assert "quarantine" not in output
+        assert await content(cluster) == [OLD, LATER, ZEROS, ZEROS, ZEROS]
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_a_merge_makes_no_hole_of_what_may_have_been_shared_since():
+    old, own = make_layer(5, 1, 2), make_layer(9, 1, 2)
+    current = {0: old, 1: own, 2: own}
+    lost = [data_object(old, 2)]
+    assert lost_entries(current, lost, lambda _: False, own) == {1: 0, 2: old}
+    assert lost_entries(current, lost, lambda _: False, None) == {0: 0, 1: 0, 2: old}
+    assert lost_entries(current, lost, lambda _: True, own) == {}
+
+
+def test_a_restore_ends_although_nobody_has_an_object_that_was_trimmed_since():
+    async def story(world, cluster):
+        async def trim():
+            async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+                await volume.attach()
+                await volume.punch(4 * OBJECT, OBJECT)
+                await completion(volume.flush)
+
+        lost = await diverge(world, cluster, before=lambda: fill(cluster, OLD, 4))
+        await succeed(world, "cluster recover --accept-loss")
+        await trim()
+        await return_and_wait(world, lost)
+        for copy in await quarantined(cluster):
+            if index_of(copy.oid) == 4:  # As if it lay in a group of other nodes.
+                await release(cluster.router, [copy])
+        await take_the_offer(world)
+        assert await content(cluster) == [NEW] * 4 + [ZEROS]
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@gate_cases("True")
+@pytest.mark.parametrize("is_full", [False, True])
+def test_dismissing_frees_the_copies_at_once_and_ends_the_offer(is_full, monkeypatch):
+    async def story(world, cluster):
+        lost = await diverge(world, cluster)
+        configure(world, "quarantine", QuarantineRecord(keep_s=86400))
+        await succeed(world, "cluster recover --accept-loss")
+        await fill(cluster, LATER, 0, 1, 4)
+        roll_back = Transfer._roll_back
+
+        async def with_room_for_one_copy(self, patch, keep):
+            if any(copy.loss for copy in await self._store.quarantined()):
+                raise NoSpaceError("the drive is full")
+            await roll_back(self, patch, keep)
+
+        if is_full:
+            monkeypatch.setattr(Transfer, "_roll_back", with_room_for_one_copy)
+        await start([lost], 20)
+        assert any(group.joining for group in cluster.router.map.pools[2]) == is_full
+        assert any(copy.loss for copy in await quarantined(cluster))
+        assert "lacks room, sheepctl " + DISMISS in (await sheepctl(world, "cluster status"))[1]
+        await sheepctl(world, DISMISS)
+        await sheepctl(world, f"{NEWEST} --disk v")
+        assert "--keep newest" not in (await sheepctl(world, "cluster check"))[1]
+        await world.wait_whole()
+        await trio.sleep(15)
+        assert not any(copy.loss for copy in await quarantined(cluster))
+        assert await content(cluster) == [LATER, LATER, ZEROS, ZEROS, LATER]
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
 
 
 def test_reports_do_not_take_silent_nodes_for_empty_ones():

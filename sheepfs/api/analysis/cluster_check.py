@@ -3,6 +3,7 @@
 Always holds:
 - It only reads; `repair` just triggers existing mechanisms (reclaim, replica repair).
 - `restore` replaces no write that is newer than the copy in quarantine, unless it is told to.
+- `restore` mixes the data of an accepted loss only into disks that it is told to.
 - `restore` replaces a map only once the data that it names is there (I3), so it may be interrupted.
 - A live cluster changes during a scan, so only what consecutive scans find is reported.
 """
@@ -11,12 +12,14 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import trio
 
+from sheepfs.api.analysis.disk_choice import DiskChoice
 from sheepfs.api.analysis.map_merge import adopt, lost_entries
 from sheepfs.api.analysis.quarantine import (
     QuarantinedCopy,
@@ -44,6 +47,7 @@ from sheepfs.core.geometry import (
     layer_of,
     map_object,
 )
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
@@ -93,6 +97,13 @@ class CheckFindings:
     """Those of `overruled` whose copies are from before an accepted loss, and were flushed."""
     overwritten: set[int] = field(default_factory=set)
     """Those of `given_up` that have been written since."""
+    disks: dict[str, set[int]] = field(default_factory=dict)
+    """Disk -> the objects of `overruled` that it or its snapshots name."""
+
+    @property
+    def restorable(self) -> set[int]:
+        """Those of `given_up` that a restore of the "newest" brings back. It merges maps."""
+        return {oid for oid in self.given_up if is_map_object(oid) or oid not in self.overwritten}
 
     @property
     def clean(self) -> bool:
@@ -127,7 +138,9 @@ class CheckFindings:
 def _is_at_stake(copy: QuarantinedCopy, keep: str | None) -> bool:
     """Return whether a repair decides on a copy. A newer one may be of an outage long ago."""
     if keep == "newest":
-        return bool(copy.loss)
+        return copy.is_given_up
+    if keep == "current" and copy.loss:
+        return True
     if copy.is_overruled and keep == "quarantined" and not copy.is_diverged:
         # Earlier releases kept theirs however much was written later, and left them out here.
         return copy.is_of_late_member
@@ -146,10 +159,8 @@ class ClusterCheck:
         self._cluster = cluster
         self._reader = ObjectReader(cluster.router, 0)
         self.left_alone: dict[int, str] = {}
-        self._overwritten: set[int] = set()
-        """Objects that a restore of the "newest" has left, because they were written since."""
         self._incomplete: set[int] = set()
-        """Maps of which such a restore has left entries out, for lack of their data."""
+        """Maps of which a restore of the "newest" has left entries out, for lack of their data."""
         self._unreadable: set[int] = set()
         """Families with a damaged map: their reclaim does not end while that exists."""
 
@@ -195,23 +206,38 @@ class ClusterCheck:
                 findings.missing[oid] = lacking
             if stray := [node for node in have if node not in group.members]:
                 findings.misplaced[oid] = stray
-        for oid, copies in (await self._quarantine(findings.unanswered)).items():
-            if keepers := sorted({copy.node for copy in copies if copy.is_diverged}):
-                findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
-            if oid in named and (keepers := sorted({c.node for c in copies if c.is_overruled})):
-                findings.overruled[oid] = [*named[oid], *(f"node {n}" for n in keepers)]
-            if oid in named and (versions := [copy.version for copy in copies if copy.loss]):
-                findings.given_up.add(oid)
-                if max(versions) < max(self._versions(found, oid).values(), default=0):
-                    findings.overwritten.add(oid)
-            if oid in findings.dangling:
-                findings.quarantined[oid] = sorted({copy.node for copy in copies})
+        await self._note_quarantine(findings, named, found)
+        if findings.overruled:
+            choice = await DiskChoice.read(self._cluster.catalog, families)
+            for oid in findings.overruled:
+                for disk in choice.disks(named[oid]):
+                    findings.disks.setdefault(disk, set()).add(oid)
         if router.map.cold:
             findings.shards, is_counting = await self._shards(findings.unanswered)
             while is_counting and not findings.unanswered and trio.current_time() < deadline:
                 await trio.sleep(PAUSE_S)
                 findings.shards, is_counting = await self._shards(findings.unanswered)
         return findings
+
+    async def _note_quarantine(
+        self, findings: CheckFindings, named: dict[int, list[str]], found: Inventory
+    ) -> None:
+        for oid, copies in (await self._quarantine(findings.unanswered)).items():
+            if keepers := sorted({copy.node for copy in copies if copy.is_diverged}):
+                findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
+            if oid in named and (keepers := sorted({c.node for c in copies if c.is_overruled})):
+                findings.overruled[oid] = [*named[oid], *(f"node {n}" for n in keepers)]
+            if oid in named and any(copy.is_given_up for copy in copies):
+                findings.given_up.add(oid)
+                if self._is_overwritten(found, oid, copies):
+                    findings.overwritten.add(oid)
+            if oid in findings.dangling:
+                findings.quarantined[oid] = sorted({copy.node for copy in copies})
+
+    def _is_overwritten(self, found: Inventory, oid: int, copies: list[QuarantinedCopy]) -> bool:
+        """Return whether an object is newer than the copies that an accepted loss gave up."""
+        lost = [copy.version for copy in copies if copy.is_given_up]
+        return bool(lost) and max(lost) < max(self._versions(found, oid).values(), default=0)
 
     async def _protected(self, families: dict[int, Roots]) -> set[int]:
         """Return the layers whose unnamed objects are kept for a map that was lost."""
@@ -246,15 +272,16 @@ class ClusterCheck:
     async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
         """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""
         found = defaultdict(list)
+        on_record = {0, *(loss.epoch for loss in await self._cluster.catalog.losses.all())}
         for link in self._cluster.router.all_links():
             try:
                 for copy in [] if link.node in unanswered else await list_quarantine(link):
-                    found[copy.oid].append(copy)
+                    found[copy.oid].append(copy if copy.loss in on_record else copy.dismissed())
             except RetryableError as error:
                 unanswered[link.node] = str(error)
         return found
 
-    async def restore(self, keep: str | None = None) -> list[int]:
+    async def restore(self, keep: str | None = None, disks: Collection[str] = ()) -> list[int]:
         """Restore from quarantine what maps name and the members lack; return these objects.
 
         Args:
@@ -262,32 +289,70 @@ class ClusterCheck:
                 Without it, those copies stay as they are. "overruled" is like "quarantined", and
                 also restores the copies that a release up to 64228979 has listed as overruled.
                 "newest" restores what an accepted loss gave up, except objects written since.
+            disks: `keep` applies only to these disks and their snapshots. Without any, "newest"
+                applies to no disk, and "quarantined" spares the data of an accepted loss in disks
+                that are known to be written since.
 
         Raises:
+            VdiNotFoundError: one of `disks` does not exist.
             SheepError: etcd or a node does not answer.
         """
         router = self._cluster.router
         await router.wait_links(LINKS_S)  # A node without one would seem to keep nothing.
         quarantine = await self._quarantine({})
         copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
+        catalog = self._cluster.catalog
+        choice = await DiskChoice.read(catalog, await catalog.roots.all(), disks)
         restored: list[int] = []
-        self._overwritten, self._incomplete = set(), set()
+        self._incomplete = set()
         # A map that is restored may name more.
-        while quarantine and (more := await self._restore_named(quarantine, keep)):
+        while quarantine and (more := await self._restore_named(quarantine, keep, choice)):
             restored += more
-        done = self._overwritten.union(restored) - self._incomplete
-        await release(router, [copy for copy in copies if keep == "current" or copy.oid in done])
+        done = set(restored) - self._incomplete
+        if keep == "current" and disks:
+            named = await self._named(await catalog.roots.all())
+            done |= {copy.oid for copy in copies if choice.has_all(named.get(copy.oid, ()))}
+        elif keep == "current":
+            done = {copy.oid for copy in copies}
+        await release(router, [copy for copy in copies if copy.oid in done])
         return restored
 
+    def _spared(
+        self,
+        quarantine: dict[int, list[QuarantinedCopy]],
+        keep: str | None,
+        choice: DiskChoice,
+        named: dict[int, list[str]],
+        found: Inventory,
+    ) -> set[int]:
+        """Return the objects that must not be replaced, because their disks were not chosen."""
+        if choice.chosen or keep == "newest":
+            # Nothing tells for sure that a disk was not restored or written since the loss.
+            return {oid for oid in quarantine if not choice.has_all(named[oid])}
+        written = choice.disks(
+            what
+            for oid, copies in quarantine.items()
+            if self._is_overwritten(found, oid, copies)
+            for what in named[oid]
+        )
+        return {
+            oid
+            for oid, copies in quarantine.items()
+            if any(copy.is_given_up for copy in copies) and written & choice.disks(named[oid])
+        }
+
     async def _restore_named(
-        self, quarantine: dict[int, list[QuarantinedCopy]], keep: str | None
+        self, quarantine: dict[int, list[QuarantinedCopy]], keep: str | None, choice: DiskChoice
     ) -> list[int]:
         """Restore what the maps name now, and return it. What was tried leaves `quarantine`."""
         router = self._cluster.router
         found = await take_inventory(router)
         families = await self._cluster.catalog.roots.all()
-        named = set(await self._named(families))
+        named = await self._named(families)
         candidates = {oid: quarantine[oid] for oid in quarantine.keys() & named}
+        for oid in self._spared(candidates, keep, choice, named, found):
+            if any(self._versions(found, oid).values()):
+                del candidates[oid]
         disks = await self._mergeable(families)
         restored: list[int] = []
 
@@ -314,8 +379,7 @@ class ClusterCheck:
                     await self._merge_map(chosen, disks[layer_of(oid)], found, quarantine, restored)
                 elif keep == "newest" and version > max(copy.version for copy in chosen):
                     if is_map_object(oid):
-                        raise CorruptError("its disk is in the trash, or its loss was dismissed")
-                    self._overwritten.add(oid)
+                        raise CorruptError("its disk is in the trash")
                 elif is_map_object(oid) and version:
                     await replace_map(oid, chosen)
                 else:
@@ -324,16 +388,16 @@ class ClusterCheck:
                 log.warning("%s is not restored: %s", describe_oid(oid), error)
         return restored
 
-    async def _mergeable(self, families: dict[int, Roots]) -> dict[int, int]:
+    async def _mergeable(self, families: dict[int, Roots]) -> dict[int, VdiRecord]:
         """Return map layer -> disk, where no holder deletes the data before the map names it."""
         protected = await self._protected(families)
         disks = await self._cluster.catalog.vdis.all_alive() if protected else []
-        return {record.map: record.id for _, record, _ in disks if record.map in protected}
+        return {record.map: record for _, record, _ in disks if record.map in protected}
 
     async def _merge_map(
         self,
         copies: list[QuarantinedCopy],
-        vdi: int,
+        disk: VdiRecord,
         found: Inventory,
         quarantine: dict[int, list[QuarantinedCopy]],
         restored: list[int],
@@ -349,7 +413,10 @@ class ClusterCheck:
             is_unknown = not found.unanswered.keys().isdisjoint(versions)
             return is_unknown or max(versions.values()) > copy.version
 
-        entries, done = lost_entries(current, lost, is_written_since), set(restored)
+        own_layer = disk.layer if is_written_since(copy.oid) else None
+        entries, done = lost_entries(current, lost, is_written_since, own_layer), set(restored)
+        losses = await self._cluster.catalog.losses.all()
+        away = {node for loss in losses if loss.epoch == copy.loss for node in loss.away}
         for index, layer in sorted(entries.items()):
             versions = self._versions(found, oid := data_object(layer, index)) if layer else {}
             if not layer or oid in done or any(versions.values()):
@@ -358,11 +425,12 @@ class ClusterCheck:
                 await restore(router, quarantine.pop(oid), versions)
                 restored.append(oid)
             else:
-                # Another lost node may yet bring it, so the copy of the map stays.
                 log.warning("%s is not restored: no node that is up has it", describe_oid(oid))
-                self._incomplete.add(copy.oid)
+                if not away.isdisjoint(router.map.nodes):
+                    # That node may yet bring it, so the copy of the map stays.
+                    self._incomplete.add(copy.oid)
                 del entries[index]
-        await adopt(self._cluster, vdi, current, entries)
+        await adopt(self._cluster, disk.id, current, entries)
         restored.append(copy.oid)
 
     def _versions(self, found: Inventory, oid: int) -> dict[int, int]:

@@ -1,7 +1,9 @@
 """Giving a disk that has been written since a loss the entries of the map that it lost.
 
 Always holds:
-- No entry is replaced that names a younger layer, or an object written after the lost map was.
+- No entry is replaced that names an object written after the lost map was.
+- If both maps were written, the merge is a guess: an entry that a copy or a truncation has changed
+  since looks like a stale one. So the operator has to name the disk.
 - The holder changes the map, and only once every member has the data (I3).
 """
 
@@ -18,7 +20,10 @@ from sheepfs.volume.volume import Volume
 
 
 def lost_entries(
-    current: Mapping[int, int], lost: Collection[int], is_written_since: Callable[[int], bool]
+    current: Mapping[int, int],
+    lost: Collection[int],
+    is_written_since: Callable[[int], bool],
+    own_layer: int | None,
 ) -> dict[int, int]:
     """Return index -> layer (0: a hole) wherever the lost map knows better than the current one.
 
@@ -26,17 +31,22 @@ def lost_entries(
         current: index -> layer, of one map object.
         lost: the data objects that its lost copy names.
         is_written_since: whether an object was written after that copy.
+        own_layer: the disk's open layer, if the current map was written after that copy too.
     """
     theirs = {index_of(oid): layer_of(oid) for oid in lost}
-    # Copy-on-write only ever moves an entry to a younger layer.
+    # Copy-on-write moves an entry to a younger layer.
     entries = {
         index: layer
         for index, layer in theirs.items()
         if serial_of(layer) > serial_of(current.get(index, 0))
     }
-    for index in current.keys() - theirs.keys():
-        if not is_written_since(data_object(current[index], index)):
-            entries[index] = 0
+    for index, layer in current.items():
+        # An object of another layer may have been shared since, which leaves its version old.
+        may_be_shared = own_layer not in (None, layer)
+        if index in entries or theirs.get(index) == layer or may_be_shared:
+            continue
+        if not is_written_since(data_object(layer, index)):
+            entries[index] = theirs.get(index, 0)
     return entries
 
 

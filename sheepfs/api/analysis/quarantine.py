@@ -37,6 +37,15 @@ class QuarantinedCopy(NamedTuple):
     loss: int = 0
     """The epoch in which an operator gave it up with its node; 0: none. It may also be older."""
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it belongs to an accepted loss that is still on record."""
+        return bool(self.loss) and self.is_overruled
+
+    def dismissed(self) -> QuarantinedCopy:
+        """Return it as a copy that replaces no object, because its node is about to delete it."""
+        return self._replace(is_overruled=False, is_of_late_member=False)
+
 
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     """Return a node's quarantine. Raises SheepError."""

@@ -97,12 +97,21 @@ AREA = Area(
         --repair, --keep current deletes them, and --keep quarantined restores them.
 
         A node that returns after an accepted loss keeps its flushed data there too.
-        --keep newest restores it, except in objects that were written since.
+        --keep newest restores it in the disks that you name, except in objects that
+        were written since. Do not name a disk that you have restored since the loss.
         """,
         flag(
             "--repair", "delete data that belongs to no disk or snapshot; restore missing replicas"
         ),
         Argument("--keep", metavar="SIDE", help="current, newest or quarantined"),
+        Argument(
+            "--disk",
+            metavar="VDI",
+            action="append",
+            help="apply --keep only to this disk and its snapshots; may be repeated",
+            generation=1,
+        ),
+        flag("--yes", "do not ask", generation=1),
     ),
     Command(
         "recovery",

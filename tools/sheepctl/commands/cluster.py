@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
-from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
+from sheepctl.output import answer, confirm, print_facts, print_json, print_table, print_verdict
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
@@ -26,6 +26,7 @@ from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.names import full_name
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.service import go_first_without_memory
 from sheepfs.units import (
@@ -215,18 +216,30 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
 
 # -- check ------------------------------------------------------------------------------------
 
+_UNDOES = "All later writes to the objects that have a copy in quarantine are undone."
+_EFFECTS = {
+    "current": "The copies in quarantine are deleted for good.",
+    "newest": "A disk that was written since the loss becomes a mixture of old and new data."
+    " If you have restored it since, that is partly undone, so use --keep current instead.",
+    "quarantined": _UNDOES,
+    "overruled": _UNDOES,
+}
+
 
 async def cluster_check(arguments: Namespace) -> int:
     keep = getattr(arguments, "keep", None)
     sides = ("current", "newest", "quarantined", "overruled")
     if keep is not None and not (arguments.repair and keep in sides):
         raise UsageError(f"--keep goes with --repair, and is one of {', '.join(sides)}")
+    if (disks := getattr(arguments, "disk", None) or []) and keep is None:
+        raise UsageError("--disk goes with --repair and --keep")
+    if disks and not arguments.yes:
+        confirm(f"{', '.join(disks)}: {_EFFECTS[str(keep)]} Go on?", "nothing was changed")
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
-        report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
+        report = await check_consistency(cluster, repair=arguments.repair, keep=keep, disks=disks)
     findings, restored = report.findings, report.restored
-    is_unfinished = keep in ("quarantined", "overruled") and bool(findings.overruled)
-    is_unfinished |= keep == "newest" and bool(findings.given_up)
+    is_unfinished = _is_unfinished(findings, keep, disks)
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
         left = {"left_alone": report.left_alone} if report.left_alone else {}
@@ -253,12 +266,40 @@ async def cluster_check(arguments: Namespace) -> int:
         if is_unfinished:
             print(
                 "The objects that are still listed were not restored. Close these disks and"
-                " repeat. Copies that an earlier release has listed as overruled need --keep"
+                " repeat. The data of an accepted loss needs --disk for each disk that shares it."
+                " Copies that an earlier release has listed as overruled need --keep"
                 " overruled"
             )
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes the data that no disk or snapshot uses")
     return 0 if findings.clean and not (report.damaged or is_unfinished) else 1
+
+
+def _is_unfinished(findings: CheckFindings, keep: str | None, disks: Sequence[str]) -> bool:
+    """Return whether copies are left that the command was asked to restore."""
+    if keep in (None, "current"):
+        return False
+    left = findings.restorable if keep == "newest" else set(findings.overruled)
+    if not disks:
+        return bool(left)
+    return any(left.intersection(findings.disks.get(full_name(disk), ())) for disk in disks)
+
+
+def _print_offer(findings: CheckFindings) -> None:
+    """Say what can be done with the copies that an accepted loss gave up."""
+    disks = sorted(name for name, oids in findings.disks.items() if oids & findings.given_up)
+    print(
+        f"{len(findings.given_up)} of these copies hold flushed data that an accepted loss gave"
+        f" up. Decide for each of these disks: {printable(', '.join(disks))}"
+    )
+    if findings.restorable:
+        print(
+            "To bring the data back, stop the disk's VM, export the disk, and run:\n"
+            "  sheepctl cluster check --repair --keep newest --disk NAME\n" + _EFFECTS["newest"]
+        )
+    else:
+        print("These objects have been written since, so --keep newest leaves them as they are.")
+    print("--keep quarantined also undoes the later writes, and --keep current deletes the copies.")
 
 
 def _print_findings(findings: CheckFindings) -> None:
@@ -278,13 +319,7 @@ def _print_findings(findings: CheckFindings) -> None:
     if rows:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
     if findings.given_up:
-        print(
-            f"{len(findings.given_up)} of these copies hold flushed data that an accepted loss gave"
-            " up. To bring it back, stop the VMs of these disks, and run:\n"
-            "  sheepctl cluster check --repair --keep newest\n"
-            "That keeps each object of 4 MiB that has been written since. With --keep quarantined"
-            " those writes are undone too, and --keep current deletes the copies."
-        )
+        _print_offer(findings)
     if findings.overruled.keys() - findings.given_up:
         print(
             f"{'The other' if findings.given_up else 'These'} newer copies"
