@@ -12,7 +12,7 @@ from random import Random
 import trio
 
 from sheepfs.api.losses import assess_loss
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
 from sim.hosts import MIB, Drive, Host, Site, shared_hosts
@@ -198,15 +198,28 @@ class SiteFaults:
         with self._within(REST_S, f"{host.name} has rejoined"):
             await site.wait_whole()
         moved, changed = await self.admin.pulled_bytes(host), self._written_bytes() - written
-        own = {drive.node for drive in host.drives}
-        changed -= PIECE_BYTES * sum(
-            own.isdisjoint(self.bulk.members(site.map(), n)) for n in grown
-        )
+        changed += self._moved_by_placement(host, before[0], grown, has_spare_host)
         site.history.say("-", f"{host.name} has fetched {moved} bytes, and {changed} had changed")
         assert moved <= MOVED_PER_CHANGED * changed + MOVED_BESIDES, (
             f"{host.name} returns and fetches {moved} bytes, although only {changed} have changed"
         )
         await self.bulk.discard(host, grown)
+
+    def _moved_by_placement(
+        self, host: Host, before: ClusterMap, grown: Sequence[int], was_rebuilt: bool
+    ) -> int:
+        """Return by how much a host has to fetch more, or less, than all that was written.
+
+        After a rebuild on other hosts, placement may give its drives some other groups than before.
+        """
+        own, objects = {drive.node for drive in host.drives}, 0
+        for index in self.bulk.values if was_rebuilt else ():
+            now = own.intersection(self.bulk.members(self.site.map(), index))
+            if index in grown:
+                objects -= not now
+            else:
+                objects += len(now.difference(self.bulk.members(before, index)))
+        return objects * PIECE_BYTES
 
     async def lose_network(self) -> None:
         """A host runs on without its storage network, or without any. Its own VMs only wait."""
