@@ -310,12 +310,16 @@ def test_dismissing_frees_the_copies_at_once_and_ends_the_offer(is_full, monkeyp
         configure(world, "quarantine", QuarantineRecord(keep_s=86400))
         await succeed(world, "cluster recover --accept-loss")
         await fill(cluster, LATER, 0, 1, 4)
-        roll_back = Transfer._roll_back
+        replace_copy, kept = Transfer._roll_back, []
 
         async def with_room_for_one_copy(self, patch, keep):
+            is_for_the_loss = keep != self._store.keep_newer
+            if kept and is_for_the_loss:
+                raise NoSpaceError("there is no room for another")
             if any(copy.loss for copy in await self._store.quarantined()):
                 raise NoSpaceError("the drive is full")
-            await roll_back(self, patch, keep)
+            await replace_copy(self, patch, keep)
+            kept.append(self.oid)
 
         if is_full:
             monkeypatch.setattr(Transfer, "_roll_back", with_room_for_one_copy)
