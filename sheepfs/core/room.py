@@ -45,8 +45,9 @@ def is_mirrored(cluster_map: ClusterMap, pool: int, pg: int, node: int | None = 
     members = set(groups[pg].sync)
     if node is not None:
         nodes = cluster_map.nodes
-        smallest = min((nodes[n].weight for n in members if n in nodes), default=0.0)
-        if node not in nodes or nodes[node].weight < _AS_LARGE * smallest:
+        # A draining node has weight 0, which says nothing about its size.
+        sizes = [nodes[n].weight for n in members if n in nodes and nodes[n].weight > 0]
+        if not sizes or node not in nodes or nodes[node].weight < _AS_LARGE * min(sizes):
             return False
     return all(members.issubset(group.sync) for group in groups)
 

@@ -146,6 +146,13 @@ def test_only_a_drive_as_large_as_the_others_may_fill_up_like_them():
     assert is_mirrored(site.map, 3, pg, large)
 
 
+def test_a_draining_member_does_not_count_as_a_small_one():
+    site = FilledSite({"a": (4,), "b": (4,), "c": (1, 4)}, 0.7)
+    site.give_up([1])
+    site.wish([2], draining=True)
+    assert site.used(3) <= ALL_FULL
+
+
 @pytest.mark.parametrize(
     ("hosts", "percent", "is_refused"), [(THREE, 40, False), (THREE, 60, True), (FIVE, 60, False)]
 )
