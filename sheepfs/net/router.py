@@ -45,6 +45,9 @@ log = logging.getLogger(__name__)
 
 RECONNECT_MIN_S = 0.02
 RECONNECT_MAX_S = 1.0
+OTHER_RUN_S = 10.0
+"""The wait for the next map if another run has answered. After a blackout that holds for all nodes,
+and greeting them again each second would keep the leader from making that map."""
 CONNECT_TIMEOUT_S = 2.0
 MAP_POLL_S = 1.0
 POOL_POLL_S = 0.5
@@ -72,6 +75,7 @@ class _Contact:
         self.used = trio.current_time()
         self.backoff = Backoff(CONNECT_TIMEOUT_S)
         """Of greetings and pings."""
+        self.has_met_other_run = False
 
 
 class Router:
@@ -325,7 +329,7 @@ class Router:
         with contact.scope:
             while self._contacts.get(number) is contact and (node := self.map.nodes.get(number)):
                 try:
-                    if await self._connect(node, contact.link, contact.backoff):
+                    if await self._connect(node, contact):
                         delay_s = RECONNECT_MIN_S
                         level = logging.INFO if number in self.watched else logging.DEBUG
                         log.log(level, "connected to node %d at %s", node.id, node.address)
@@ -339,7 +343,7 @@ class Router:
                 if node.state is not NodeState.DOWN:
                     self.report(node)
                 retry = self._retry
-                with trio.move_on_after(delay_s):
+                with trio.move_on_after(OTHER_RUN_S if contact.has_met_other_run else delay_s):
                     await retry.wait()
                 delay_s = min(2 * delay_s, RECONNECT_MAX_S)
                 contact.link = EarlyLink(node)
@@ -365,8 +369,9 @@ class Router:
                 self._by_endpoint.setdefault(endpoint(node.address), []).append(node)
         return self._by_endpoint.get(endpoint(address), ())
 
-    async def _connect(self, node: Node, link: EarlyLink, backoff: Backoff) -> bool:
+    async def _connect(self, node: Node, contact: _Contact) -> bool:
         """Return whether the link was established."""
+        link, contact.has_met_other_run = contact.link, False
         if self._is_replaced(node):
             return False
         if len(self._contacts) > DIALS_PER_TURN:
@@ -380,7 +385,7 @@ class Router:
                 timeout_s=CONNECT_TIMEOUT_S,
                 maps=FROM_LEADER if self._skip_node else False,
                 network=self.network,
-                backoff=backoff,
+                backoff=contact.backoff,
             )
         except SheepError as error:
             log.debug("node %d: %s", node.id, error)
@@ -388,6 +393,7 @@ class Router:
         is_expected = (greeting["node"], greeting["incarnation"]) == (node.id, link.incarnation)
         if link.lost or not is_expected or greeting.is_of_older_daemon:
             Link(connection, greeting).give_up()
+            contact.has_met_other_run = not is_expected
             return False
         connection.on_resize = self._buffers.resized
         link.establish(connection, greeting)

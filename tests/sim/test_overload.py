@@ -8,8 +8,11 @@ import trio
 from e2e.soak import gate_cases, slow
 from sheepfs.core.clustermap import NodeState
 from sheepfs.net.link import Link
+from sheepfs.net.router import OTHER_RUN_S
+from sim.outages import end, start
 from sim.sick_nodes import pick, until, with_vm
-from sim.stories import cut_off
+from sim.stories import cut_off, tell
+from storaged.leader.decider import Decider
 from storaged.server import Server
 
 pytestmark = slow
@@ -44,3 +47,24 @@ def test_a_cluster_restarts_though_greetings_are_slow(monkeypatch, greeting_s, c
         await until(lambda: world.state_of(name) is NodeState.DOWN, 5)
 
     with_vm(story)
+
+
+def test_daemons_do_not_keep_greeting_each_other_while_the_map_names_their_former_runs(monkeypatch):
+    greetings, greet = [], Server._greet_client
+
+    async def counted(server, client):
+        greetings.append(client)
+        await greet(server, client)
+
+    async def story(world, _):
+        with monkeypatch.context() as no_map:
+            no_map.setattr(Decider, "decide", lambda *_: None)
+            await end(world.nodes)
+            await start(world.nodes, 5)
+            monkeypatch.setattr(Server, "_greet_client", counted)
+            await trio.sleep(OTHER_RUN_S)
+        # Each of the three daemons and the mount tries each former run once.
+        assert 0 < len(greetings) <= 12
+        await world.wait_whole()
+
+    tell(story, groups=1, as_it_is=True)
