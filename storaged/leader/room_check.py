@@ -42,14 +42,16 @@ class Forecast:
         return bool(self._usage)
 
     @cached_property
+    def _shards(self) -> Counter[int]:
+        """Node -> in how many stripes it has shards."""
+        stripes = (stripe for pool in self._map.cold.values() for stripe in pool.stripes)
+        return Counter(s.holder for each in stripes for s in each.slots if s.holder is not None)
+
+    @cached_property
     def _complete(self) -> Counter[int]:
         """Node -> how many whole copies and shards it has."""
-        held = Counter(
-            n for groups in self._map.used_pools.values() for g in groups for n in g.sync
-        )
-        stripes = (stripe for pool in self._map.cold.values() for stripe in pool.stripes)
-        held.update(s.holder for stripe in stripes for s in stripe.slots if s.holder is not None)
-        return held
+        pools = self._map.used_pools.values()
+        return self._shards + Counter(n for groups in pools for g in groups for n in g.sync)
 
     @cached_property
     def group_bytes(self) -> dict[int, float]:
@@ -64,7 +66,9 @@ class Forecast:
     @cached_property
     def _rooms(self) -> dict[int, Room]:
         """Node -> its room when the copies that the map names are complete."""
-        expected = dict.fromkeys(self._view.zones, 0.0)
+        # `group_bytes` counts a stripe's shards like a copy, and so must this sum.
+        stripe_bytes = max(self.group_bytes.values(), default=0.0)
+        expected = {n: self._shards[n] * stripe_bytes for n in self._view.zones}
         for pool, groups in self._map.used_pools.items():
             for node, count in Counter(n for g in groups for n in (*g.members, *g.away)).items():
                 expected[node] = expected.get(node, 0.0) + count * self.group_bytes[pool]
@@ -77,10 +81,15 @@ class Forecast:
     def _guess(self, node: int) -> Usage:
         """Return an empty drive of the size that a node's weight suggests."""
         weight = self._view.candidates[node].weight if node in self._view.candidates else 0.0
-        weights = sum(self._map.nodes[n].weight for n in self._usage)
-        total = sum(each.room.total for each in self._usage.values())
-        size = int(total * weight / weights) if weights else total
+        size = int(weight * self._bytes_per_weight)
         return Usage(Room(size, size), 0)
+
+    @cached_property
+    def _bytes_per_weight(self) -> float:
+        # A draining node has the weight 0, whatever its size.
+        known = [n for n in self._usage if self._map.nodes[n].weight > 0]
+        weights = sum(self._map.nodes[n].weight for n in known)
+        return sum(self._usage[n].room.total for n in known) / weights if known else 0.0
 
     def room(self, node: int, pool: int, more: int = 1) -> Room:
         """Return a node's room with some more groups of a pool."""
@@ -151,9 +160,9 @@ class RoomCheck:
     def _accepts(self, pg: int, node: int, roomy: Collection[int]) -> bool:
         group, view = self._groups[pg], self._view
         if not self._forecast.is_known:
-            # A rebuild waits, since it begins in all groups at once and cannot be taken back.
+            # A rebuild or a drain waits, since it cannot be taken back.
             named = (*group.former, *group.away, *group.members)
-            return all(n in view.candidates or n in view.live for n in named)
+            return all(n in view.candidates for n in named)
         if node in roomy or self._fits(node):
             return True
         key = node, frozenset(group.sync)
@@ -174,18 +183,28 @@ class RoomCheck:
         chosen.append(node)
         self._forecast.give(node, self._pool)
 
-    def _emptiest(self, chosen: Sequence[int]) -> int | None:
-        """Return the node with most room that could join these."""
+    @cached_property
+    def _able(self) -> list[int]:
+        """The nodes that can be given copies now."""
         view = self._view
-        able = (n for n, node in view.candidates.items() if node.weight > 0 and n in view.live)
-        free = (n for n in able if n not in view.full and self._has_place(n, chosen))
+        weighted = (n for n, node in view.candidates.items() if node.weight > 0)
+        return [n for n in weighted if n in view.live and n not in view.full]
+
+    @cached_property
+    def _fitting(self) -> list[int]:
+        """Those that had room when first asked. In a full cluster, that spares most searches."""
+        return list(filter(self._fits, self._able))
+
+    def _emptiest(self, chosen: Sequence[int], among: Sequence[int]) -> int | None:
+        """Return the node with most room that could join the chosen ones."""
+        free = (n for n in among if self._has_place(n, chosen))
         return min(free, key=lambda n: (self._forecast.room(n, self._pool).used, n), default=None)
 
     def _ensure_writes(self, pg: int, chosen: list[int], roomy: Sequence[int]) -> None:
         """Add the nodes that a group needs to take writes, whether they have room or not."""
         while len(nodes := list({*chosen, *self._row_of(pg)})) < self._map.needed(self._pool):
             planned = (n for n in roomy if n in self._view.live and self._has_place(n, nodes))
-            if (node := next(planned, None) or self._emptiest(nodes)) is None:
+            if (node := next(planned, None) or self._emptiest(nodes, self._able)) is None:
                 return
             self._give(node, chosen)
 
@@ -203,7 +222,7 @@ class RoomCheck:
         row = self._row_of(pg)
         keep([n for n in row if n in view.candidates and view.candidates[n].weight > 0])
         while len(chosen) < count and self._forecast.is_known:
-            if (node := self._emptiest(chosen)) is None or not self._fits(node):
+            if (node := self._emptiest(chosen, self._fitting)) is None or not self._fits(node):
                 break
             self._give(node, chosen)
         keep([n for n in row if n not in view.removed])

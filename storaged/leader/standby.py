@@ -70,7 +70,7 @@ def next_marks(
     runs: Runs,
     chosen: Mapping[Group, int],
     activated: Collection[tuple[int, int, int]],
-    overdue: Collection[int],
+    overdue: Collection[int] = (),
 ) -> Marks:
     """Return the marks of the map that follows.
 

@@ -10,6 +10,7 @@ from sheepfs.api.analysis.decommission import data_objections
 from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.core.records import NodeWish
 from sheepfs.core.room import ALL_FULL, Room, Usage, is_mirrored
+from sheepfs.core.stripes import Code
 
 STOPS_AT = 0.9 + 1e-9
 
@@ -85,6 +86,31 @@ def test_a_drain_that_does_not_fit_stops_and_keeps_all_copies():
     site.wish([6], draining=True)
     assert 0.7 < site.used(5) <= ALL_FULL
     assert site.hosts_of_groups() == {"abc"}
+
+
+@pytest.mark.parametrize("silent", [{5}, {1, 2, 3, 4, 5, 6}])
+def test_a_drain_that_has_stopped_does_not_go_on_while_usage_is_unknown(silent):
+    site = FilledSite(THREE, 0.7)
+    site.wish([6], draining=True)
+    site.inputs["usage"] = {n: each for n, each in site.inputs["usage"].items() if n not in silent}
+    Site.step(site, resync=False)
+    assert site.used(5) <= (ALL_FULL if len(silent) > 1 else STOPS_AT)
+
+
+def test_shards_do_not_hide_the_copies_that_a_drive_is_still_getting():
+    site = Site(THREE, groups=64, cold_wanted={128: Code(2, 1)})
+
+    def held():
+        slots = (slot for stripe in site.map.cold[128].stripes for slot in stripe.slots)
+        return Counter([*(n for g in site.groups for n in g.sync), *(s.holder for s in slots)])
+
+    size = int(0.75 * TIB / max(held().values()))
+    site.inputs["usage"] = {
+        n: Usage(Room(TIB, TIB - held()[n] * size), held()[n] * size) for n in range(1, 6)
+    }
+    site.give_up([6], resync=False)
+    joining = sum(5 in group.joining for group in site.groups)
+    assert 0 < joining * size / TIB <= ALL_FULL - 0.75 + 1e-9
 
 
 def test_a_small_host_takes_only_what_fits_of_a_large_one():
