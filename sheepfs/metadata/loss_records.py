@@ -33,7 +33,7 @@ class LossRecord(Record):
     groups: dict[str, str]
     """Pool -> `count:mask`: how many groups it had, and a hexadecimal bit for each that was hit."""
     families: dict[str, str]
-    """Family -> `map` if its maps were hit, or else `data`."""
+    """Family -> `map` if its maps were hit, or else `data`. Empty once the loss is forgotten."""
     nodes: dict[str, str]
     """Node that was given up -> `away`, or `back` once it has put its copies in quarantine."""
 
@@ -94,7 +94,16 @@ class LossRecords:
 
     async def all(self) -> list[Loss]:
         """Return the losses, the oldest first."""
+        return [loss for loss in await self._read() if loss.families]
 
+    async def forgotten(self) -> set[int]:
+        """Return the epochs of the losses that were dismissed, or whose disks are gone.
+
+        A missing record does not prove that: it may be damaged, or newer than restored metadata.
+        """
+        return {loss.epoch for loss in await self._read() if not loss.families}
+
+    async def _read(self) -> list[Loss]:
         def parse(kv: KeyValue) -> Loss:
             return Loss(LossRecord.decode(kv.value))
 
@@ -132,16 +141,18 @@ class LossRecords:
         """Record that a node has put in quarantine all that it had from before a loss."""
 
         async def decide(draft: Draft) -> None:
-            if record := await draft.get(key := self._keys.loss(loss.epoch), LossRecord):
+            record = await draft.get(key := self._keys.loss(loss.epoch), LossRecord)
+            if record and record.families:
                 draft.put(key, replace(record, nodes=record.nodes | {str(node): _BACK}))
 
         await self._records.commit(decide)
 
     async def forget(self, loss: Loss) -> None:
-        """Remove a record, and ask for the reclaim of what it has protected."""
+        """Empty a record, and ask for the reclaim of what it has protected."""
 
         async def remove(draft: Draft) -> None:
-            draft.delete(self._keys.loss(loss.epoch))
+            empty = LossRecord(loss.epoch, loss.accepted, 0, groups={}, families={}, nodes={})
+            draft.put(self._keys.loss(loss.epoch), empty)
 
         await self._records.commit(remove)
         # One at a time, since a transaction takes only 128 changes.

@@ -5,8 +5,8 @@ Always holds:
   - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
-- A copy that an operator had given up stays as long as that loss is on record. Then it goes at
-  once, if no map names it or the group has a good copy of any version.
+- A copy that an operator had given up stays as long as that loss is on record. Once the loss is
+  dismissed, it goes at once, if no map names it or the group has a good copy of any version.
 - All else stays: it may be the only copy (I4).
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
@@ -129,9 +129,16 @@ class Quarantine:
             if (keep_s < inf if item.loss else self._ages.seconds[name] >= keep_s)
             and now >= self._asked.get(name, float("-inf")) + AGAIN_EVERY_S
         ]
+        forgotten: set[int] = set()
         if any(item.loss for item in due):
             losses = {loss.epoch for loss in await self._catalog.losses.all()}
-            due = [item for item in due if item.loss not in losses]
+            forgotten = await self._catalog.losses.forgotten()
+            due = [
+                item
+                for item in due
+                if item.loss not in losses
+                and (item.loss in forgotten or self._ages.seconds[item.name] >= keep_s)
+            ]
         clock_s = self._ages.seconds.get(SHARDS, 0.0)
         stripes = self._shards.due(clock_s) if keep_s < inf else []
         if self._pinned.reported or not (due or stripes):
@@ -147,8 +154,8 @@ class Quarantine:
             unnamed = []
         removed = await self._remove(unnamed)
         rest = [i for i in due if i.name not in removed and layer_of(i.oid) not in held]
-        spare = [item for item in rest if not item.loss and await self._is_spare(item)]
-        spare += await self._replaced(item for item in rest if item.loss)
+        spare = [item for item in rest if item.loss not in forgotten and await self._is_spare(item)]
+        spare += await self._replaced(item for item in rest if item.loss in forgotten)
         removed |= await self._remove(spare)
         self._asked |= {item.name: now for item in due if item.name not in removed}
         if removed:

@@ -14,6 +14,7 @@ from sheepfs.api.damage import list_damage
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import data_object, index_of, is_map_object, make_layer
+from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.names import LOSS
 from sheepfs.core.records import QuarantineRecord
 from sim.directories import copy_of, roll_back
@@ -349,3 +350,19 @@ def test_reports_do_not_take_silent_nodes_for_empty_ones():
         assert "node 1 does not answer" in recovery
 
     tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+def test_a_record_that_restored_metadata_lacks_is_no_dismissal():
+    async def story(world, cluster):
+        lost = await diverge(world, cluster)
+        configure(world, "quarantine", QuarantineRecord(keep_s=86400))
+        await succeed(world, "cluster recover --accept-loss")
+        await return_and_wait(world, lost)
+        kept = await quarantined(cluster)
+        (loss,) = await cluster.catalog.losses.all()
+        world.etcd.commit(Transaction([], [Delete(world.keys.loss(loss.epoch))]))
+        await trio.sleep(15)
+        assert kept
+        assert await quarantined(cluster) == kept
+
+    tell(story, groups=1, nodes=2, as_it_is=True)

@@ -55,8 +55,9 @@ AREA = Area(
           sheepctl host maintenance host2 --for 2d     waiting for a spare part
 
         Normally a node is given up after 10 minutes down, and its data is copied to
-        others. In maintenance the cluster waits for it instead, until the host is
-        back or you use --end. Exits with 1 if the host may not be switched off yet,
+        hosts that have no copy of it, if there are any. In maintenance the cluster
+        waits for it instead, until the host is back or you use --end.
+        Exits with 1 if the host may not be switched off yet,
         and says why, like `sheepctl host ok-to-stop`.
         """,
         HOST,
