@@ -10,6 +10,7 @@ import trio
 from sheepfs.cluster.space_used import capacity_of
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
+from sim.outages import end, prepare, sheepctl
 from sim.stories import change, is_joining, tell
 from sim.world import SimNode, down
 from storaged.store.disk import DiskSpace
@@ -90,3 +91,14 @@ def test_a_dead_drive_is_rebuilt_on_its_host_only_when_there_is_room():
 
     with two_drives_in_each_host():
         tell(story, groups=4, nodes=6, as_it_is=True)
+
+
+def test_recovery_with_nothing_to_copy_does_not_pass_for_a_whole_cluster():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        assert "lack a copy" not in (await sheepctl(world, "cluster recovery"))[1]
+        await end(world.nodes[:1])
+        await trio.sleep(3)
+        assert "2 groups lack a copy" in (await sheepctl(world, "cluster recovery --watch"))[1]
+
+    tell(story, groups=2)

@@ -12,9 +12,18 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
-from sheepctl.output import answer, confirm, print_facts, print_json, print_table, print_verdict
+from sheepctl.output import (
+    answer,
+    confirm,
+    print_facts,
+    print_json,
+    print_table,
+    print_verdict,
+    say,
+)
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
+from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.analysis.recovery import sentence
 from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
 from sheepfs.api.client import open_client
@@ -24,9 +33,11 @@ from sheepfs.api.schedules.status import Report, report
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.names import full_name
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.service import go_first_without_memory
 from sheepfs.units import (
@@ -393,7 +404,16 @@ async def cluster_recovery(arguments: Namespace) -> int:
             await trio.sleep(WATCH_S)
             if not arguments.json:
                 print()
+        if not arguments.json:
+            _say_what_is_not_rebuilt(await session.cluster_map())
     return 0
+
+
+def _say_what_is_not_rebuilt(cluster_map: ClusterMap) -> None:
+    """Keep the end of a recovery from passing for a cluster that has all its copies."""
+    count = sum(len(group.members) < copies_in(pool) for pool, _, group in groups_of(cluster_map))
+    if count:
+        say(f"{count} groups lack a copy that no node is making: see sheepctl cluster status")
 
 
 def _changes(arguments: Namespace) -> dict[str, Any]:
