@@ -32,13 +32,17 @@ async def ask_to_end_claims(
     router: Router, groups: list[Group], vdi: int, token: int, on_fenced: Callable[[str], None]
 ) -> None:
     """Have a member of each group ask the leader, and wait a short while for the next map."""
+    cluster_map = router.map
 
     def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
-        # No other answer matters: only the next map can tell that the claims have ended.
-        if header is not None and header.status == Status.FENCED:
+        if header is None or header.status == Status.BUSY:
+            return
+        if header.status == Status.FENCED:
             on_fenced(describe(bytes(payload or b"")))
+        else:
+            # The member has a newer map, whose push may have been lost.
+            router.feed.take(link, b"", cluster_map.epoch + 1)
 
-    cluster_map = router.map
     for pool, pg in groups:
         group = cluster_map.pools[pool][pg]
         fields = {"epoch": group.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
