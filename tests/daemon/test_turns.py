@@ -52,10 +52,10 @@ async def turns_during(
     taken = 0
     seen: set[int] = set()
 
-    def slowly(oid: int) -> None:
+    def slowly(oid: int, **more) -> None:
         nonlocal taken
         time.sleep(slow_s)
-        delete(oid)
+        delete(oid, **more)
         taken += 1
 
     async def other() -> None:
