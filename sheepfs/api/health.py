@@ -131,6 +131,7 @@ async def get_status(session: Session) -> ClusterStatus:
     )
 
 
+@with_session
 async def with_losses(session: Session, cluster_map: ClusterMap, health: Health) -> Health:
     """Add what to do about accepted losses. They make no data less safe, so the verdict stays."""
     advice = []

@@ -30,7 +30,7 @@ from sheepfs.api.analysis.loss_assessment import (
     waiting_groups,
     waiting_stripes,
 )
-from sheepfs.api.client import Client
+from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.damage import all_files
 from sheepfs.api.session import Session
 from sheepfs.cluster.cluster import Cluster
@@ -128,6 +128,7 @@ async def _forget_digests(client: Client, losses: Assessment) -> None:
         await _stamp(client.catalog, lambda each: each.file in stale)
 
 
+@with_catalog
 async def note_restored(catalog: Catalog, oids: Collection[int]) -> None:
     """Have backups compare anew the snapshots that may name objects restored from quarantine."""
     families = {await catalog.layers.family_of(layer) for layer in set(map(layer_of, oids))}
