@@ -44,7 +44,7 @@ class Layout:
     Attributes:
         name: one of `SITES`, or "separate".
         copies: of each disk.
-        fill_percent: how much of the free space is filled before the first fault.
+        fill_percent: how full the drives are, on average, before the first fault.
     """
 
     name: str
@@ -126,7 +126,7 @@ def draw(seed: int, name: str | None = None, fill_percent: int | None = None) ->
     if name == SEPARATE.name:
         return SEPARATE
     rng = Random(f"{seed} layout")
-    drawn_name, drawn_fill = rng.choice(SITES), rng.choice([30, 50, *[MOST_FILL_PERCENT] * 2])
+    drawn_name, drawn_fill = rng.choice(SITES), rng.choice([45, 55, *[MOST_FILL_PERCENT] * 2])
     count = {"two": 2, "three": 3, "five": 5}[name or drawn_name]
     drives = [_draw_drives(rng) for _ in range(count)]
     return site(drives, drawn_fill if fill_percent is None else fill_percent)

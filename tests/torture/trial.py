@@ -73,7 +73,11 @@ class Trial:
             self.do(Testbed.sheepctl, "vdi", "create", name, str(size))
         self.wait_healthy()
         if self.layout.fill_percent:
-            self._filling = fill(self.mounts[0], self.recorder, self.layout.fill_percent)
+            status = json.loads(self.remote(Testbed.sheepctl, "cluster", "status", "--json"))
+            # On such small drives, the empty stores already take a good part.
+            unfilled_bytes = status["total_bytes"] * (100 - self.layout.fill_percent) / 100
+            if (share := 1 - unfilled_bytes / status["free_bytes"]) > 0:
+                self._filling = fill(self.mounts[0], self.recorder, round(100 * share))
         if packing:
             self._packing = Packing(self.remote, self.recorder)
             self._packing.start([*vms])
