@@ -157,8 +157,9 @@ def test_a_sync_without_room_ends_the_run_but_not_the_daemon(number):
         process = node.process
         async with cluster.opened((await cluster.lookup("kept.raw")).id) as volume:
             await volume.attach()
-            await write(volume, 0, b"n" * BLOCK)
+            # Before the write, which a checkpoint may make durable before the flush comes.
             process.fail_next["fdatasync"] = number
+            await write(volume, 0, b"n" * BLOCK)
             await completion(volume.flush)
         while runs == {n.incarnation for n in world.map().nodes.values()}:
             await trio.sleep(1)
