@@ -66,7 +66,7 @@ def pulled_bytes(site):
     return {(node["zone"], node["node"]): node["pulled_bytes"] for node in nodes}
 
 
-def test_a_host_that_was_given_up_fetches_only_what_changed(site, machine, record_property):
+def test_a_host_that_was_given_up_fetches_only_what_changed(site, machine):
     idle = BulkDisk(Recorder(StringIO()), IDLE_BYTES, piece_bytes=MIB // 4)
     idle.write(machine.disk.parent)
     machine.boot()
@@ -86,7 +86,6 @@ def test_a_host_that_was_given_up_fetches_only_what_changed(site, machine, recor
     changed = sum(old != new for old, new in zip(before, after, strict=True)) * BLOCK * SECTOR
     moved = sum(pulled_bytes(site).values()) - earlier
     figures = f"{moved >> 10} KiB moved for {changed >> 10} KiB changed: {moved / changed:.2f}"
-    record_property("moved_per_changed", round(moved / changed, 2))
     print(figures)
     assert 0 < moved <= MOST_MOVED * changed, figures
 
