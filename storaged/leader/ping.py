@@ -29,8 +29,6 @@ _DIAL_S = 1.0
 _SILENT_S = 8.0
 """A connection that is silent for so long is replaced: TCP's backoff would hide a repaired link."""
 _UNUSED_S = 20.0
-_DIAL_S = 1.0
-"""Even an overloaded host accepts a connection at once, however long the caller would wait."""
 
 
 async def ping(

@@ -15,6 +15,7 @@ PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console
 GONE = {
     "storaged.leader.leader": "FOLLOW_PINGS_PER_S",
     "storaged.leader.liveness": "PARALLEL_PINGS",
+    "storaged.leader.ping": "ping_by_link",
     "storaged.recovery.recovery": "MARK_AT_ONCE FINAL_TRIES YIELD_S YIELD_PATIENCE_S",
     "storaged.replica.pace": "Pace START FLOOR CEILING LESS MORE_PER_S LATE_S IDLE_S",
     "storaged.replica.pacing": "cost LOOK_FOR_S SERVE_PATIENCE_S",
