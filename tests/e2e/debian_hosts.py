@@ -75,7 +75,7 @@ def bare_tree(suite: str) -> Path:
     return tree
 
 
-def packages(suite: str, directory: Path) -> Path:
+def packages(suite: str, directory: Path, release: str = "") -> Path:
     """Return a directory with what `tools/package` makes, there.
 
     Packages are kept until a program changes. What git knows counts, committed or not.
@@ -83,9 +83,11 @@ def packages(suite: str, directory: Path) -> Path:
 
     Args:
         directory: for a system that makes them; it is not there yet.
+        release: the commit to make them of, instead of this checkout.
     """
     git = ["git", "-C", str(REPOSITORY)]
-    changed = subprocess.check_output([*git, "stash", "create"], text=True).strip() or "HEAD"
+    changed = release or subprocess.check_output([*git, "stash", "create"], text=True).strip()
+    changed = changed or "HEAD"
     programs = [f"{changed}:{name}" for name in PROGRAMS]
     state = sha256(subprocess.check_output([*git, "rev-parse", *programs])).hexdigest()[:16]
     is_here = not SOAK and platform.freedesktop_os_release().get("VERSION_CODENAME") == suite

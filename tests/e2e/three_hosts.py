@@ -48,10 +48,12 @@ def read_steps() -> Steps:
     return Steps(install, re.split(" --disk| --drive", init)[0], look)
 
 
-def installed(steps: Steps, suite: str, directory: Path, *more: str) -> list[Path]:
+def installed(
+    steps: Steps, suite: str, directory: Path, *more: str, release: str = ""
+) -> list[Path]:
     """Make the tree that all hosts have once the README's first command, and `more`, are done."""
     bare = debian_hosts.bare_tree(suite)
-    packages = debian_hosts.packages(suite, directory / "packages")
+    packages = debian_hosts.packages(suite, directory / "packages", release)
     layer = Layer(directory / "installed", bare)
     try:
         for package in packages.glob("*.deb"):
