@@ -14,10 +14,11 @@ import pytest
 
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
-from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
+from e2e.mounted_cluster import SETTLE_S, Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import gate_cases, in_soak, only_at_full_length, slow
 from e2e.stamped_writer import Writer, check, until_fsyncs
 from releases import FIRST, LATEST, ROLLING, STOP_ALL, unpack
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.features import UPGRADE
 
 pytestmark = slow
@@ -174,3 +175,45 @@ def test_a_guest_that_commits_notices_no_upgrade(
         machine.boot()
     finally:
         machine.kill()
+
+
+class ThreeHosts(QuickCluster):
+    """Nodes 1 and 2 are in one zone, 3 and 4 in the next, and so on."""
+
+    def _describe(self):
+        super()._describe()
+        for number, node in self.nodes.items():
+            node.argv.append(f"--zone=host{(number + 1) // 2}")
+
+
+@in_soak
+def test_copies_that_0_4_has_put_on_one_host_are_spread_again(tmp_path):
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    cluster = ThreeHosts(tmp_path / "data", node_count=6)
+    cluster.env = unpack("cfac6648", tmp_path / "former")
+    with running(cluster, tmp_path / "mnt") as mounted:
+
+        def is_doubled():
+            status = mounted.status()
+            is_whole = all(pool["whole"] == pool["groups"] for pool in status["pools"])
+            return is_whole and "losing zone host1 or host2" in " ".join(status["reasons"])
+
+        path = mounted.create("vm", "32M")
+        writer = Writer(path, tmp_path / "writer", 1, 0)
+        cluster.sheepctl("cluster", "recovery", "--out-after=1s")
+        for number in (5, 6):
+            cluster.nodes[number].stop()
+        wait_for(is_doubled, SETTLE_S, "the other hosts to get second copies")
+        until_fsyncs(writer, 20)
+        written, _ = writer.end()
+        cluster.sheepctl("cluster", "recovery", "--out-after=10m")
+
+        mounted.stop()
+        cluster.env = OURS
+        mounted.start()
+        wait_for(lambda: mounted.status()["verdict"] == "ok", SETTLE_S, "the copies to be spread")
+        for host in ("1", "2"), ("3", "4"), ("5", "6"):
+            cluster.sheepctl("node", "ok-to-stop", *host, "--wait")
+        check(path, written)
+        mounted.assert_replicas_agree("vm")
