@@ -14,7 +14,7 @@ Always holds:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from statistics import median_high
 
@@ -130,16 +130,18 @@ class RoomCheck:
         forecast, pool = self._forecast, self._pool
         if not asked or (forecast.is_known and not forecast.group_bytes[pool]):
             return targets
-        for group, target in zip(self._groups, targets, strict=True):
-            for returning in set(group.former).intersection(target):
+        for pg, (group, target) in enumerate(zip(self._groups, targets, strict=True)):
+            # A node returns to its group even if that is then to move on.
+            for returning in set(group.former).intersection((*target, *self._row_of(pg))):
                 forecast.give(returning, pool)
-        counts = Counter(node for new in asked.values() for node in new)
-        roomy = {n for n, count in counts.items() if _has_headroom(forecast.room(n, pool, count))}
+        roomy = self._roomy(node for new in asked.values() for node in new)
         # The groups with the fewest copies get the room first.
         order = sorted(asked, key=lambda pg: len(self._row_of(pg)))
         chosen = {pg: [n for n in targets[pg] if n not in asked[pg]] for pg in order}
         for pg in order:
             self._ensure_writes(pg, chosen[pg], [n for n in asked[pg] if n in roomy])
+        # That may have given a node more than was planned for it.
+        roomy &= self._roomy(n for pg in order for n in asked[pg] if n not in chosen[pg])
         for pg in order:
             for node in asked[pg]:
                 is_open = len(chosen[pg]) < len(targets[pg]) and self._has_place(node, chosen[pg])
@@ -150,6 +152,11 @@ class RoomCheck:
             if set(chosen[pg]) != set(targets[pg]):
                 result[pg] = self._completed(pg, chosen[pg], len(targets[pg]))
         return result
+
+    def _roomy(self, planned: Iterable[int]) -> set[int]:
+        """Return the nodes that have room for one more group each time that they are named."""
+        room, pool = self._forecast.room, self._pool
+        return {n for n, count in Counter(planned).items() if _has_headroom(room(n, pool, count))}
 
     def _new_nodes(self, pg: int, target: Sequence[int]) -> list[int]:
         """Return the targets that need room for a group. A former member still has its copy."""
@@ -211,15 +218,15 @@ class RoomCheck:
     def _completed(self, pg: int, chosen: list[int], count: int) -> list[int]:
         """Return `chosen` with up to `count` nodes: those that may stay, or others with room."""
         group, view = self._groups[pg], self._view
+        row = self._row_of(pg)
         # Copies that share a zone stay until they can be spread. The source of a move does not.
-        had = () if group.joining else group.sync
+        had = () if len(row) > count else group.sync
 
         def keep(nodes: Sequence[int]) -> None:
             for node in nodes:
                 if len(chosen) < count and self._has_place(node, chosen, had):
                     chosen.append(node)
 
-        row = self._row_of(pg)
         keep([n for n in row if n in view.candidates and view.candidates[n].weight > 0])
         while len(chosen) < count and self._forecast.is_known:
             if (node := self._emptiest(chosen, self._fitting)) is None or not self._fits(node):
@@ -227,6 +234,9 @@ class RoomCheck:
             self._give(node, chosen)
         keep([n for n in row if n not in view.removed])
         keep([n for n in group.joining if n in view.candidates])
+        # A draining node that has restarted gets back what nobody else has room for.
+        returned = (n for n in (*group.joining, *group.former) if n in view.live)
+        keep([n for n in returned if n not in view.removed and n not in view.full])
         return chosen
 
 

@@ -2,12 +2,14 @@
 
 import random
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
 from leader.test_absence import FIVE, OUT_AFTER_S, THREE, TIB, Site, filled
 from sheepfs.api.analysis.decommission import data_objections
 from sheepfs.api.analysis.placement import placement_advice
+from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.records import NodeWish
 from sheepfs.core.room import ALL_FULL, Room, Usage, is_mirrored
 from sheepfs.core.stripes import Code
@@ -86,6 +88,31 @@ def test_a_drain_that_does_not_fit_stops_and_keeps_all_copies():
     site.wish([6], draining=True)
     assert 0.7 < site.used(5) <= ALL_FULL
     assert site.hosts_of_groups() == {"abc"}
+
+
+@pytest.mark.parametrize("share", [0.7, 0.82])
+@pytest.mark.parametrize("restarted", [1, 5, 6])
+def test_a_drain_that_has_stopped_keeps_all_copies_through_a_restart(share, restarted):
+    site = FilledSite(THREE, share)
+    site.wish([6], draining=True)
+    site.up.remove(restarted)
+    site.settle(3)
+    site.start([restarted])
+    assert site.hosts_of_groups() == {"abc"}
+    assert site.used(5) <= max(share, ALL_FULL)
+
+
+def test_copies_that_cannot_be_spread_stay_while_another_host_restarts():
+    site = FilledSite({"a": (1, 1), "b": (1,), "c": (1,)}, 0.5)
+    doubled = (PlacementGroup(site.map.epoch, (1, 2, 3)),) * 16
+    spread = (PlacementGroup(site.map.epoch, (1, 3, 4)),) * 16
+    site.map = replace(site.map, pools={3: doubled + spread})
+    site.records[4] = replace(site.records[4], weight=0.32)
+    site.settle()
+    site.up.remove(3)
+    site.settle(3)
+    site.start([3])
+    assert site.hosts_of_groups() == {"aab", "abc"}
 
 
 @pytest.mark.parametrize("silent", [{5}, {1, 2, 3, 4, 5, 6}])
@@ -208,13 +235,19 @@ def disturb(site, draw):
     hosts = sorted({record.zone for record in site.records.values()})
     node, host = draw.choice(sorted(site.up)), draw.choice(hosts)
     down = sorted(site.map.nodes.keys() - site.up - site.wishes.keys())
-    event = draw.choice(["drive", "host", "return", "drain", "replace", "remove"])
+    event = draw.choice(["drive", "host", "return", "drain", "replace", "remove", "restart"])
     if event in ("drive", "host"):
         dying = [node] if event == "drive" else [n for n in site.drives(host) if n in site.up]
         if all(set(group.sync) - set(dying) for group in site.groups):
             site.give_up(dying)
     elif event == "return":
         site.start([n for n in down if site.records[n].zone == host] or down)
+    elif event == "restart":
+        before = [len({site.records[n].zone for n in group.sync}) for group in site.groups]
+        site.up.remove(node)
+        site.settle(3)
+        site.start([node])
+        assert all(len(group.sync) >= had for group, had in zip(site.groups, before, strict=True))
     elif event == "drain":
         site.wish([node], draining=True)
     elif down:
@@ -247,6 +280,6 @@ def check_random_site(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(19), 99])
 def test_a_random_site_takes_writes_overfills_no_drive_and_is_spread_again(seed):
     check_random_site(seed)
