@@ -364,5 +364,6 @@ def test_a_record_that_restored_metadata_lacks_is_no_dismissal():
         await trio.sleep(15)
         assert kept
         assert await quarantined(cluster) == kept
+        assert "--keep newest" in (await sheepctl(world, "cluster check"))[1]
 
     tell(story, groups=1, nodes=2, as_it_is=True)

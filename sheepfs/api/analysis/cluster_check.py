@@ -272,11 +272,11 @@ class ClusterCheck:
     async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
         """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""
         found = defaultdict(list)
-        on_record = {0, *(loss.epoch for loss in await self._cluster.catalog.losses.all())}
+        forgotten = await self._cluster.catalog.losses.forgotten()
         for link in self._cluster.router.all_links():
             try:
                 for copy in [] if link.node in unanswered else await list_quarantine(link):
-                    found[copy.oid].append(copy if copy.loss in on_record else copy.dismissed())
+                    found[copy.oid].append(copy.dismissed() if copy.loss in forgotten else copy)
             except RetryableError as error:
                 unanswered[link.node] = str(error)
         return found

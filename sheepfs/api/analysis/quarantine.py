@@ -39,7 +39,7 @@ class QuarantinedCopy(NamedTuple):
 
     @property
     def is_given_up(self) -> bool:
-        """Whether it belongs to an accepted loss that is still on record."""
+        """Whether it belongs to an accepted loss that was not dismissed."""
         return bool(self.loss) and self.is_overruled
 
     def dismissed(self) -> QuarantinedCopy:
