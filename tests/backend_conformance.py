@@ -609,6 +609,20 @@ class BackendConformance:
         assert (await mounts.here.lookup("vm@b.raw")).id == made.id
         assert await names(mounts.here) == ["other.raw", "vm.raw", "vm@b.raw"]
 
+    async def test_snapshots_pass_to_a_file_that_replaces_their_vdi(self, mounts: Mounts) -> None:
+        here = mounts.here
+        made = await here.snapshot((await here.create("vm.raw", 0o644, 0, 0)).id, "daily")
+        await here.delete("vm.raw")
+        await here.create("vm.raw", 0o644, 0, 0)
+        await here.create("stranger.raw", 0o644, 7, 0)
+        with pytest.raises(VdiExistsError):
+            await here.rename("stranger.raw", "vm.raw", replace=True)
+        await here.create("temporary", 0o644, 0, 0)
+        await here.rename("temporary", "vm.raw", replace=True)
+        await here.rename("vm.raw", "new.raw", replace=False)
+        assert await names(here) == ["new.raw", "new@daily.raw", "stranger.raw"]
+        assert (await here.lookup("new@daily.raw")).id == made.id
+
     async def test_snapshot_outlives_its_vdi_and_keeps_the_name(self, mounts: Mounts) -> None:
         volume = await make(mounts.here)
         await write(volume, 0, b"data")
@@ -616,7 +630,9 @@ class BackendConformance:
         await volume.close()
         await mounts.here.delete("vm.raw")
         with pytest.raises(VdiExistsError):
-            await mounts.here.create("vm.raw", 0o644, 0, 0)
+            await mounts.here.create("vm.raw", 0o644, 7, 0)
+        with pytest.raises(VdiExistsError):
+            await mounts.there.create("vm.raw", 0o644, 0, 0)
         kept = await mounts.here.open(made.id)
         assert await read(kept, 0, 9) == b"data"
         await kept.close()

@@ -37,6 +37,7 @@ from sheepfs.cluster.range_copy import RangeCopies
 from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.cluster.space_used import capacity_of
+from sheepfs.cluster.unlinked_names import UnlinkedNames
 from sheepfs.core.backend import Attributes, Capacity, OpenVolume
 from sheepfs.core.device_classes import check_class
 from sheepfs.core.errors import (
@@ -96,6 +97,7 @@ class Cluster:
         self._tended = trio.Event()
         self._tended.set()
         self._listing = Lookups(catalog, lambda found: self.volumes.refresh(found))
+        self._unlinked = UnlinkedNames(catalog)
         self.volumes = OpenVolumes(catalog, router, owner, nursery, journal, self._listing.forget)
         self.attachments = self.volumes.attachments
         self.on_change = self.volumes.on_change
@@ -162,7 +164,10 @@ class Cluster:
         vdis = self.catalog.vdis
         copies, chosen = await vdis.default_copies(), await self._default_class(folder_of(name))
         check_class(self.router.map, make_pool(copies, chosen))
-        record = await vdis.create(name, 0, copies, mode, uid, gid, device_class=chosen)
+        after = self._unlinked.get(name)
+        record = await vdis.create(
+            name, 0, copies, mode, uid, gid, device_class=chosen, after=after
+        )
         self._listing.forget()
         return self._attributes(ListedFile(name, record, name))
 
@@ -196,7 +201,8 @@ class Cluster:
         if is_entry:
             await self.catalog.entries.rename(old, new, replace)
         elif not tag and not new_tag:
-            await self.catalog.vdis.rename(old, new, replace)
+            after = self._unlinked.get(new)
+            await self.catalog.vdis.rename(old, new, replace, inherits=True, after=after)
         elif not tag or not new_tag or vdi != new_vdi:
             raise UsageError(f"{old} to {new}: only the tag of a snapshot can be changed")
         elif tag != new_tag:
@@ -218,7 +224,9 @@ class Cluster:
         elif tag:
             await self.catalog.snapshots.delete(vdi, tag)
         else:
-            await self.catalog.vdis.delete(name, lives_on=True)
+            record = await self.catalog.vdis.delete(name, lives_on=True)
+            self._listing.forget()
+            await self._unlinked.note(name, record)
         self._listing.forget()
 
     async def set_attributes(

@@ -204,7 +204,10 @@ class Namespace(Protocol):
         """Attributes by id. Raises VdiNotFoundError."""
 
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
-        """Make an empty VDI. Raises VdiExistsError, UsageError (bad name, one with '@')."""
+        """Make an empty VDI. Raises VdiExistsError, UsageError (bad name, one with '@').
+
+        It gets the snapshots of a VDI of the same name and owner that this mount has just deleted.
+        """
 
     async def make_folder(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         """Make an empty folder. Raises VdiExistsError, UsageError."""
@@ -228,7 +231,8 @@ class Namespace(Protocol):
         """Rename; an existing `new` is deleted if `replace`, else VdiExistsError.
 
         Snapshots are renamed with their VDI, and a folder's contents with the folder. Renaming a
-        snapshot itself may change only its tag.
+        snapshot itself may change only its tag. A VDI without snapshots gets those of the one that
+        it replaces, if the owner is the same.
 
         Raises:
             FolderNotEmptyError: a folder is to be replaced that is not empty.

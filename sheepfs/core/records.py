@@ -286,6 +286,8 @@ class SnapshotRecord(Record):
     device_class: str = field(default="", metadata=LATER)
     is_moving: bool = field(default=False, metadata=LATER)
     """Both as the VDI had them. A clone or a rollback takes them over."""
+    is_inherited: bool = field(default=False, metadata=LATER)
+    """It was taken of an earlier file, which `vdi` has replaced under its name."""
 
     @property
     def pool(self) -> int:

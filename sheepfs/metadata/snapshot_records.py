@@ -63,6 +63,10 @@ class Snapshot(NamedTuple):
         return snapshot_file(self.vdi_name, self.tag)
 
 
+def _with_id(snapshots: list[Snapshot], item: int) -> Snapshot | None:
+    return next((each for each in snapshots if each.record.id == item), None)
+
+
 class SnapshotRecords:
     """Finds, changes and deletes snapshots."""
 
@@ -73,7 +77,7 @@ class SnapshotRecords:
         self._trash = trash
         self._followed = Followed(records, self._keys.snapshots, self._parse)
         self._vdi_of: dict[int, int] = {}
-        """By a snapshot's id; it never changes."""
+        """By a snapshot's id; it changes only if another file replaces that VDI."""
 
     async def all(self) -> list[Snapshot]:
         """All snapshots by the VDI's name and the tag; those of deleted VDIs, too.
@@ -92,8 +96,17 @@ class SnapshotRecords:
 
     async def find(self, item: int) -> Snapshot | None:
         """Find a snapshot by its id. Unless this object `knows` it, all are searched."""
-        found = await (self.of(self._vdi_of[item]) if self.knows(item) else self.all())
-        return next((each for each in found if each.record.id == item), None)
+        if vdi := self._vdi_of.get(item):
+            found = _with_id(await self.of(vdi), item)
+            if found or not await self._may_have_passed_on(item, vdi):
+                return found
+        return _with_id(await self.all(), item)
+
+    async def _may_have_passed_on(self, item: int, vdi: int) -> bool:
+        """Return whether a snapshot that its VDI has lost may be another's now."""
+        named = await self._names.name_of(vdi)
+        is_deleted = named is None or bool(named.former)
+        return is_deleted and await self._trash.find(item) is None
 
     def knows(self, item: int) -> bool:
         """Return whether an id was seen as that of a snapshot, which may be gone."""

@@ -9,6 +9,7 @@ Always holds:
 - Adding or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's record);
   deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept exactly as long
   as it has snapshots, whatever happens concurrently.
+- A name goes to another VDI only together with the snapshots that keep it (replacement.py).
 Source: docs/internals/etcd.md.
 """
 

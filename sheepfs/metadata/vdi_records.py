@@ -38,6 +38,7 @@ from sheepfs.core.records import (
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.layer_records import LayerRecords
+from sheepfs.metadata.replacement import Unlinked, pass_snapshots
 from sheepfs.metadata.snapshot_records import check_deletable
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import PARTIAL_KEEP_S, TRASH_KEEP_S, TrashRecords
@@ -193,12 +194,14 @@ class VdiRecords:
         attributes: Mapping[str, str] | None = None,
         cold: ColdPolicy | None = None,
         device_class: str = "",
+        after: Unlinked | None = None,
     ) -> VdiRecord:
         """Make an empty VDI of `size` bytes, and request its pool if that is new.
 
         Args:
             copies: None: `default_copies`.
             reserved: the id that it gets (`reserve_id`); 0: the next one.
+            after: the VDI that had the name. If the owner is the same, its snapshots pass on.
 
         Raises:
             VdiExistsError: the name is taken, or kept for snapshots of a deleted VDI; or the
@@ -223,18 +226,40 @@ class VdiRecords:
                 vdi, size, copies, layer, map=layer, family=layer, mode=mode, uid=uid, gid=gid,
                 created=now, modified=now, changed=now, attributes=dict(attributes or {}),
             )  # fmt: skip
-            await self.add(name, record, draft)
+            await self.add(name, record, draft, after)
             if cold is not None:
                 draft.put(self._keys.cold_policy(vdi), cold)
             return record
 
         return await self._records.commit(decide)
 
-    async def add(self, name: str, record: VdiRecord, draft: Draft) -> None:
-        """Publish a VDI in a transaction. Raises VdiExistsError."""
-        await self._names.take(name, draft)
+    async def add(
+        self, name: str, record: VdiRecord, draft: Draft, after: Unlinked | None = None
+    ) -> None:
+        """Publish a VDI in a transaction; for `after`, see `create`. Raises VdiExistsError."""
+        await self._take_name(name, record, draft, after)
         draft.put(self._keys.vdi(name), record)
         draft.put(self._keys.vdi_name(record.id), NameRecord(name))
+
+    async def _take_name(
+        self, name: str, record: VdiRecord, draft: Draft, after: Unlinked | None
+    ) -> None:
+        """Take a free name, or that of `after` with its snapshots. Raises VdiExistsError."""
+        keys = self._keys
+        if after is None or after.uid != record.uid:
+            return await self._names.take(name, draft)
+        retired = await draft.read(keys.retired_name(name))
+        if retired is None or retired.create_revision != after.revision:
+            return await self._names.take(name, draft)
+        await self._names.take(name, draft, after.vdi)
+        draft.delete(retired.key)
+        # A new snapshot of the former VDI would rewrite one of these two keys.
+        await draft.read(keys.vdi_name(after.vdi))
+        is_in_use = await draft.read(keys.deleted(after.vdi)) is not None
+        if not is_in_use:
+            draft.delete(keys.vdi_name(after.vdi))
+        snapshots, _ = await self._records.store.list(keys.snapshots_of(after.vdi))
+        await pass_snapshots(self._records, name, snapshots, record, draft)
 
     async def update(self, which: str | int, edit: VdiChange) -> VdiRecord:
         """Change a VDI's record; `edit` may be called more than once. Returns the new record.
@@ -254,7 +279,15 @@ class VdiRecords:
         return await self._records.commit(decide)
 
     async def rename(
-        self, old: str, new: str, replace: bool = False, keep_s: float = TRASH_KEEP_S, vdi: int = 0
+        self,
+        old: str,
+        new: str,
+        replace: bool = False,
+        keep_s: float = TRASH_KEEP_S,
+        vdi: int = 0,
+        *,
+        inherits: bool = False,
+        after: Unlinked | None = None,
     ) -> None:
         """Give a VDI another name, attached or not; its id and its snapshots stay.
 
@@ -262,6 +295,8 @@ class VdiRecords:
             replace: Delete the VDI that has the new name, as `delete` with `lives_on`.
             keep_s: How long a VDI that is replaced can be restored.
             vdi: The expected id; 0: any.
+            inherits: It gets the snapshots of a VDI that it replaces, if the owner is the same.
+            after: See `create`.
 
         Raises:
             VdiNotFoundError: there is no `old`.
@@ -279,8 +314,11 @@ class VdiRecords:
                 return
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
             if replaced is None:
-                await self._names.take(new, draft)
-            elif await self._remove(new, replaced, keep_s, draft, lives_on=True):
+                await self._take_name(new, record, draft, after)
+            elif await self._remove(
+                new, replaced, keep_s, draft, lives_on=True,
+                successor=record if inherits and record.uid == replaced.uid else None,
+            ):  # fmt: skip
                 raise VdiExistsError(
                     f"disk {new!r} has snapshots, which keep its name: delete them or rename it"
                     " before it is replaced"
@@ -392,8 +430,12 @@ class VdiRecords:
         *,
         lives_on: bool,
         with_snapshots: bool = False,
+        successor: VdiRecord | None = None,
     ) -> bool:
         """Draft the deletion of a VDI, except for its record's own key.
+
+        Args:
+            successor: The VDI that gets its snapshots.
 
         Returns:
             Whether snapshots keep its name.
@@ -403,6 +445,9 @@ class VdiRecords:
         snapshots, _ = await self._records.store.list(keys.snapshots_of(record.id))
         if with_snapshots:
             snapshots = self._remove_snapshots(name, snapshots, keep_s, draft)
+        if snapshots and successor is not None:
+            await pass_snapshots(self._records, name, snapshots, successor, draft)
+            snapshots = []
         if snapshots:
             draft.put(keys.retired_name(name), RetiredRecord(record.id))
         lock = await draft.read(keys.lock(record.id))

@@ -51,3 +51,18 @@ async def test_a_standby_does_not_take_a_lost_disk_for_the_next_with_its_id(site
     for _ in range(2):
         await run(second, "dr")
         assert await disks_of(second) == await disks_of(first) | {aside: b"precious"}
+
+
+async def test_snapshots_that_passed_to_a_new_file_are_no_sign_of_reused_ids():
+    async with two_sites() as (first, second, target):
+        await make(first, "vm", b"former")
+        await run(first, "out")
+        await run(second, "dr")
+        await make(first, "temporary", b"replaced")
+        await first.client.catalog.vdis.rename("temporary", "vm", True, inherits=True)
+        await catalogue.publish(first.client, target.open())
+        assert (await catalogue.read(target.open())).deleted
+        await run(first, "out")
+        await run(second, "dr")
+        assert await second.contents("vm") == b"replaced"
+        assert len(await first.client.catalog.snapshots.all()) == 1

@@ -355,6 +355,8 @@ class MemoryNamespace:
         self.volumes: dict[int, MemoryVolume] = {}
         self.accounts = Accounts()
         self.on_change: list[OnChange] = []
+        self._unlinked: dict[str, Attributes] = {}
+        """The VDIs that were deleted here, by name. Unlike a real mount, it never forgets them."""
         self._asynchronous = asynchronous
         self._completions: deque[Callable[[], None]] = deque()
         self._wake = trio.Event()
@@ -415,8 +417,9 @@ class MemoryNamespace:
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         check_vdi_name(name)
         await self.round_trip()
-        self._check_free(name)
-        made = self._add(MemoryVdi(self._new(name, mode, uid, gid)))
+        made = MemoryVdi(self._new(name, mode, uid, gid))
+        self._take(name, made.attributes)
+        self._add(made)
         self.cluster.renamed(f"create {name}")
         return made.shown()
 
@@ -469,6 +472,18 @@ class MemoryNamespace:
         if name in self.cluster.vdis or name in self.cluster.retired.values():
             raise VdiExistsError(f"there is a VDI {name!r}, or there are snapshots of one")
 
+    def _may_follow(self, former: Attributes, new: Attributes) -> bool:
+        return former.uid == new.uid and not self.cluster.snapshots_of(new.id)
+
+    def _take(self, name: str, new: Attributes) -> None:
+        """Check that a name is free, or pass the snapshots that keep it on to `new`."""
+        former = self._unlinked.get(name)
+        if former and self.cluster.retired.get(former.id) == name and self._may_follow(former, new):
+            del self.cluster.retired[former.id]
+            for snapshot in self.cluster.snapshots_of(former.id):
+                snapshot.vdi = new.id
+        self._check_free(name)
+
     def _new(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         now = time.time()
         made = Attributes(self.cluster.next_id, name, 0, 0, mode, uid, gid, now, now)
@@ -520,8 +535,13 @@ class MemoryNamespace:
         if new in self.cluster.vdis:
             if not replace:
                 raise VdiExistsError(f"there is a VDI {new!r}")
+            former = self.cluster.vdis[new].attributes
+            if self.cluster.snapshots_of(former.id) and not self._may_follow(
+                former, vdi.attributes
+            ):
+                raise VdiExistsError(f"{new!r} has snapshots")
             await self.delete(new)
-        self._check_free(new)
+        self._take(new, vdi.attributes)
         for snapshot in self.cluster.snapshots_of(vdi.attributes.id):
             _, tag = split_name(snapshot.attributes.name)
             self._move(snapshot, snapshot_file(new, tag))
@@ -545,6 +565,7 @@ class MemoryNamespace:
         self.cluster.deleted[vdi.attributes.id] = self.cluster.vdis.pop(name)
         if self.cluster.snapshots_of(vdi.attributes.id):
             self.cluster.retired[vdi.attributes.id] = name
+            self._unlinked[name] = vdi.attributes
         if vdi.vdi and not self.cluster.snapshots_of(vdi.vdi):
             self.cluster.retired.pop(vdi.vdi, None)
         self.cluster.renamed(f"delete {name}")

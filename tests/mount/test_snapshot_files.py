@@ -92,7 +92,9 @@ def test_snapshot_is_removed_and_renamed(mount: MountProcess) -> None:
     mount.ok("mv", "rm.raw", "renamed.raw")
     assert mount.ok("cat", "renamed@weekly.raw") == "then" * 2000
     mount.ok("rm", "renamed.raw")
-    mount.fails("File exists", "touch", "renamed.raw")
+    mount.fails("File exists", "mkdir", "renamed.raw")
+    mount.ok("touch", "renamed.raw")
+    assert mount.ok("cat", "renamed.raw", "renamed@weekly.raw") == "then" * 2000
 
 
 def test_cp_makes_a_clone_of_a_snapshot(mount: MountProcess) -> None:

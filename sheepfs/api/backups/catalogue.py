@@ -181,7 +181,9 @@ async def _own_entries(client: Client, index: _Index) -> list[Entry]:
     era = (await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()).base
     counter = await catalog.store.get(catalog.keys.counter("vdi"))
     existing = {record.id: (name, record.created) for name, record, _ in await catalog.vdis.all()}
-    owners = {each.record.id: each.record.vdi for each in await catalog.snapshots.all()}
+    snapshots = [each.record for each in await catalog.snapshots.all()]
+    # An inherited snapshot was backed up as another disk's, which is no sign of a reused id.
+    owners = {each.id: each.vdi for each in snapshots if not each.is_inherited}
     owners |= {vdi: vdi for vdi in existing}
 
     def is_given_out_again(item: int, vdi: int) -> bool:

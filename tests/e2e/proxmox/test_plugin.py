@@ -201,6 +201,24 @@ def test_a_disk_goes_through_its_whole_life(shared_cluster, nodes):
 
 
 @in_soak
+def test_a_tpm_disk_that_swtpm_creates_again_keeps_its_snapshots(nodes):
+    a, b = nodes
+    disk = a.alloc(105, 4 * KIB)
+    a.call("volume_snapshot", disk, "before")
+    state = a.file(disk)
+    state.unlink()
+    state.write_bytes(b"tpm")
+    a.call("volume_snapshot", disk, "after")
+    b.call("volume_snapshot_rollback", disk, "before")
+    assert (start_of(b.file(disk)), b.sizes(105)) == (bytes(3), {disk: 4 * MIB})
+    assert start_of(b.file(disk, "after")) == b"tpm"
+
+    b.call("free_image", disk)
+    assert b.alloc(105, KIB) == disk
+    assert os.listdir(b.path / "images/105") == ["vm-105-disk-0.raw"]
+
+
+@in_soak
 def test_special_disks_have_their_exact_size_and_name(shared_cluster, nodes):
     a = nodes[0]
     efi = a.alloc(110, 528, config={"sheepfs-copies": 2})
