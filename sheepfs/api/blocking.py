@@ -237,12 +237,14 @@ class Connection:
         copies: int | None = None,
         member: str | None = None,
         device_class: str | None = None,
+        force: bool = False,
     ) -> Imported:
         """Create a disk from an image file, as `sheepctl vdi import` does."""
         from sheepfs.api.transfer.images import import_image
 
         work = partial(import_image, image_format=image_format, copies=copies, member=member)
-        return self._run(transfer, partial(work, device_class=device_class), os.fspath(file), name)
+        work = partial(work, device_class=device_class, force=force)
+        return self._run(transfer, work, os.fspath(file), name)
 
     def restore_backup(
         self, file: File, name: str, *, copies: int | None = None, device_class: str | None = None

@@ -79,6 +79,13 @@ _NOT_DISKS = {
 }
 _EXTENT_NAME = re.compile(r"(.*)-(flat|[sf]\d{3,})\.vmdk", re.DOTALL | re.IGNORECASE)
 _EXTENT = re.compile(r'\w+\s+(\d{1,18})\s+(\w+)(?:\s+"([^"]+)"(?:\s+(\d{1,18}))?)?', re.ASCII)
+_OTHER_PARENT = re.compile(
+    r"""parentFileNameHint \s*=\s* "[^"]
+    | parentCID \s*=\s* (?!f{8})\w
+    | ddb\.uuid\.parent \s*=\s* "[0-]*[1-9a-f]  # VirtualBox's; all zeros without a parent
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
 
 
 class ImageError(SheepError):
@@ -94,9 +101,23 @@ def shown(text: str, most: int = 80) -> str:
 
 
 def needs_parent(name: str = "") -> UsageError:
-    """Return the error for an image that is incomplete without another file."""
+    """Return the error for an image that is incomplete without another file, which QEMU finds."""
     named = f", {shown(name)}" if name else ""
-    return UsageError(f"takes data from another file{named}: merge them with qemu-img convert")
+    return UsageError(
+        f"takes data from another file{named}: merge them with"
+        " `qemu-img convert -O raw IMAGE new.raw`, and import new.raw"
+    )
+
+
+def needs_hypervisor() -> UsageError:
+    """Return the error for a differencing disk whose parent QEMU does not read.
+
+    QEMU refuses such a VHDX or VDI. For a VHD or VMDK it reads zeros in place of the parent's data.
+    """
+    return UsageError(
+        "a differencing disk, which takes data from another file: merge or export it in the"
+        " hypervisor that made it, not with qemu-img, which cannot read its parent"
+    )
 
 
 def suffix_of(name: str) -> str:
@@ -197,10 +218,10 @@ def extent_of(name: str) -> tuple[str, str] | None:
 
 def check_no_parent(descriptor: str) -> None:
     """Refuse the descriptor of a VMDK that is a delta, or encrypted."""
-    if parent := re.search(r'parentFileNameHint\s*=\s*"([^"]*)', descriptor):
+    if parent := re.search(r'parentFileNameHint="([^"]+)', descriptor):  # As QEMU finds it.
         raise needs_parent(parent[1])
-    if re.search(r"parentCID\s*=\s*(?!f{8})\w", descriptor, re.IGNORECASE):
-        raise needs_parent()
+    if _OTHER_PARENT.search(descriptor):
+        raise needs_hypervisor()
     if "encryption.keySafe" in descriptor:
         raise ImageError("encrypted: decrypt it first")
 

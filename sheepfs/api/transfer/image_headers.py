@@ -18,7 +18,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import UUID
 
-from sheepfs.api.transfer.image_formats import SECTOR, ImageError, check_no_parent, needs_parent
+from sheepfs.api.transfer.image_formats import (
+    SECTOR,
+    ImageError,
+    check_no_parent,
+    needs_hypervisor,
+    needs_parent,
+)
 
 ReadAt = Callable[[int, int], bytes]
 """Takes an offset and a length that lie inside the file."""
@@ -93,10 +99,13 @@ def _expect(condition: object, what: str = "its header is invalid") -> None:
 
 def _check_qcow_header(file: _File, encryption_offset: int) -> None:
     name_offset, name_length = file.fields(">QI", 8)
+    if file.fields(">I", encryption_offset)[0]:  # Decrypting also merges a backing file.
+        raise ImageError(
+            "encrypted: decrypt it first, with `qemu-img convert --object secret,id=s,file=KEYFILE"
+            " --image-opts file.filename=IMAGE,encrypt.key-secret=s -O raw new.raw`"
+        )
     if name_offset:
         raise needs_parent(file.name(name_offset, name_length))
-    if file.fields(">I", encryption_offset)[0]:
-        raise ImageError("encrypted: decrypt it first, with qemu-img convert")
 
 
 def _qcow(file: _File) -> None:
@@ -206,7 +215,7 @@ def _vdi(file: _File) -> None:
         "<I260xII28xIIII", 76
     )
     if image_type not in (1, 2):  # Neither dynamic nor fixed.
-        raise needs_parent()
+        raise needs_hypervisor()
     file.need(data_offset + allocated * (block + extra))
     for _, entry in file.table("<I", table, count):
         if entry < 0xFFFF_FFFE:  # Neither unallocated nor discarded.
@@ -215,7 +224,7 @@ def _vdi(file: _File) -> None:
 
 def _vhd(file: _File) -> None:
     if file.fields(">I", 60)[0] == 4:
-        raise needs_parent()
+        raise needs_hypervisor()
     # A dynamic disk has its footer twice, as the first sector and the last.
     file.need(3 * SECTOR)
     if file.read(file.size - SECTOR, 8) != b"conectix":
@@ -235,7 +244,7 @@ def _vhdx(file: _File) -> Ranges:
     _expect({_VHDX_PARAMETERS, _VHDX_SIZE, _VHDX_SECTOR} <= items.keys())
     block, flags = file.fields("<II", items[_VHDX_PARAMETERS])
     if flags & 2:
-        raise needs_parent()
+        raise needs_hypervisor()
     (size,), (sector,) = (
         file.fields("<Q", items[_VHDX_SIZE]),
         file.fields("<I", items[_VHDX_SECTOR]),

@@ -25,6 +25,7 @@ from sheepfs.api.transfer.files import (
 )
 from sheepfs.api.transfer.nbd import NbdClient
 from sheepfs.api.transfer.qemu import read_image
+from sheepfs.api.transfer.source_locks import SourceLocks
 from sheepfs.api.transfer.sources import FileRange, Piece, Source
 from sheepfs.api.transfer.unpacking import CheckedImage, Unpacker, naming
 from sheepfs.core.errors import UsageError
@@ -70,17 +71,27 @@ async def open_image_file(file: str, image_format: str | None) -> AsyncIterator[
 
 
 class ImageReader:
-    """Reads the disk in an input, and reports progress under a title."""
+    """Reads the disk in an input, and reports progress under a title.
+
+    Args:
+        force: read files even if a VM uses them.
+    """
 
     def __init__(
-        self, given: Input, title: str, image_format: str | None, member: str | None
+        self,
+        given: Input,
+        title: str,
+        image_format: str | None,
+        member: str | None,
+        force: bool = False,
     ) -> None:
         self._given = given
         self._title = title
         self._member = member
         self._files = ExitStack()
         image_format = image_format or ("raw" if given.is_device else None)
-        self._unpacker = Unpacker(self._files, image_format)
+        self._locks = SourceLocks(self._files, force)
+        self._unpacker = Unpacker(self._files, image_format, self._locks.lock)
 
     @property
     def format(self) -> str:
@@ -97,6 +108,8 @@ class ImageReader:
         # A thread of its own: one that waits for a slow upload must not starve the others.
         limiter = trio.CapacityLimiter(1)
         with file_errors(name), naming(printable(name)), self._files:
+            if isinstance(self._given.contents, int):
+                await trio.to_thread.run_sync(self._locks.lock, self._given.contents)
             total = await trio.to_thread.run_sync(self._data_bytes)
             with progress(self._title, total) as moved:
                 pieces = self._unpacker.pieces(self._source(moved), self._member, self._given.path)
@@ -106,6 +119,7 @@ class ImageReader:
                 async with aclosing(self._converted(image)) as converted:
                     async for piece in converted:
                         yield piece
+            await trio.to_thread.run_sync(self._locks.check_again)
 
     def _data_bytes(self) -> int | None:
         if not isinstance(fd := self._given.contents, int):

@@ -162,6 +162,7 @@ async def import_image(
     copies: int | None = None,
     member: str | None = None,
     device_class: str | None = None,
+    force: bool = False,
 ) -> Imported:
     """Create a VDI from a disk image, which may be compressed or in an archive.
 
@@ -171,14 +172,16 @@ async def import_image(
             `.raw`, takes the bytes as they are.
         member: the disk to take from an archive that has several.
         device_class: `ssd`, `hdd` or `any`; None: the default of its folder.
+        force: import the file even if a VM uses it.
 
     Raises:
+        StillHeldError: a VM uses the file; nothing was made.
         VdiExistsError, UsageError, ImageError, SheepError: nothing was made.
     """
     image_format = check_format(image_format)
     name = await check_new(access, name)
     async with open_image_file(file, image_format) as given:
-        reader = ImageReader(given, name, image_format, member)
+        reader = ImageReader(given, name, image_format, member, force)
         return await _import(access, reader, name, copies, device_class)
 
 

@@ -32,6 +32,8 @@ from sheepfs.core.errors import SheepError
 _DRIVERS = {"vhd": "vpc"}
 _CREATE_OPTIONS = {"vhd": ("-o", "force_size=on")}
 """Without it the size is rounded to a geometry of cylinders."""
+_NO_LOCKS = {"locking": "off"}
+"""An import locks its files itself (source_locks.py), and would take QEMU's locks for a VM's."""
 _ACTIVATE = 'LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null'
 """Socket activation: standard input becomes the listening socket."""
 
@@ -81,7 +83,7 @@ async def read_image(image: CheckedImage) -> AsyncIterator[NbdClient]:
     options: dict[str, Any] = {"driver": _DRIVERS.get(image.format, image.format)}
     with _Inherited() as inherited:
         if image.extent_size is None:
-            node = inherited.node(file.fd)
+            node = inherited.node(file.fd) | _NO_LOCKS
             options["file"] = {**part, "file": node} if is_part else node
         else:
             # QEMU opens an extent only through a descriptor. The user's own never reaches it.
@@ -91,6 +93,8 @@ async def read_image(image: CheckedImage) -> AsyncIterator[NbdClient]:
             options["file"] = inherited.node(descriptor)
             if is_part:
                 options |= {f"extents.0.{key}": value for key, value in part.items()}
+            extent_file = "extents.0.file" if is_part else "extents.0"
+            options |= {f"{extent_file}.{key}": value for key, value in _NO_LOCKS.items()}
         if image.format == "vhd":
             options["force_size_calc"] = "current_size"
         try:

@@ -93,13 +93,20 @@ class Unpacker:
     Args:
         files: closes the files that are opened.
         image_format: what the disk must be; None: any.
+        on_open: gets the descriptor of each extent that is opened, and may refuse it.
 
     Attributes:
         images: what QEMU has to read of the disk, once `pieces` has ended.
         format: of the disk, by then.
     """
 
-    def __init__(self, files: ExitStack, image_format: str | None) -> None:
+    def __init__(
+        self,
+        files: ExitStack,
+        image_format: str | None,
+        on_open: Callable[[int], None] = lambda _fd: None,
+    ) -> None:
+        self._on_open = on_open
         self._files = files
         self._wanted = image_format
         self.images: list[CheckedImage] = []
@@ -165,6 +172,9 @@ class Unpacker:
             raise ImageError(f"this is {why}")
         if head.startswith(b"LUKS\xba\xbe"):
             note(f"{shown(name)} is encrypted with LUKS: the disk stays encrypted")
+        if promised == "vmdk" and formats.extent_of(posixpath.basename(name)):
+            # Taken as raw, it would be only a part of the disk.
+            raise UsageError("one extent of a split VMDK: give its descriptor")
         if promised not in ("", "vhd"):
             raise ImageError(f"not readable as {promised}: damaged or misnamed; {AS_RAW}")
         return "raw"
@@ -337,6 +347,7 @@ class Unpacker:
         except OSError as error:
             raise ImageError(f"this extent cannot be opened: {error.strerror}") from error
         self._files.callback(os.close, fd)
+        self._on_open(fd)
         return Source(name, FileRange(fd, 0, os.fstat(fd).st_size))
 
 

@@ -51,6 +51,7 @@ COMMANDS = (
         tar, zip and OVA. With --format raw or a name that ends with .raw, the
         bytes are taken as they are: use that for a disk that a guest wrote.
         Zeros take no space. If the import fails, nothing is left behind.
+        A file that a VM uses is refused: shut the VM down first.
         """,
         Argument("file", metavar="FILE", help="a disk image, or - (stdin)", completer=files),
         Argument("name", metavar="NAME"),
@@ -58,6 +59,7 @@ COMMANDS = (
         Argument("--member", metavar="NAME", help="which disk, if an archive has several"),
         COPIES,
         class_option(),
+        flag("--force", "import FILE even if a VM uses it", generation=5),
         EXACT,
         module="vdi_transfer",
     ),

@@ -36,6 +36,7 @@ async def vdi_import(arguments: Namespace) -> int:
         "copies": given_copies(arguments.copies),
         "device_class": getattr(arguments, "device_class", None),
         "member": getattr(arguments, "member", None),
+        "force": getattr(arguments, "force", False),
     }
     work = partial(import_image, image_format=arguments.format, **how)
     return await _run(arguments, work, arguments.file, arguments.name)
