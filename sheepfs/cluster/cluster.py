@@ -255,6 +255,7 @@ class Cluster:
         else:
             changes["changed"] = time.time()
             await self.catalog.vdis.update(vdi, lambda r: dataclasses.replace(r, **changes))
+            await self.catalog.snapshots.restrict(vdi, mode, uid, gid)
         volume = self.volumes.get(vdi)
         if isinstance(volume, Volume) and modified is not None:
             volume.set_modified(modified)

@@ -78,7 +78,9 @@ class Snapshots:
                 if birth.reserved:
                     await self._catalog.vdis.use_reserved(birth.reserved, draft)
                 await self._catalog.layers.finish(captured.map, draft)
-                draft.put(key, record)
+                # Not `volume.record`: a chmod or chown on another host may have come in between.
+                _, disk, _ = await self._catalog.vdis.find(record.vdi)
+                draft.put(key, record.restricted(disk.mode, disk.uid, disk.gid))
 
             def change(old: VdiRecord) -> VdiRecord:
                 return dataclasses.replace(

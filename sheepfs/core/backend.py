@@ -259,6 +259,8 @@ class Namespace(Protocol):
     ) -> Attributes:
         """Change what `chmod`, `chown` and `touch` change; it is kept in etcd.
 
+        A VDI's snapshots get its new owner and group, and lose the permissions that it loses.
+
         Raises:
             ReadOnlyError: a write bit in the mode, or `modified`, of a snapshot.
         """

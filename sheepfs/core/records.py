@@ -9,7 +9,7 @@ Source: docs/internals/etcd.md lists every key with its fields.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from sheepfs.core.errors import ProtocolError
@@ -303,6 +303,18 @@ class SnapshotRecord(Record):
     def lock(self) -> SnapshotLock:
         """Its time-limited lock against deletion."""
         return SnapshotLock(self.locked_since, self.locked_until, self.lock_final_from)
+
+    def restricted(self, mode: int | None, uid: int | None, gid: int | None) -> SnapshotRecord:
+        """Return the record after its VDI got this mode, owner and group; None: unchanged.
+
+        It gains no permission: a disk that was cleaned for others may have had secrets before.
+        """
+        return replace(
+            self,
+            mode=self.mode if mode is None else self.mode & mode,
+            uid=self.uid if uid is None else uid,
+            gid=self.gid if gid is None else gid,
+        )
 
 
 class Purpose(StrEnum):

@@ -31,6 +31,7 @@ from sheepfs.turns import in_turns
 
 REMEMBERED = 250_000
 """Snapshots whose VDI is remembered."""
+RESTRICTED_BYTES_AT_ONCE = 128 << 10
 
 
 def _day(seconds: float) -> str:
@@ -182,6 +183,31 @@ class SnapshotRecords:
             return changed
 
         return await self._records.commit(decide)
+
+    async def restrict(self, vdi: int, mode: int | None, uid: int | None, gid: int | None) -> None:
+        """Apply a VDI's new mode, owner or group to its snapshots (`SnapshotRecord.restricted`).
+
+        Call it after the VDI's record has changed: later snapshots then get them from that record.
+        Many snapshots take several transactions, so repeat it after an error.
+        """
+        if (mode, uid, gid) == (None, None, None):
+            return
+
+        async def decide(draft: Draft) -> bool:
+            size_bytes = 0
+            for _, tag, record, revision in await self.of(vdi):
+                if (changed := record.restricted(mode, uid, gid)) != record:
+                    key, value = self._keys.snapshot(vdi, tag), changed.encode()
+                    draft.unchanged(key, revision)
+                    draft.put(key, value)
+                    size_bytes += len(value)
+                if size_bytes > RESTRICTED_BYTES_AT_ONCE:
+                    return False
+            return True
+
+        is_done = False
+        while not is_done:
+            is_done = await self._records.commit(decide)
 
     async def protect(self, vdi_name: str, tag: str, protected: bool) -> SnapshotRecord:
         """Set or clear a snapshot's deletion protection. Raises SnapshotNotFoundError."""

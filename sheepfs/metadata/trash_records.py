@@ -240,6 +240,9 @@ class TrashRecords:
                 f"a snapshot {snapshot_file(vdi_name, tag)!r} exists;"
                 " restore it under another tag: --name VDI@TAG"
             )
+        disk = await draft.get(keys.vdi(wanted_name), VdiRecord)
+        if disk is not None:  # It may have been restricted while the snapshot was in the trash.
+            record = record.restricted(disk.mode, disk.uid, disk.gid)
         draft.put(keys.vdi_name(record.vdi), NameRecord(wanted_name))
         draft.put(key, record)
         return snapshot_file(wanted_name, tag)

@@ -591,6 +591,9 @@ class MemoryNamespace:
             gid=old.gid if gid is None else gid,
             changed=time.time(),
         )
+        for snapshot in self.cluster.snapshots_of(vdi):
+            narrower = None if mode is None else snapshot.attributes.mode & mode
+            await self.set_attributes(snapshot.attributes.id, narrower, uid, gid)
         if isinstance(found, MemoryVdi):
             found.modified = found.modified if modified is None else modified
             self.cluster.changed(found, self)

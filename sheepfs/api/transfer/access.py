@@ -237,7 +237,10 @@ class Access:
 
     async def apply(self, name: str, settings: DiskSettings) -> None:
         """Replace the settings of a VDI that no mount holds."""
-        await self._catalog.vdis.update((await self.find(name)).vdi, settings.applied_to)
+        _, old, _ = await self._catalog.vdis.find((await self.find(name)).vdi)
+        new = await self._catalog.vdis.update(old.id, settings.applied_to)
+        if (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid):
+            await self._catalog.snapshots.restrict(new.id, new.mode, new.uid, new.gid)
 
     async def clone(self, source: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
