@@ -11,8 +11,10 @@ import trio
 from api.scheduling import add, held, keys_of_problems, tags, until
 from api.simulated import MIB, simulated
 from fakes.guest_agent import running
+from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepfs.api import snapshots, vdis
+from sheepfs.api.hypervisor import guests
 from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.schedules import freezing, manage, status, taking
@@ -50,6 +52,30 @@ async def test_a_guest_that_was_left_frozen_is_thawed_unless_it_has_ended(tmp_pa
         async with hypervisor.frozen(guest):
             assert agent.frozen
         assert agent.commands == ["thaw", "freeze", "thaw"]
+
+
+@pytest.mark.trio
+async def test_a_proxmox_guest_is_found_and_its_socket_is_shared(tmp_path, monkeypatch):
+    monkeypatch.setattr(guests, "PROXMOX_AGENTS", str(tmp_path))
+    hypervisor, path = Hypervisor(agents=str(tmp_path / "none")), tmp_path / "100.qga"
+    own = [SimpleNamespace(name=f"{at}images/100/vm-100-disk-0.raw") for at in ("", "fast/")]
+    others = [SimpleNamespace(name=n) for n in ("100/images/101/a.raw", "100/a.raw", "100.raw")]
+    guest = Guest("100", socket=str(path))
+    async with running(path) as agent:
+        assert hypervisor.with_sockets(own + others) == {guest: own}
+        assert await hypervisor.socket_for(own) == str(path)
+        with pytest.raises(GuestAgentError, match="no single guest agent"):
+            await hypervisor.socket_for(own + others)
+
+        async with hypervisor.frozen(guest):
+            with trio.fail_after(DEADLINE_S):
+                while agent.clients:
+                    await trio.lowlevel.checkpoint()
+
+        agent.frozen = True  # By Proxmox VE, for a backup.
+        with pytest.raises(GuestAgentError, match="another program"):
+            await hypervisor.socket_for(own)
+        assert (agent.frozen, agent.commands) == (True, ["freeze", "thaw"])
 
 
 @needs("virsh")

@@ -25,9 +25,11 @@ class FakeAgent:
         self.misfortunes: dict[str, Answer] = {}
         self.greeting = b""
         self.silent = False
+        self.clients = 0
 
     async def serve(self, stream: trio.SocketStream) -> None:
         buffer = b""
+        self.clients += 1
         try:
             await stream.send_all(self.greeting)
             async for data in stream:
@@ -36,6 +38,8 @@ class FakeAgent:
                     await self._answer(stream, json.loads(line.lstrip(b"\xff")))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
+        finally:
+            self.clients -= 1
 
     async def _answer(self, stream: trio.SocketStream, request: dict[str, Any]) -> None:
         command = request["execute"]
@@ -43,6 +47,8 @@ class FakeAgent:
             return
         if command == "guest-sync-delimited":
             reply = b"\xff" + json.dumps({"return": request["arguments"]["id"]}).encode()
+        elif command == "guest-fsfreeze-status":
+            reply = json.dumps({"return": "frozen" if self.frozen else "thawed"}).encode()
         else:
             self.commands.append(command.removeprefix("guest-fsfreeze-"))
             count = 2 if self.frozen or command.endswith("freeze") else 0

@@ -68,6 +68,11 @@ class _Agent(JsonSocket):
             " -device virtio-serial -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0"
         )
 
+    async def is_frozen(self) -> bool:
+        """Return whether the guest says that its file systems are frozen."""
+        await self._send({"execute": "guest-fsfreeze-status"})
+        return self._decode(await self._line()).get("return") == "frozen"
+
     async def execute(self, command: str) -> int:
         """Run a command that returns a number. Raises GuestAgentError."""
         await self._send({"execute": command})
@@ -135,9 +140,17 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
 
 
 async def ping(path: str) -> None:
-    """Raise GuestAgentError unless the agent answers."""
-    async with _connect(path):
-        pass
+    """Raise GuestAgentError unless the agent answers, and the guest is not frozen.
+
+    Proxmox VE shares the socket, and a thaw from here would end the freeze of its backup.
+    """
+    async with _connect(path) as agent:
+        with trio.move_on_after(SYNC_S) as scope:
+            is_frozen = await agent.is_frozen()
+    if scope.cancelled_caught:
+        raise GuestAgentError(f"{path}: no answer within {SYNC_S:g} s")
+    if is_frozen:
+        raise GuestAgentError(f"{path}: another program has frozen the guest")
 
 
 async def thaw(path: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -20,6 +21,8 @@ from sheepfs.core.errors import SheepError
 
 LIBVIRT = "qemu:///system"
 AGENTS = "/run/sheepfs/qga"
+PROXMOX_AGENTS = "/run/qemu-server"
+"""Proxmox VE connects to `VMID.qga` there only for each of its own commands."""
 ANSWER_S = 30.0
 
 
@@ -38,22 +41,41 @@ class Hypervisor:
 
     Attributes:
         agents: a directory with a socket `NAME.qga` for each guest that libvirt does not run.
+            Those of Proxmox VE are found as well.
     """
 
     libvirt: str = LIBVIRT
     agents: str = AGENTS
 
     def with_sockets(self, disks: Sequence[VdiInfo]) -> dict[Guest, list[VdiInfo]]:
-        """Group disks by agent socket: `vm1.qga` has `vm1.raw`, `vm1-*` and `vm1/*`."""
+        """Group disks by agent socket.
+
+        `vm1.qga` has `vm1.raw`, `vm1-*` and `vm1/*`. Proxmox VE's VM 100 has `images/100/*`.
+        """
         sockets = sorted(Path(self.agents).glob("*.qga"), key=lambda path: -len(path.name))
         found: dict[Guest, list[VdiInfo]] = {}
         for disk in disks:
             parts = disk.name.removesuffix(".raw").split("/")
-            for path in sockets:
-                if path.stem in parts or parts[-1].startswith(f"{path.stem}-"):
-                    found.setdefault(Guest(path.stem, socket=str(path)), []).append(disk)
-                    break
+            named = (s for s in sockets if s.stem in parts or parts[-1].startswith(f"{s.stem}-"))
+            if path := next(named, None) or _proxmox_socket(disk.name):
+                found.setdefault(Guest(path.stem, socket=str(path)), []).append(disk)
         return found
+
+    async def socket_for(self, disks: Sequence[VdiInfo]) -> str:
+        """Return the socket of the one guest that has these disks, if it can be frozen.
+
+        Raises:
+            GuestAgentError: there is no such guest, or see `ping`.
+        """
+        guests = self.with_sockets(disks)
+        if [len(its) for its in guests.values()] != [len(disks)]:
+            raise GuestAgentError(
+                f"no single guest agent in {PROXMOX_AGENTS} or {self.agents} belongs to these"
+                " disks: run this on the VM's host, or name the socket with --freeze SOCKET"
+            )
+        (guest,) = guests
+        await self.ping(guest)
+        return guest.socket
 
     async def in_libvirt(self, disks: Sequence[VdiInfo]) -> dict[Guest, list[VdiInfo]]:
         """Group disks by the running domain that has them. Raises GuestAgentError."""
@@ -69,7 +91,10 @@ class Hypervisor:
         raise GuestAgentError("the files of libvirt's domains do not answer")
 
     async def ping(self, guest: Guest) -> None:
-        """Refuse a guest whose agent does not answer: no thaw could be confirmed either."""
+        """Refuse a guest whose agent does not answer: no thaw could be confirmed either.
+
+        With a socket, also refuse one that another program has frozen (`guest_agent.ping`).
+        """
         if guest.socket:
             await guest_agent.ping(guest.socket)
         else:
@@ -126,6 +151,13 @@ class Hypervisor:
             return await run_virsh(self.libvirt, commands, timeout_s=ANSWER_S, env=os.environ)
         except SheepError as error:
             raise GuestAgentError(f"libvirt: {error}") from error
+
+
+def _proxmox_socket(name: str) -> Path | None:
+    """Return the agent's socket of the Proxmox VM that owns a disk, if that runs here with one."""
+    owner = re.search(r"(?:^|/)images/([0-9]+)/[^/]+$", name)
+    path = owner and Path(PROXMOX_AGENTS, f"{owner[1]}.qga")
+    return path if path and os.path.exists(path) else None
 
 
 def _match(

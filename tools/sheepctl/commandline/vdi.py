@@ -56,7 +56,9 @@ TAKING = (
     Argument(
         "--freeze",
         metavar="AGENT_SOCKET",
-        help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
+        nargs="?",
+        const=True,
+        help="socket of the QEMU guest agent, not of QEMU's monitor (default: found by disk name)",
         completer=files,
     ),
     _attribute("a user attribute, instead of those of the disk"),
@@ -230,10 +232,9 @@ AREA = Area(
         the guest agent of a QEMU on this host flushes and freezes the guest's
         file systems first.
 
-        The agent's socket serves one program, and libvirt and Proxmox VE use it
-        themselves. There, leave --freeze out, and take the snapshot between
-        `virsh domfsfreeze VM` and `virsh domfsthaw VM`, or between
-        `qm guest cmd ID fsfreeze-freeze` and `qm guest cmd ID fsfreeze-thaw`.
+        Under Proxmox VE, --freeze needs no socket. libvirt occupies the agent's
+        socket, so there leave --freeze out, and take the snapshot between
+        `virsh domfsfreeze VM` and `virsh domfsthaw VM`.
         """,
         *TAKING,
     ),

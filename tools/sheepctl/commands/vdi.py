@@ -6,7 +6,7 @@ import time
 from argparse import Namespace
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Literal
 
 from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.commands.addressing import (
@@ -347,14 +347,25 @@ def _names_and_tag(arguments: Namespace) -> tuple[list[str], str]:
     return [name for name, _ in parts], tag
 
 
+async def _agent_socket(arguments: Namespace, disks: list[VdiInfo]) -> str | None:
+    """Return the socket that --freeze names; without a value, that of the disks' guest."""
+    given: str | Literal[True] | None = arguments.freeze
+    if given is not True:
+        return given
+    from sheepfs.api.hypervisor.guests import Hypervisor  # Late: completion lists disks.
+
+    return await Hypervisor().socket_for(disks)
+
+
 async def vdi_snapshot(arguments: Namespace) -> int:
     (names, tag), attributes = _names_and_tag(arguments), given_attributes(arguments)
     async with open_client(arguments) as opened, opened.connected() as client:
-        group = [(await find_vdi(client, arguments, name)).id for name in names]
+        disks = [await find_vdi(client, arguments, name) for name in names]
+        freeze = await _agent_socket(arguments, disks)
         start = time.monotonic()
         made = await snapshots.create_group(
-            client, group, tag, attributes=attributes, exist_ok=arguments.exist_ok,
-            freeze=arguments.freeze,
+            client, [disk.id for disk in disks], tag, attributes=attributes,
+            exist_ok=arguments.exist_ok, freeze=freeze,
         )  # fmt: skip
         took_s = time.monotonic() - start
         for one in made:
