@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -51,6 +51,14 @@ def test_a_guest_that_thawed_before_its_snapshot_is_reported(
     done = sheepctl.good("vdi snapshot vm1 --tag now --freeze /run/vm1.qga")
     assert "vm1@now.raw is vm1.raw as of now" in done.out
     assert "thawed too early" in done.err
+
+
+def test_freeze_without_a_socket_takes_no_snapshot_if_it_finds_no_guest(
+    sheepctl: Bench, vm1: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session, "open_cluster", lambda _arguments: nullcontext())
+    done = sheepctl("vdi snapshot vm1 --freeze --tag now")
+    assert (done.code, "no single guest agent" in done.err) == (1, True)
 
 
 def test_the_very_name_that_was_typed_counts(sheepctl: Bench) -> None:
