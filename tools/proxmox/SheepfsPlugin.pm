@@ -232,6 +232,9 @@ my sub disk_path ($class, $scfg, $volname, $snap = undef) {
     return scalar($class->filesystem_path($scfg, $volname, $snap));
 }
 
+# The disk of an OVA archive, which is kept in its own format until Proxmox VE has converted it.
+my $UNPACKED = qr/vm-\d+-import-\d+\.(?:vmdk|qcow2)/a;
+
 my sub volname_of ($vmid, $name) {
     $vmid = checked('VM id', $vmid, qr/\d+/a);
     return "$vmid/$1" if $name =~ /\A((?:vm|base)-$vmid-[\w.+-]+\.raw)\z/a;
@@ -352,12 +355,13 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
         my @found;
         my @owners = defined($vmid) && !$vollist ? $vmid : names_in($images);
         for my $owner (grep { /\A\d+\z/a } @owners) {
-            for my $name (grep { /\A[^@\s]+\.raw\z/ } names_in("$images/$owner")) {
+            for my $name (grep { /\A(?:[^@\s]+\.raw|$UNPACKED)\z/ } names_in("$images/$owner")) {
                 my $volid = "$storeid:$owner/$name";
                 next if $vollist && !$wanted{$volid};
                 my $facts = facts_of("$images/$owner/$name") or next;
                 delete $facts->{id};
-                push @found, { %$facts, volid => $volid, vmid => $owner, format => 'raw' };
+                my ($format) = $name =~ /(\w+)\z/;
+                push @found, { %$facts, volid => $volid, vmid => $owner, format => $format };
             }
         }
         return \@found;
@@ -403,7 +407,7 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout_s = undef, @) 
     my $path = $class->filesystem_path($scfg, $volname);
     my ($facts) = in_mount($path, $timeout_s || $MOUNT_S, sub { facts_of($path) });
     return if !$facts;
-    # What a storage of the type `dir` has left behind.
+    # The disk of an archive, or what a storage of the type `dir` has left behind.
     return $class->SUPER::volume_size_info($scfg, $storeid, $volname, $timeout_s)
         if ($class->parse_volname($volname))[6] ne 'raw';
     my ($size, $used, $ctime) = $facts->@{qw(size used ctime)};
@@ -428,7 +432,32 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, @rest) {
     return ($states{$feature} // '') =~ /\b$state\b/ ? 1 : 0;
 }
 
+# An import unpacks a disk into a folder `tmp_*` of its VM, asks for a nameless volume of 1 MiB in
+# the same format, and renames the disk over that. See PVE::GuestImport.
+my sub is_for_import ($class, $scfg, $vmid, $format, $name, $size_kib) {
+    return 0 if $name || $size_kib != 1024 || !any { $_ eq $format } qw(vmdk qcow2);
+    my $folder = $class->get_subdir($scfg, 'images') . '/' . checked('VM id', $vmid, qr/\d+/a);
+    return any { /\Atmp/ } in_mount($folder, $MOUNT_S, sub { names_in($folder) });
+}
+
+my sub reserve_import_name ($class, $scfg, $vmid, $format) {
+    $vmid = checked('VM id', $vmid, qr/\d+/a);
+    for my $number (0 .. 1023) {
+        my $name = checked('name', "vm-$vmid-import-$number.$format", $UNPACKED);
+        my $path = $class->get_subdir($scfg, 'images') . "/$vmid/$name";
+        my $create = sub {
+            return 1 if sysopen(my $file, $path, POSIX::O_CREAT | POSIX::O_EXCL, 0600);
+            return 0 if $! == EEXIST;
+            die "cannot create '$path': $!\n";
+        };
+        return "$vmid/$name" if (in_mount($path, $MOUNT_S, $create))[0];
+    }
+    die "VM $vmid has no free name for an import\n";
+}
+
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $size_kib, @) {
+    return reserve_import_name($class, $scfg, $vmid, $format)
+        if is_for_import($class, $scfg, $vmid, $format, $name, $size_kib);
     # Asked for as qcow2 on every storage with a path. Proxmox VE goes by the name that it gets.
     $format = 'raw' if $format eq 'qcow2' && $name && $name =~ s/-cloudinit\K\.qcow2\z/.raw/;
     die "sheepfs stores only raw disks, not '$format'\n" if $format ne 'raw';
@@ -488,7 +517,8 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
 my sub refuse_beside_qcow2 ($images) {
     my $find = sub {
         my @owners = grep { /\A\d+\z/a } names_in($images);
-        return grep { /\A[^@]+\.qcow2\z/ } map { names_in("$images/$_") } @owners;
+        my @names = map { names_in("$images/$_") } @owners;
+        return grep { /\A[^@]+\.qcow2\z/ && !/\A$UNPACKED\z/ } @names;
     };
     my ($found) = in_mount($images, $MOUNT_S, $find);
     die "'$found' may be a linked clone of this template: convert it to raw first\n" if $found;
@@ -501,8 +531,8 @@ sub free_image ($class, $storeid, $scfg, $volname, @rest) {
     refuse_beside_qcow2($class->get_subdir($scfg, 'images')) if $is_base;
     my $path = disk_path($class, $scfg, $volname);
     my $name = verified_name_of($path);
-    # Each backup makes fleecing images, and nobody wants them back from the trash.
-    my @now = $volname =~ m{/vm-\d+-fleece-\d+\.raw\z} ? '--now' : ();
+    # Nobody wants the temporary files of a backup or an import back from the trash.
+    my @now = $volname =~ m{/(?:vm-\d+-fleece-\d+\.raw|$UNPACKED)\z} ? '--now' : ();
     sheepctl('vdi', 'delete', $name, qw(--exact --with-snapshots --missing-ok), @now);
     await_gone($path);
     in_mount($path, $MOUNT_S, sub { rmdir(dirname($path)) });

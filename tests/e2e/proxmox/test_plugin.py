@@ -13,7 +13,7 @@ import pytest
 
 from e2e.guests.moving_vm import Vm
 from e2e.proxmox.node import PATIENT, REAL_LIBS, STORE, Node, PluginError, missing_for_plugin
-from e2e.soak import in_soak, slow
+from e2e.soak import gate_cases, in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -140,6 +140,31 @@ def test_activation_takes_a_disk_only_from_a_dead_node_whose_guest_has_moved(
     b.call("volume_snapshot", disk, "daily")
     assert start_of(b.file(disk, "daily")) == b"old"
     b.call("free_image", disk)
+
+
+@gate_cases("vmdk")
+@pytest.mark.parametrize("kind", ["vmdk", "qcow2"])
+def test_the_disk_of_an_ova_archive_is_kept_until_it_is_converted(shared_cluster, nodes, kind):
+    """The steps of PVE::GuestImport, for an archive with two disks."""
+    a = nodes[0]
+    unpacked = a.path / "images/220/tmp_1_220/disk"
+    unpacked.parent.mkdir(parents=True)
+    unpacked.write_bytes(b"packed")
+    first, second = (a.call("alloc_image", 220, kind, None, KIB)[0] for _ in range(2))
+    with pytest.raises(PluginError, match="only raw"):
+        a.call("alloc_image", 220, kind, None, MIB)
+    unpacked.rename(a.file(first))
+    unpacked.parent.rmdir()
+    assert start_of(a.file(first), 6) == b"packed"
+    (listed,) = a.call("list_images", 220)
+    assert [(each["volid"], each["format"]) for each in listed] == [
+        (f"{STORE}:220/vm-220-import-{number}.{kind}", kind) for number in (0, 1)
+    ]
+    converted = a.file(first).stat().st_ino
+    for volume in first, second:
+        a.call("free_image", volume)
+    assert not (a.path / "images/220").exists()
+    assert converted not in [item["id"] for item in ask(shared_cluster, "trash", "list")]
 
 
 def test_features_depend_on_the_kind_of_volume(nodes):
@@ -294,6 +319,7 @@ def test_a_template_stays_while_a_qcow2_clone_may_need_it(nodes):
     [
         (("alloc_image", 160, "qcow2", None, KIB), "only raw"),
         (("alloc_image", 160, "qcow2", "vm-160-disk-0.qcow2", KIB), "only raw"),
+        (("alloc_image", 160, "vmdk", None, KIB), "only raw"),
         (("alloc_image", 160, "subvol", None, 0), "only raw"),
         (("alloc_image", 160, "raw", "vm-161-disk-0.raw", KIB), "illegal name"),
         (("alloc_image", 160, "raw", "vm-160-/../x.raw", KIB), "illegal name"),

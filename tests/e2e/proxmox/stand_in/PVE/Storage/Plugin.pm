@@ -19,7 +19,7 @@ sub check_config ($class, $storeid, $config, @) { return {%$config} }
 # Returns: kind, name, owner, template's name, template's owner, whether a template, format.
 sub parse_volname ($class, $volname) {
     return ('iso', $1, (undef) x 4, 'raw') if $volname =~ m{\Aiso/([^/]+)\z};
-    $volname =~ m{\A(?<owner>\d+)/(?<name>(?<base>base-)?[^/\s]+\.(?<format>raw|qcow2))\z}
+    $volname =~ m{\A(?<owner>\d+)/(?<name>(?<base>base-)?[^/\s]+\.(?<format>raw|qcow2|vmdk))\z}
         or die "unable to parse '$volname'\n";
     return ('images', $+{name}, $+{owner}, undef, undef, $+{base}, $+{format});
 }
