@@ -14,6 +14,7 @@ from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.pools import ANY
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
+from sheepfs.metadata.activity import with_activity
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, rollback_of
@@ -47,7 +48,7 @@ def vdi_size(text: str) -> int:
 def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
     """Return the fields of a VDI that operators see."""
     facts = record.content()
-    for internal in ("generation", "maps"):
+    for internal in ("generation", "maps", "touched_after"):
         del facts[internal]
     facts["attributes"] = {key: text for key, text in record.attributes.items() if key != ORIGIN}
     facts["device_class"] = record.device_class or ANY
@@ -58,8 +59,15 @@ async def all_vdis(catalog: Catalog) -> list[dict[str, Any]]:
     """Return the facts of all VDIs, by name."""
     locks = await catalog.vdis.locks()
     holders = {vdi: lock.owner for vdi, lock in locks.items()}
+    found = await current_vdis(catalog)
+    return [vdi_facts(name, record, holders.get(record.id, "")) for name, record in found]
+
+
+async def current_vdis(catalog: Catalog) -> list[tuple[str, VdiRecord]]:
+    """Return all VDIs by name, with the time and the used space that their holders report."""
     found = sorted(await catalog.vdis.all(), key=lambda item: item[0])
-    return [vdi_facts(name, record, holders.get(record.id, "")) for name, record, _ in found]
+    reported = await catalog.activity.about(record for _, record, _ in found)
+    return [(name, with_activity(record, reported)) for name, record, _ in found]
 
 
 async def create_vdi(

@@ -40,6 +40,7 @@ from sheepfs.core.pools import make_pool
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.feedback import note, steps
 from sheepfs.metadata import audit_events
+from sheepfs.metadata.activity import with_activity
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import check_deletable
@@ -101,6 +102,7 @@ async def _with_holder(client: Client, name: str, record: VdiRecord) -> VdiInfo:
     catalog = client.catalog
     locks = await catalog.store.get(catalog.keys.lock(record.id))
     lock = locks and catalog.records.parsed(locks, lambda kv: LockRecord.decode(kv.value))
+    record = with_activity(record, await catalog.activity.about([record]))
     return VdiInfo.of(name, record, lock.owner if lock else "")
 
 
@@ -122,7 +124,7 @@ async def list_all(
     holders = {vdi: lock.owner for vdi, lock in (await catalog.vdis.locks()).items()}
     found = [
         VdiInfo.of(name, record, holders.get(record.id, ""))
-        for name, record, _ in sorted(await catalog.vdis.all(), key=lambda item: item[0])
+        for name, record in await disks.current_vdis(catalog)
         if name.startswith(prefix)
     ]
     if folder and not found and await catalog.entries.get(folder) is None:

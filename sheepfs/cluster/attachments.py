@@ -442,6 +442,4 @@ class Attachments:
 
 def _updated(ours: VdiRecord, found: VdiRecord) -> VdiRecord:
     """Return the record from etcd, updated with the fields that only the holder knows."""
-    return dataclasses.replace(
-        found, size=ours.size, maps=ours.maps, allocated=ours.allocated, modified=ours.modified
-    )
+    return dataclasses.replace(found, size=ours.size, maps=ours.maps, allocated=ours.allocated)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-import time
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -19,21 +18,22 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, suppress
-from typing import Any
 
 import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.cluster.file_attributes import FileAttributes, entry_attributes
 from sheepfs.cluster.group_snapshots import GroupSnapshots, Wanted, encode_group
 from sheepfs.cluster.holder_operations import HolderOperations
 from sheepfs.cluster.holder_requests import OnProgress, ignore_progress
 from sheepfs.cluster.host_sharing import HostSharing
 from sheepfs.cluster.layer_transactions import LayerTransactions
-from sheepfs.cluster.listing import Entry, Item, ListedFile
+from sheepfs.cluster.listing import Entry, ListedFile
 from sheepfs.cluster.lookups import Lookups
 from sheepfs.cluster.mount_metrics import mount_metrics
 from sheepfs.cluster.open_volumes import AnyVolume, OpenVolumes
 from sheepfs.cluster.range_copy import RangeCopies
+from sheepfs.cluster.remote_activity import RemoteActivity
 from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.cluster.space_used import capacity_of
@@ -59,7 +59,7 @@ from sheepfs.core.names import (
     user_attributes,
 )
 from sheepfs.core.pools import DEVICE_CLASSES, make_pool
-from sheepfs.core.records import EntryRecord, LeaderRecord, RequestRecord, SnapshotRecord
+from sheepfs.core.records import LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking
@@ -105,6 +105,8 @@ class Cluster:
         catalog.claims.client, catalog.claims.owner = router.client, owner
         catalog.claims.ask = asking(router)
         catalog.claims.is_used_here = self.volumes.holds
+        self._remote = RemoteActivity(catalog, asking(router), nursery)
+        self._attributes = FileAttributes(catalog, self.volumes, self._remote)
         transactions = LayerTransactions(catalog, router)
         self._snapshots = Snapshots(catalog, router, transactions)
         self._operations = HolderOperations(
@@ -123,32 +125,19 @@ class Cluster:
 
     # -- names and attributes -----------------------------------------------------------------
 
-    def _attributes(self, item: Item) -> Attributes:
-        if isinstance(item, Entry):
-            return _entry_attributes(*item)
-        record = item.record
-        if volume := self.volumes.get(record.id):
-            return volume.attributes()
-        if isinstance(record, SnapshotRecord):
-            return snapshot_attributes(item.name, record)
-        return Attributes(
-            record.id, item.name, record.size, record.allocated, record.mode, record.uid,
-            record.gid, record.modified, record.changed, False, record.family,
-        )  # fmt: skip
-
     async def list(self, folder: str = "") -> Sequence[Attributes]:
         """List a folder, sorted by name."""
-        return [self._attributes(item) for item in await self._listing.in_folder(folder)]
+        return await self._attributes.of_all(await self._listing.in_folder(folder))
 
     async def lookup(self, name: str) -> Attributes:
         """Attributes by name. Raises VdiNotFoundError."""
-        return self._attributes(await self._listing.by_name(name))
+        return await self._attributes.of(await self._listing.by_name(name))
 
     async def get(self, vdi: int) -> Attributes:
         """Attributes by id. Raises VdiNotFoundError."""
         if volume := self.volumes.get(vdi):
-            return volume.attributes()
-        return self._attributes(await self._listing.by_id(vdi))
+            return await self._attributes.of_open(volume)
+        return await self._attributes.of(await self._listing.by_id(vdi))
 
     def names_changed(self) -> None:
         """Invalidate the cached listing after a change that bypassed this object."""
@@ -169,7 +158,7 @@ class Cluster:
             name, 0, copies, mode, uid, gid, device_class=chosen, after=after
         )
         self._listing.forget()
-        return self._attributes(ListedFile(name, record, name))
+        return self._attributes.cached(ListedFile(name, record, name))
 
     async def _default_class(self, folder: str) -> str:
         found = await self.catalog.entries.default_class(folder)
@@ -188,7 +177,7 @@ class Cluster:
     ) -> Attributes:
         record = await self.catalog.entries.create(name, mode, uid, gid, target)
         self._listing.forget()
-        return _entry_attributes(name, record)
+        return entry_attributes(name, record)
 
     async def rename(self, old: str, new: str, replace: bool) -> None:
         """Rename anything; see `sheepfs.core.backend.Namespace`."""
@@ -240,27 +229,10 @@ class Cluster:
         """Change mode, owner and times in etcd."""
         item = await self._listing.by_id(vdi)
         given = {"mode": mode, "uid": uid, "gid": gid, "modified": modified}
-        changes: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
-        if isinstance(item, Entry):
-            changes["changed"] = time.time()
-            await self.catalog.entries.update(
-                item.name, lambda r: dataclasses.replace(r, **changes)
-            )
-        elif isinstance(item.record, SnapshotRecord):
-            if modified is not None or (mode is not None and mode & 0o222):
-                raise ReadOnlyError(f"{item.name} is a snapshot: it cannot be changed")
-            await self.catalog.snapshots.update(
-                item.record.vdi, item.tag, lambda r: dataclasses.replace(r, **changes)
-            )
-        else:
-            changes["changed"] = time.time()
-            await self.catalog.vdis.update(vdi, lambda r: dataclasses.replace(r, **changes))
-            await self.catalog.snapshots.restrict(vdi, mode, uid, gid)
-        volume = self.volumes.get(vdi)
-        if isinstance(volume, Volume) and modified is not None:
-            volume.set_modified(modified)
+        changes = {key: value for key, value in given.items() if value is not None}
+        await self._attributes.change(item, changes)
         self._listing.forget()
-        return self._attributes(await self._listing.by_id(vdi))
+        return await self._attributes.of(await self._listing.by_id(vdi))
 
     async def get_user_attributes(self, vdi: int) -> dict[str, str]:
         """Return the user attributes of a VDI or snapshot."""
@@ -289,6 +261,8 @@ class Cluster:
             item = await self._find(vdi, again=again)
             await self.router.wait_pool(item.record.pool)
             volume = self.volumes.open(item)
+            if isinstance(volume, Volume):
+                volume.as_reported = self._remote.current
         volume.handles += 1
         return volume
 
@@ -427,7 +401,7 @@ class Cluster:
             await self._at_holder(vdi, birth.clone_request, {"name": name, **birth.encode()})
         self._listing.forget()
         record, _ = await self.catalog.vdis.get(name)
-        return self._attributes(ListedFile(name, record, name))
+        return self._attributes.cached(ListedFile(name, record, name))
 
     async def create_relative(self, vdi: int, name: str, birth: Birth = AS_USUAL) -> None:
         """Create an empty VDI in the family of another, with as many copies."""
@@ -583,11 +557,3 @@ class Cluster:
         """Return the mount's metrics in pieces."""
         router, held = self.router, len(self.volumes.held())
         return mount_metrics(self.volumes.accounts(), router.map.epoch, len(router.links), held)
-
-
-def _entry_attributes(name: str, record: EntryRecord) -> Attributes:
-    return Attributes(
-        record.id, name, len(record.target.encode(errors="surrogateescape")), 0, record.mode,
-        record.uid, record.gid, record.modified, record.changed, is_folder=not record.target,
-        target=record.target,
-    )  # fmt: skip

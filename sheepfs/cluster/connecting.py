@@ -9,6 +9,7 @@ import trio
 
 from sheepfs.cluster.abandoned import resync_abandoned
 from sheepfs.cluster.accounts import Reporter
+from sheepfs.cluster.activity_reporter import ActivityReporter
 from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import RequestServer
@@ -78,6 +79,8 @@ async def join(
             nursery.start_soon(volumes.report_stalls)
             nursery.start_soon(RequestServer(store, keys.requests, me.serve_request).run)
             nursery.start_soon(me.follow)
+            activity = ActivityReporter(catalog, volumes.held)
+            nursery.start_soon(activity.run)
             if stays:
                 nursery.start_soon(me.tend, resync_abandoned)
                 nursery.start_soon(me.keep_deleted)
@@ -88,6 +91,7 @@ async def join(
                     watch_slow, lambda: [(a.name, a.traffic) for a in volumes.accounts()]
                 )
             yield me
+            await activity.end()
             nursery.cancel_scope.cancel()
 
 

@@ -17,6 +17,7 @@ import trio
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
 from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
+from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import copies_of, pool_of_layer
 from sheepfs.core.names import check_tag, check_vdi_name
 from sheepfs.core.pools import class_of_pool
@@ -179,8 +180,8 @@ class Snapshots:
                 return dataclasses.replace(
                     old, layer=layer, next=0, map=target, maps=snapshot.maps, size=snapshot.size,
                     copies=snapshot.copies, allocated=snapshot.allocated, family=family,
-                    parent=snapshot.parent if is_undo else snapshot.id, modified=time.time(),
-                    is_moving=snapshot.is_moving,
+                    parent=snapshot.parent if is_undo else snapshot.id,
+                    modified=next_time(old.modified, time.time()), is_moving=snapshot.is_moving,
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)

@@ -42,6 +42,8 @@ class Keys:
         self.positions = self.root + "positions/"
         self.counters = self.root + "counters/"
         self.reserved = self.root + "reserved/"
+        # Below a prefix that the mounts of existing clusters may write, and that nobody watches.
+        self.activity = self.reserved + "activity/"
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.fencing = self.root + "fencing"

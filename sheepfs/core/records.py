@@ -231,7 +231,7 @@ class VdiRecord(Record):
     maps: int = 0
     """Bit i is set when map object i exists: missing is never zeros (I3)."""
     allocated: int = 0
-    """Bytes of objects that the VDI's map named when it was last flushed."""
+    """Bytes of data. A holder reports this and `modified` apart (sheepfs.metadata.activity)."""
     attributes: dict[str, str] = field(default_factory=dict)
     """User attributes (`user.*` extended attributes, without the prefix)."""
     iops: int = field(default=0, metadata=LATER)
@@ -242,6 +242,8 @@ class VdiRecord(Record):
     """A holder's versions may have carried into generations up to this one."""
     is_moving: bool = field(default=False, metadata=LATER)
     """A move to `device_class` has begun and not finished, so some data may be elsewhere."""
+    touched_after: float = field(default=0.0, metadata=LATER)
+    """A user has set `modified` after the holder's change of this time; later changes count."""
 
     @property
     def device_class(self) -> str:

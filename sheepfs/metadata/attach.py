@@ -34,6 +34,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.features import FEATURES
+from sheepfs.core.file_times import shown_time
 from sheepfs.core.geometry import most_bytes_in, pool_of_layer, serial_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.metadata_export import least_layer_gap
@@ -84,6 +85,8 @@ class Attachment:
     """Why the last flush before the detach failed."""
     is_restored: bool = field(default=False, kw_only=True)
     """No holder has checked the record since a restore of metadata, so it may be outdated."""
+    stamp: float = field(default=0.0, kw_only=True)
+    """The time of this holder's last change, or 0 (sheepfs.volume.stamping)."""
 
     @property
     def vdi(self) -> int:
@@ -168,7 +171,12 @@ class Attachment:
                 draft.put(self.catalog.keys.reclaim_family(self.record.family))
 
         def last(record: VdiRecord) -> VdiRecord:
-            return dataclasses.replace(change(record), clean=clean)
+            # This holder's report still counts for an unclean record, and must not undo a `touch`.
+            overruled = 0.0 if clean else max(self.stamp, record.touched_after)
+            modified = shown_time(record, self.stamp)
+            return dataclasses.replace(
+                change(record), clean=clean, modified=modified, touched_after=overruled
+            )
 
         self._is_released = True
         await self._change(last, more, releases=True)
@@ -412,7 +420,8 @@ async def _take(
         await catalog.claims.check_writable(name, record.id)
     fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
     generation = COUNTERS["generation"].checked(fencing.generation_after(record.last_generation))
-    mine = dataclasses.replace(record, generation=generation, clean=False)
+    mine = await catalog.activity.inherited(record)
+    mine = dataclasses.replace(mine, generation=generation, clean=False, touched_after=0.0)
     if record.generation < fencing.generation:
         mine = await _with_new_layer(draft, catalog, mine)
     # The open layers lie on both sides of the restore until a holder has saved the real size.

@@ -9,6 +9,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.names import HANDOVER, INTERNAL, check_attributes, is_internal, split_name
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
+from sheepfs.metadata.activity import ActivityRecords
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
@@ -63,6 +64,7 @@ class Catalog:
         self.records = Records(store, keys, clock)
         self.claims = Claims(store, keys)
         self.holders = Holders(self.records)
+        self.activity = ActivityRecords(self.records)
         self.places = Places(self.records)
         self.moves = FolderMoves(self.records)
         self.names = VdiNames(self.records, self.moves)

@@ -69,7 +69,7 @@ async def force_unlock(
                 " this new holder",
                 holder,
             )
-        _end_generation(draft, keys, name, record, fencing)
+        _end_generation(draft, keys, name, await catalog.activity.inherited(record), fencing)
         draft.delete(keys.lock(vdi))
         draft.delete(keys.opener(vdi, owner))  # Its files are fenced, though it may not know yet.
         return owner
@@ -100,7 +100,7 @@ async def unlock_silent(catalog: Catalog, vdi: int, fence: Fence, owner: str) ->
         if lock is not None or now != seen or record.generation != last.generation:
             return None
         fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
-        _end_generation(draft, keys, name, record, fencing)
+        _end_generation(draft, keys, name, await catalog.activity.inherited(record), fencing)
         return fencing.token(seen.mod_revision + 1)
 
     token = await catalog.records.commit(decide)

@@ -197,7 +197,9 @@ class Directory(pyfuse3.Operations):
         entry.st_mtime_ns = entry.st_atime_ns = int(attributes.modified * 1e9)
         entry.st_ctime_ns = int(max(attributes.changed, attributes.modified) * 1e9)
         entry.entry_timeout = entry.attr_timeout = TIMEOUT_S
-        if self._follows_other_hosts(attributes.id):
+        # Another host may write at any moment, and tar would not read a file without blocks.
+        is_all_hole = attributes.size and not attributes.allocated and attributes.family
+        if is_all_hole or self._follows_other_hosts(attributes.id):
             entry.attr_timeout = 0
         if attributes.id == pyfuse3.ROOT_INODE:
             self._root = attributes
@@ -269,9 +271,11 @@ class Directory(pyfuse3.Operations):
 
     async def _attributes(self, inode: int) -> Attributes:
         node = self.handles.nodes.get(inode)
-        if node is not None:
-            return node.volume.attributes()
-        return await self._namespace.get(inode)
+        if node is None:
+            return await self._namespace.get(inode)
+        with suppress(VdiNotFoundError):
+            await self._namespace.get(inode)  # Tells the volume what another host has changed.
+        return node.volume.attributes()
 
     @_by_inode
     async def setattr(

@@ -12,6 +12,7 @@ from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.traffic import Traffic
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.volume.attributes import shown_space
 from sheepfs.volume.holes import seek
 from sheepfs.volume.reading import MapReader
 from sheepfs.volume.vdimap import VdiMap
@@ -125,6 +126,6 @@ class FrozenVolume:
 def snapshot_attributes(name: str, record: SnapshotRecord) -> Attributes:
     """Return a snapshot's file attributes."""
     return Attributes(
-        record.id, name, record.size, record.allocated, record.mode & ~0o222, record.uid,
+        record.id, name, record.size, shown_space(record), record.mode & ~0o222, record.uid,
         record.gid, record.created, record.created, True, record.family,
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""An attached VDI's current size and space usage, and saving them to etcd.
+"""An attached VDI's current size, time and used space, and saving them to etcd.
 
 Always holds:
 - While etcd is unreachable a flush waits; it does not fail (I10).
@@ -9,17 +9,21 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
+import time
+from collections.abc import Callable
 
 import trio
 
 from sheepfs.core.errors import FencedError, OutcomeUnknownError, RetryableError, SheepError
-from sheepfs.core.geometry import object_count
+from sheepfs.core.file_times import shown_time
+from sheepfs.core.geometry import OBJECT_SIZE, object_count
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, LockGoneError
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import sleep_about
 from sheepfs.volume.attacher import Attacher
-from sheepfs.volume.measuring import data_named
+from sheepfs.volume.measuring import UsedSpace
+from sheepfs.volume.stamping import Stamps
 from sheepfs.volume.unstored import Unstored
 from sheepfs.volume.vdimap import VdiMap
 
@@ -27,9 +31,11 @@ log = logging.getLogger(__name__)
 
 MEASURE_EVERY_S = 10.0
 MEASURE_REST = 100
-"""Pause between counts, as a multiple of their duration: a disk of many TB takes seconds."""
+"""Pause between counts, as a multiple of their cost: a disk of many TB takes seconds."""
+OBJECT_COST_S = 1e-6
+"""For each object that a count asks about. Its duration would include waits for a hung node."""
 MEASURE_AT_LEAST_EVERY_S = 600.0
-"""Cap on that pause, since a count may have waited for a hung node."""
+MEASURE_BRIEFLY_S = 0.5
 SAVE_RETRY_S = 0.5
 LOCK_BACK_S = 5.0
 """An expired lock is restored within this time, unless the VDI was taken over."""
@@ -40,8 +46,8 @@ class LiveRecord:
 
     Attributes:
         size: of the VDI, in bytes.
-        allocated: bytes of data in the objects that the map names; exact after `measure`.
-        modified: time of the last change, in seconds since 1970.
+        space: the data in the objects that the map names.
+        modified: each change sets it to `time.time()`. It is 0 once that change has been noticed.
         waits: what waits for etcd, and why; empty if nothing does.
     """
 
@@ -62,9 +68,13 @@ class LiveRecord:
         self._unstored = unstored
         self.waits = ""
         self._hurried_at = math.inf
+        self.modified = 0.0
+        self._stamps = Stamps(attachment)
+        self._changes = 0
+        self._counted = 0 if attachment.was_clean else -1
+        """The value of `_changes` for which `space` is exact."""
         self.take(attachment.record)
-        self._measured = self.modified
-        """Time of the last change that `allocated` has counted exactly."""
+        self._counting = trio.Lock()
         self._saving = trio.Lock()
         self._is_unsure = False
         """The outcome of the last save is unknown, for example because it was interrupted."""
@@ -73,8 +83,20 @@ class LiveRecord:
     def take(self, record: VdiRecord) -> None:
         """Begin with what a record says."""
         self.size = record.size
-        self.allocated = record.allocated
-        self.modified = record.modified
+        self.space = UsedSpace(record.allocated)
+        if record.maps and not record.allocated:
+            self._counted = -1  # Earlier releases stored 0 for some disks with data.
+        if self._attachment.stamp:
+            self.modified = time.time()  # The stamp hides the record's time.
+
+    @property
+    def allocated(self) -> int:
+        """Bytes of data; exact after `measure`."""
+        return min(self.space.size_bytes, object_count(self.size) * OBJECT_SIZE)
+
+    @allocated.setter
+    def allocated(self, size_bytes: int) -> None:
+        self.space.size_bytes = max(size_bytes, 0)
 
     def grow(self, size: int) -> None:
         """Raise the size to at least `size` bytes."""
@@ -89,14 +111,33 @@ class LiveRecord:
 
     def current(self, *, durable: bool) -> VdiRecord:
         """Return the current record. `durable`: the last flush made all map objects durable."""
+        self._notice_change()
+        self._stamps.advance()
         stored = self._attachment.record
         return dataclasses.replace(
             stored,
             size=self.size,
             maps=self._map.existing if durable else stored.maps,
-            allocated=max(self.allocated, 0),
-            modified=self.modified,
+            allocated=self.allocated,
+            modified=shown_time(stored, self._attachment.stamp),
         )
+
+    # -- the time of the last change --------------------------------------------------------
+
+    def _notice_change(self) -> None:
+        if self.modified:
+            self._stamps.note(self.modified)
+            self.modified, self._changes = 0.0, self._changes + 1
+
+    def publish(self, is_complete: Callable[[], bool]) -> float:
+        """See `Stamps.publish`."""
+        self._notice_change()
+        return self._stamps.publish(lambda: self.is_saved() and is_complete())
+
+    def overrule_time(self) -> float:
+        """See `Stamps.overrule`."""
+        self._notice_change()
+        return self._stamps.overrule()
 
     # -- saving -----------------------------------------------------------------------------
 
@@ -150,27 +191,40 @@ class LiveRecord:
     def end(self) -> None:
         """Stop saving: the detach writes the final record."""
         self._is_over = True
+        self._notice_change()
+        self._stamps.publish(lambda: True, is_last=True)
 
     # -- space in use -----------------------------------------------------------------------
 
     async def measure(self) -> None:
         """Count the data that the map names, if that may have changed; best effort."""
-        modified = self.modified
-        if modified == self._measured:
-            return
-        try:
-            await self._map.load_all(object_count(self.size))
-            self.allocated = await data_named(self._map, self._replicator.router)
-            self._measured = modified
-        except SheepError as error:
-            log.info("%s: its space cannot be counted now: %s", self._name, error)
+        async with self._counting:
+            self._notice_change()
+            changes, space, record = self._changes, self.space, self._attachment.record
+            if changes == self._counted:
+                return
+            # The nodes may answer before a write in flight reaches them.
+            is_quiet = not self._replicator.busy
+            try:
+                await self._map.load_all(object_count(self.size))
+                open_layers = {record.layer, record.next} - {0}
+                is_sure = await space.count(self._map, self._replicator.router, open_layers)
+            except SheepError as error:
+                log.info("%s: its space cannot be counted now: %s", self._name, error)
+                return
+            self._counted = changes if is_quiet and is_sure else -1
+
+    async def measure_briefly(self) -> None:
+        """Count, for a figure that is about to be stored, unless that takes long."""
+        with trio.move_on_after(MEASURE_BRIEFLY_S):
+            await self.measure()
 
     async def measure_now_and_then(self) -> None:
-        """Count every few seconds, until cancelled; large disks less often."""
-        took_s = 0.0
+        """Count every few seconds, until cancelled; less often if many objects may have changed."""
+        await sleep_about(MEASURE_EVERY_S)
+        # Count once in any case: the record may have an estimate, or an earlier release's error.
+        self._counted = -1
         while True:
-            pause_s = max(MEASURE_EVERY_S, MEASURE_REST * took_s)
-            await sleep_about(min(pause_s, MEASURE_AT_LEAST_EVERY_S))
-            began = trio.current_time()
             await self.measure()
-            took_s = trio.current_time() - began
+            pause_s = max(MEASURE_EVERY_S, MEASURE_REST * OBJECT_COST_S * self.space.asked)
+            await sleep_about(min(pause_s, MEASURE_AT_LEAST_EVERY_S))
