@@ -11,17 +11,19 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
 
-from sheepfs.cluster.holder_requests import HAND_OVER, ask_to_release
+from sheepfs.cluster.holder_requests import HAND_OVER, NoAnswerError, ask_to_release
 from sheepfs.cluster.open_volumes import OpenVolumes
+from sheepfs.cluster.reservations import Reservations, has_handover
 from sheepfs.core.backend import Sharing
 from sheepfs.core.errors import SheepError, VdiNotFoundError
-from sheepfs.core.names import HANDOVER, folder_of
-from sheepfs.core.records import EntryRecord, OpenerRecord
+from sheepfs.core.records import OpenerRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError
 from sheepfs.metadata.transactions import Draft
@@ -32,7 +34,7 @@ log = logging.getLogger(__name__)
 ANNOUNCE_S = 5.0
 RESTORE_S = 1.0
 HANDOVER_S = 30.0
-"""How long a write waits for a holder that does not answer. A dead one loses its lock sooner."""
+"""How long a request waits for the holder, before the write asks again."""
 OFFER_S = 5.0
 """How long a disk that was handed over waits for the other host to attach it."""
 OFFER_POLL_S = 0.05
@@ -61,6 +63,7 @@ class HostSharing(Sharing):
         self._nursery = nursery
         self._wanted: dict[int, OpenerRecord] = {}
         self._updates: dict[int, _Update] = {}
+        self._reservations = Reservations(catalog, volumes, owner, nursery, self._keep)
         self._attachments.on_lost = lambda vdi: self.on_lost(vdi)
         self._attachments.on_lease_lost = self._announce_again
 
@@ -69,6 +72,10 @@ class HostSharing(Sharing):
         volume = self._volumes.get(vdi)
         if isinstance(volume, Volume):
             await volume.revalidate()
+
+    def note_attach_wait(self, vdi: int, why: str) -> None:
+        """See `Sharing`."""
+        self._volumes.note_attach_wait(vdi, why)
 
     # -- openers ----------------------------------------------------------------------------
 
@@ -163,22 +170,29 @@ class HostSharing(Sharing):
 
     # -- hand-over --------------------------------------------------------------------------
 
+    def reserve(self, vdi: int, *, is_wanted: bool) -> None:
+        """See `Sharing`."""
+        self._reservations.want(vdi, is_wanted=is_wanted)
+
+    async def _keep(self, vdi: int) -> None:
+        if self.on_free is not None:
+            await self.on_free(vdi)
+
+    async def take_from_dead(self, vdis: Iterable[int]) -> None:
+        """See `Sharing`."""
+        try:
+            await self._reservations.take_from_dead(vdis)
+        except SheepError as error:
+            log.info("open disks are not taken from their silent holder yet: %s", error)
+
     async def request_handover(self, vdi: int) -> bool:
         """See `Sharing`."""
-        if not await self._is_switched_on(vdi) or await self.denies_writers(vdi):
+        if not await has_handover(self._catalog, vdi) or await self.denies_writers(vdi):
             return False
-        return await ask_to_release(self._catalog, vdi, HAND_OVER, HANDOVER_S)
-
-    async def _is_switched_on(self, vdi: int) -> bool:
-        """The disk's own attribute decides, else that of the nearest folder that has one."""
-        catalog = self._catalog
-        name, record, _ = await catalog.vdis.find(vdi)
-        value = record.attributes.get(HANDOVER)
-        while value is None and name:
-            name = folder_of(name)
-            folder = await catalog.records.get(catalog.keys.entry(name), EntryRecord)
-            value = None if folder is None else folder.attributes.get(HANDOVER)
-        return value == "on"
+        with trio.move_on_after(HANDOVER_S):
+            return await ask_to_release(self._catalog, vdi, HAND_OVER, math.inf)
+        # Not a refusal: etcd may be down, or the holder's flush may wait for a node.
+        raise NoAnswerError("its holder has not answered the request for a hand-over")
 
     async def wait_taken(self, vdi: int) -> None:
         """See `Sharing`."""

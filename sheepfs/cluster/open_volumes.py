@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import trio
 
 from sheepfs.cluster.accounts import Account, Accounts
+from sheepfs.cluster.attach_waits import AttachWait
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.listing import ListedFile
 from sheepfs.core.backend import OnChange
@@ -61,6 +62,7 @@ class OpenVolumes:
         self._on_record = on_record
         self._volumes: dict[int, AnyVolume] = {}
         self._accounts = Accounts()
+        self._attach_waits: dict[int, AttachWait] = {}
 
     def get(self, item: int) -> AnyVolume | None:
         """Return an open VDI or snapshot by its id."""
@@ -129,8 +131,19 @@ class OpenVolumes:
         """Yield this mount's I/O statistics for each VDI and snapshot."""
         for item, name, traffic in self._accounts.rows():
             volume = self._volumes.get(item)
-            stalled = volume is not None and bool(volume.stalled)
+            stalled = volume is not None and bool(self._why_stalled(volume))
             yield Account(item, volume.name if volume else name, traffic, stalled)
+
+    def note_attach_wait(self, vdi: int, why: str) -> None:
+        """Note what a program's attach of a VDI waits for; empty: it has ended."""
+        wait = self._attach_waits.setdefault(vdi, AttachWait(vdi))
+        wait.why = why
+        if not why:
+            self._attach_waits.pop(vdi).watch.look()
+
+    def _why_stalled(self, volume: AnyVolume) -> str:
+        wait = self._attach_waits.get(volume.record.id)
+        return volume.stalled or (wait.watch.reason if wait else "")
 
     async def report_stalls(self) -> None:
         """Show volumes that are stalled, or whose flushes fail, in every daemon's status (I12)."""
@@ -138,7 +151,13 @@ class OpenVolumes:
         shown: dict[Link, bytes] = {}
         while True:
             await sleep_about(STALL_REPORT_S)
-            stalled = [f"{v.name}: {v.stalled}" for v in self._volumes.values() if v.stalled]
+            for wait in self._attach_waits.values():
+                wait.watch.look()
+            stalled = [
+                f"{volume.name}: {why}"
+                for volume in self._volumes.values()
+                if (why := self._why_stalled(volume))
+            ]
             failing = [
                 f"the flushes of {volume.name} fail: {failure}"
                 for volume in self.vdis()

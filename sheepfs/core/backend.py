@@ -150,11 +150,13 @@ class Sharing:
     Attributes:
         on_lost: called with a VDI that another holder has taken over.
         on_handover: awaited with a VDI that another host asks for; it raises to refuse.
+        on_free: awaited with a VDI that was to be reserved, while the mount has borrowed it.
     """
 
     def __init__(self) -> None:
         self.on_lost: OnChange = lambda vdi: None
         self.on_handover: Callable[[int], Awaitable[None]] | None = None
+        self.on_free: Callable[[int], Awaitable[None]] | None = None
 
     async def revalidate(self, vdi: int) -> None:
         """Learn whether an open VDI was taken over or resized, if that takes only a moment."""
@@ -171,6 +173,15 @@ class Sharing:
     async def denies_writers(self, vdi: int) -> bool:
         """Return whether a reader on another host has locked a VDI against writers."""
         return False
+
+    def reserve(self, vdi: int, *, is_wanted: bool) -> None:
+        """Say whether to call `on_free` when an open VDI is free, if hand-over is on for it."""
+
+    async def take_from_dead(self, vdis: Iterable[int]) -> None:
+        """Reserve those VDIs whose holder has been silent since before they were opened here."""
+
+    def note_attach_wait(self, vdi: int, why: str) -> None:
+        """Note what the attach of a VDI waits for, to report a stall; empty: it has ended."""
 
     async def request_handover(self, vdi: int) -> bool:
         """Ask a VDI's holder for it, if hand-over is on; return whether to try attaching again."""

@@ -8,7 +8,8 @@ Always holds:
 - A snapshot is opened for reading alone, so no change of it can come this far.
 - State that the next process needs (files that programs have open, locks) is in the journal before
   the reply is sent.
-- Opening never attaches; the first change, or lock that means writing, does.
+- An open waits for no attach. The first change, or lock that means writing, attaches the disk,
+  unless it was reserved before (`sheepfs.cluster.reservations`).
 """
 
 from __future__ import annotations
@@ -56,13 +57,14 @@ class Node:
 
     __slots__ = (
         "appends",
-        "asks",
+        "askers",
         "attached",
         "handles",
         "held_elsewhere",
         "holder",
         "id",
         "lanes",
+        "lockless",
         "locks",
         "traffic",
         "unlocked",
@@ -80,6 +82,8 @@ class Node:
         self.handles = 0
         self.writable: set[int] = set()
         """Handles that are open for writing."""
+        self.lockless: set[int] = set()
+        """Those of them that have never taken a lock."""
         self.holder: Holder
         self.attached = False
         self.appends = Appends()
@@ -91,8 +95,13 @@ class Node:
         """Set, and replaced by a fresh one, whenever a lock is dropped."""
         self.waiting: list[Callable[[int], None]] = []
         """Changes that came before the VDI was attached, in order."""
-        self.asks = False
-        """One of them is worth asking another host for the VDI."""
+        self.askers: set[int] = set()
+        """The open files whose changes are worth asking another host for the VDI."""
+
+    @property
+    def asks(self) -> bool:
+        """Whether such a change waits. Its file is closed if its program was killed."""
+        return bool(self.askers)
 
     @property
     def gate(self) -> trio.Lock:
@@ -102,9 +111,8 @@ class Node:
     @property
     def leaving(self) -> bool:
         """Whether the VDI is being released, or is about to be."""
-        hold = self.holder.hold
-        is_unneeded = self.attached and not hold.is_needed(locked=self.is_locked_by_writer())
-        return is_unneeded or hold.allows(Event.DETACHED)
+        is_unneeded = self.attached and not self.holder.is_needed
+        return is_unneeded or self.holder.hold.allows(Event.DETACHED)
 
     def denies_writers(self) -> bool:
         """Return whether a reader's lock says that nobody may write."""
@@ -165,6 +173,7 @@ class Handles:
         self.holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
+        self.sharing.on_free = self._reserve
         self._alive: dict[int, Node] = {}
         """`nodes`, and those that are still closing."""
         # Start above any number that an earlier process of this mount used.
@@ -227,6 +236,7 @@ class Handles:
         node.handles += 1
         if writable:
             node.writable.add(fh)
+            node.lockless.add(fh)
         handle = self.by_fh[fh] = Handle(fh, node, writable=writable)
         return handle
 
@@ -245,6 +255,10 @@ class Handles:
         if not node.volume.read_only:
             denies = node.denies_writers()
             self.sharing.announce(node.id, writable=bool(node.writable), denies_writers=denies)
+            is_idle = bool(node.lockless) and not denies and not hold.is_needed(locked=locked)
+            node.holder.is_reserved &= is_idle and node.attached
+            is_free = hold.disk in (Disk.FREE, Disk.CLAIMING)
+            self.sharing.reserve(node.id, is_wanted=is_idle and is_free)
 
     def get(self, fh: int) -> Handle:
         """Return an open handle. Raises OSError (`refusal`) if there is none of that number."""
@@ -289,7 +303,8 @@ class Handles:
         if not node.handles:
             del self.nodes[node.id]
         self._closing[node.id] = self._closing.get(node.id, 0) + 1
-        node.writable.discard(handle.fh)
+        for handles in (node.writable, node.lockless, node.askers):
+            handles.discard(handle.fh)
         node.locks.release_handle(handle.fh)
         self.wake(node)
         return node
@@ -341,6 +356,7 @@ class Handles:
     def _locked(self, vdi: int, locks: Sequence[Lock]) -> None:
         self._journal.change({LOCKS: {str(vdi): list(locks) or None}})
         node = self._alive[vdi]
+        node.lockless -= {lock.handle for lock in locks}
         writers = [
             lock.handle
             for lock in locks
@@ -421,6 +437,12 @@ class Handles:
             node.held_elsewhere = True
             raise
 
+    async def _reserve(self, vdi: int) -> None:
+        if (node := self.nodes.get(vdi)) and not self._has_left():
+            await node.holder.reserve()
+            if node.leaving:  # Its files were closed or locked meanwhile.
+                await self.detach(node)
+
     async def detach(self, node: Node) -> int:
         """Flush a VDI and let others attach it, unless a program needs it.
 
@@ -451,7 +473,9 @@ class Handles:
     async def _hand_over(self, vdi: int) -> None:
         """Let another host have a VDI. Raises HeldElsewhereError: it is in use here."""
         if node := self._alive.get(vdi):
-            await node.holder.wait_quiet()
+            node.holder.is_reserved = False
+            if node.holder.is_needed:
+                await node.holder.wait_quiet()
             if self._has_left():
                 await trio.sleep_forever()  # The request stays in etcd for the next process.
             detached = trio.Event()
@@ -463,8 +487,10 @@ class Handles:
         if self.nodes.get(node.id) is not node:
             # All its files were closed meanwhile; it knows nothing of later locks and writes.
             return detached.set()
-        await node.holder.offer(detached, lambda: self.stopping)
+        if node.holder.is_needed and not node.holder.is_reserved:
+            await node.holder.offer(detached, lambda: self.stopping)
         await self.detach(node)
+        detached.set()
 
     def when_attached(self, node: Node, then: Callable[[int], None]) -> None:
         """Call `then` with 0 once the VDI is attached, or with the errno why it cannot be."""
@@ -491,7 +517,8 @@ class Handles:
         if handle.fh not in self.by_fh:
             then(self.refusal(handle.fh))
             return
-        node.asks |= asks and not node.attached
+        if asks and not node.attached:
+            node.askers.add(handle.fh)
         self.when_attached(node, attached)
 
     async def attached(self, node: Node) -> int:
@@ -527,7 +554,7 @@ class Handles:
             await self.attach(node)
         except Exception as error:
             code = code_of(error, f"attaching disk {node.id}")
-        waiting, node.waiting, node.asks = node.waiting, [], False
+        waiting, node.waiting, node.askers = node.waiting, [], set()
         for then in waiting:
             then(code)
 

@@ -4,6 +4,7 @@ Always holds:
 - Attaches and detaches take turns (`gate`). Only `LOSE` can happen in the middle of one.
 - No change begins outside `HELD`. A release waits for those that have begun, and a loss ends them:
   a change that outlived its attach would attach the disk behind the machine's back.
+- No program has changed or locked a disk that `is_reserved`, so releasing it revokes no file.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ QUIET_S = 1.0
 stopped, but a VM that runs also has nothing unflushed, between any two commits."""
 HANDOVER_TRIES = 3
 OUTAGE_S = 30.0
-"""How long a change waits for etcd. Without a lock, a VM that has long run attaches at a write."""
+"""Not used; kept for existing callers."""
 RETRY_S = 0.5
 DRAIN_POLL_S = 0.005
 
@@ -51,6 +52,7 @@ class Holder:
     Attributes:
         in_flight: changes that have begun and not ended.
         changes: counts the changes that have ended and need a flush.
+        is_reserved: the disk is held only because it is open for writing.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Holder:
         self.gate = trio.Lock()
         self.in_flight = 0
         self.changes = 0
+        self.is_reserved = False
         self._vdi = vdi
         self._volume = volume
         self._holds = holds
@@ -80,6 +83,11 @@ class Holder:
     def hold(self) -> Hold:
         """The machine's state."""
         return self._holds[self._vdi]
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the disk is to stay attached."""
+        return self.is_reserved or self.hold.is_needed(locked=self._is_locked())
 
     def step(self, hold: Hold) -> None:
         """Go to a new state."""
@@ -146,22 +154,39 @@ class Holder:
             # Without a file, nobody would release it again.
             if not (self.hold.is_open and self.fire(Event.CLAIM)):
                 raise FencedError(f"disk {self._vdi} was taken over by another holder")
-            try:
+            with self._claiming():
                 await self._attach_patiently(asks)
-            except BaseException:
-                self.fire(Event.REFUSE)
-                raise
             self._grant()
 
+    async def reserve(self) -> None:
+        """Hold a `FREE` disk that the mount has borrowed, before any write. Raises SheepError."""
+        async with self.gate:
+            if self.hold.is_open and self.fire(Event.CLAIM):
+                with self._claiming():
+                    await self._volume.attach()
+                self.is_reserved = True
+                self._grant()
+
+    @contextmanager
+    def _claiming(self) -> Iterator[None]:
+        """Attach in the block: a long wait shows as a stall, and a failure frees the disk."""
+        self._sharing.note_attach_wait(self._vdi, "etcd, a node or its holder does not answer")
+        try:
+            yield
+        except BaseException:
+            self.fire(Event.REFUSE)
+            raise
+        finally:
+            self._sharing.note_attach_wait(self._vdi, "")
+
     async def _attach_patiently(self, asks: Callable[[], bool]) -> None:
-        give_up = trio.current_time() + OUTAGE_S
         while True:
             try:
                 return await self._attach_or_ask(asks)
             except (UnreachableError, OutcomeUnknownError) as error:
-                if not (asks() and self.hold.is_open) or trio.current_time() >= give_up:
+                if not asks():
                     raise
-                log.info("disk %d is waiting to be attached: %s", self._vdi, error)
+                self._sharing.note_attach_wait(self._vdi, str(error))
             await trio.sleep(RETRY_S)
 
     async def _attach_or_ask(self, asks: Callable[[], bool]) -> None:
@@ -213,7 +238,7 @@ class Holder:
             SheepError: not everything could be flushed; it is released anyway.
         """
         async with self.gate:
-            if not self.hold.is_needed(locked=self._is_locked()):
+            if not self.is_needed:
                 self.fire(Event.RELEASE)
             while self._must_drain():  # noqa: ASYNC110
                 await trio.sleep(DRAIN_POLL_S)
