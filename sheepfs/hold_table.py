@@ -20,7 +20,7 @@ FILES = "files"
 LOCKS = "locks"
 """The document's key for their locks: VDI -> list of `sheepfs.mount.locks.Lock`."""
 UNREPORTED = "unreported"
-"""The document's key for failed releases: handle -> errno, for that file's next fsync."""
+"""The document's key for failed flushes that no request waited for: handle -> errno."""
 _UNUSED = Hold()
 
 
@@ -59,6 +59,12 @@ class HoldTable:
             failed = {fh: code for fh, file in self[vdi].files.items() if file is File.WRITABLE}
             self.unreported |= failed
             self._change({UNREPORTED: {str(fh): code for fh in failed}})
+
+    def keep_error(self, fh: int, code: int) -> None:
+        """A file's flush failed while no request waited for it: its next fsync reports that."""
+        if self.find(fh):
+            self.unreported[fh] = code
+            self._change({UNREPORTED: {str(fh): code}})
 
     def forget_error(self, fh: int) -> None:
         """Drop a file's unreported error, once its program has got it or has closed the file."""

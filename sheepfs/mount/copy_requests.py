@@ -30,9 +30,20 @@ object. It is an object boundary, so that the next request can share whole objec
 
 
 class CopyRequests:
-    """Answers to COPY_FILE_RANGE requests."""
+    """Answers to COPY_FILE_RANGE requests.
 
-    def __init__(self, replies: Replies, handles: Handles, nursery: trio.Nursery) -> None:
+    Args:
+        hold: see `StalledRequests.hold`.
+    """
+
+    def __init__(
+        self,
+        replies: Replies,
+        handles: Handles,
+        nursery: trio.Nursery,
+        hold: Callable[[int, Callable[[], None]], None] = lambda vdi, start: start(),
+    ) -> None:
+        self._hold = hold
         self._replies = replies
         self._handles = handles
         self._nursery = nursery
@@ -94,6 +105,10 @@ class CopyRequests:
             raise _error(errno.EFBIG)
         length = min(request.length, MAX_VDI_SIZE - request.target_offset)
         await self._handles.sharing.revalidate(source.node.id)
+        may_begin = trio.Event()
+        self._hold(target.node.id, may_begin.set)
+        if not may_begin.is_set():
+            await may_begin.wait()
         async with self._handles.changing(target) as volume:
             origin = self._handles.get(source.fh).node.volume  # It may be fenced by now.
             return await self._handles.namespace.copy_range(

@@ -45,6 +45,7 @@ class Op(IntEnum):
     STATFS = 17
     RELEASE = 18
     FSYNC = 20
+    GETXATTR = 22
     FLUSH = 25
     INIT = 26
     READDIR = 28
@@ -146,6 +147,7 @@ _UNIQUE = struct.Struct("<Q")
 _FLAGS = struct.Struct("<I")
 _READDIR_SIZE = struct.Struct("<I")
 _READDIR_SIZE_AT = IN_HEADER_SIZE + 16
+_GETXATTR_NAME_AT = IN_HEADER_SIZE + 8
 
 _U64 = struct.Struct("<Q")
 _FILE_LOCK = struct.Struct("<QQII")
@@ -262,6 +264,11 @@ def encode_direct_io_limits(unique: int, least: int, greatest: int) -> bytes:
     return encode_reply(unique, _IOCTL_OUT.pack(0, 0, 0, 0) + limits)
 
 
+def asks_for_capabilities(request: Buffer) -> bool:
+    """Return whether a GETXATTR request is about the file's capabilities."""
+    return request[_GETXATTR_NAME_AT:] == b"security.capability\0"
+
+
 def decode_fh(request: Buffer) -> int:
     """Return the file handle of a request that starts with one (FSYNC, RELEASE)."""
     return _unpack(_FH, request)[0]
@@ -351,6 +358,12 @@ def encode_interrupt_reply(unique: int, code: int) -> bytes:
     Source: fs/fuse/dev.c, fuse_dev_do_write.
     """
     return encode_error(unique | _INTERRUPT_BIT, code)
+
+
+def decode_thread(request: Buffer) -> int:
+    """Return the id of the thread that asks; 0 if it is outside the mount's pid namespace."""
+    thread: int = _PROCESS.unpack_from(request, _PROCESS_AT)[0]
+    return thread
 
 
 def set_process(request: bytearray, number: int) -> None:

@@ -6,6 +6,7 @@ import errno
 import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import trio
 
@@ -21,6 +22,8 @@ AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
 Work = Callable[[bytes], Awaitable[bytes | None]]
 """Returns a reply's payload; None if it has seen to the reply itself."""
+Answer = Callable[[int], bool]
+"""Ends a request with an errno or 0; returns whether its program got that."""
 _header = protocol.OUT_HEADER.unpack_from
 
 
@@ -138,22 +141,31 @@ class Replies:
         """Reply with errno `code`; a `Done` callback once bound to the request's number."""
         self.fail(unique, code)
 
-    def start(self, unique: int, work: Work, raw: bytes) -> None:
-        """Answer with the payload that `work(raw)` returns, or the errno it raises."""
-        number = self._interrupts.expect(unique)
-        self._nursery.start_soon(self._answer, unique, number, work, raw)
+    def start(self, unique: int, work: Work, raw: bytes, answer: Answer | None = None) -> None:
+        """Answer with the payload that `work(raw)` returns, or the errno it raises.
 
-    async def _answer(self, unique: int, number: int, work: Work, raw: bytes) -> None:
+        Args:
+            answer: gets the errno or 0 in place of the kernel; for replies without a payload.
+        """
+        number = self._interrupts.expect(unique)
+        self._nursery.start_soon(self._answer, unique, number, work, raw, answer)
+
+    async def _answer(
+        self, unique: int, number: int, work: Work, raw: bytes, answer: Answer | None
+    ) -> None:
         payload: bytes | None = b""
+        end = answer or partial(self.fail, unique)
         try:
             with self._interrupts.ending(number):
                 payload = await work(raw)
         except OSError as error:
-            self.fail(unique, error.errno or errno.EIO)
+            end(error.errno or errno.EIO)
         except Exception as error:
-            self.fail(unique, code_of(error, "request"))
+            end(code_of(error, "request"))
         else:
-            if payload is not None:
+            if payload:
                 self.send((protocol.encode_reply(unique, payload),))
+            elif payload is not None:
+                end(0)
         finally:
             self._interrupts.forget(unique)

@@ -22,10 +22,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from e2e.lone_node import LoneNode
+from fakes.waiting import DEADLINE_S, becomes_readable
 
 QEMU = "qemu-system-x86_64"
 BLOCK, WRITTEN = 4096, 16 << 20
-READ, WRITE, FLUSH = 0, 1, 3
+READ, WRITE, FLUSH, DISCARD, ZERO = 0, 1, 3, 4, 6
 DEPTH = 16
 """The most that QEMU's NBD server takes from one connection."""
 HANG_S = 1.5
@@ -45,17 +46,18 @@ class Queue:
     def __init__(self, stack, path):
         self.socket = stack.enter_context(socket.socket(socket.AF_UNIX))
         self.socket.connect(str(path))
+        self.socket.settimeout(DEADLINE_S)
         self.replies = stack.enter_context(self.socket.makefile("rb"))
         self.replies.read(18)
         self.socket.sendall(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 4) + b"disk")
         self.replies.read(10)
 
-    def send(self, kind, offset=None):
+    def send(self, kind, offset=None, size=BLOCK):
         if offset is None:
             offset = random.randrange(0, WRITTEN, BLOCK)
-        place = (0, 0) if kind == FLUSH else (offset, BLOCK)
+        place = (0, 0) if kind == FLUSH else (offset, size)
         header = struct.pack(">IHHQQI", 0x25609513, 0, kind, kind, *place)
-        self.socket.sendall(header + b"x" * BLOCK * (kind == WRITE))
+        self.socket.sendall(header + b"x" * size * (kind == WRITE))
 
     def receive(self):
         _, error, kind = struct.unpack(">IIQ", self.replies.read(16))
@@ -86,7 +88,8 @@ def start_qemu(stack, disk, address, aio, has_iothread):
     argv = [
         *(QEMU, "-machine", "none", "-accel", "tcg,tb-size=1", "-nodefaults", "-display", "none"),
         *("-qmp", "stdio", "-object", "iothread,id=io", "-blockdev"),
-        f"raw,node-name=disk,cache.direct=on,file.driver=file,file.filename={disk},file.aio={aio}",
+        "raw,node-name=disk,cache.direct=on,discard=unmap,"
+        f"file.driver=file,file.filename={disk},file.aio={aio}",
     ]
     qemu = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     stack.enter_context(qemu)
@@ -95,11 +98,13 @@ def start_qemu(stack, disk, address, aio, has_iothread):
 
     def monitor(command, **arguments):
         print(json.dumps({"execute": command, "arguments": arguments}), file=qemu.stdin, flush=True)
+        assert becomes_readable(qemu.stdout), f"QEMU does not answer {command}"
         reply = json.loads(qemu.stdout.readline())
         assert "return" in reply, reply
 
     monitor("qmp_capabilities")
-    monitor("nbd-server-start", addr={"type": "unix", "data": {"path": str(address)}})
+    unix = {"type": "unix", "data": {"path": str(address)}}
+    monitor("nbd-server-start", addr=unix, **{"max-connections": 0})
     export = {"node-name": "disk"} | ({"iothread": "io"} if has_iothread else {})
     monitor("block-export-add", type="nbd", id="guest", writable=True, **export)
     return monitor

@@ -43,7 +43,6 @@ from sheepfs.mount import file_requests as requests
 from sheepfs.mount import tap
 from sheepfs.mount.__main__ import main
 from sheepfs.mount.copy_requests import CopyRequests
-from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.replies import Replies
 
@@ -130,8 +129,8 @@ def _keep(memory: MemoryCluster, file: Path) -> None:
 
 
 class _OldCopyRequests(CopyRequests):
-    def __init__(self, replies: Replies, handles: Handles, nursery: trio.Nursery) -> None:
-        super().__init__(replies, handles, nursery)
+    def __init__(self, replies: Replies, *others) -> None:
+        super().__init__(replies, *others)
         self.answers[Op.COPY_FILE_RANGE_64] = lambda unique, _: replies.finish(unique, errno.ENOSYS)
 
 
