@@ -37,6 +37,11 @@ async def logged(world, cluster):
             await volume.close()
 
 
+def drives_hanging(world):
+    """Let no drive work in the block, so that no checkpoint makes a write durable by chance."""
+    return world.threads.hanging(*(node.name for node in world.nodes))
+
+
 async def letters(volume):
     """Return the bytes that occur: pytest takes minutes to explain how long ones differ."""
     return {bytes([byte]) for byte in set(await read_bytes(volume, 0, SIZE))}
@@ -51,9 +56,9 @@ async def commit(volume, letter):
 def test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer(nodes):
     async def story(world, cluster):
         async with logged(world, cluster) as volume:
-            await write(volume, 0, b"c" * SIZE)
             async with trio.open_nursery() as nursery:
-                with world.threads.hanging(*(node.name for node in world.nodes)):
+                with drives_hanging(world):
+                    await write(volume, 0, b"c" * SIZE)
                     nursery.start_soon(completion, volume.flush)
                     await trio.sleep(2)
                     assert nursery.child_tasks, "answered before any disk has done anything"
@@ -98,9 +103,10 @@ def test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log
 def test_a_flush_fails_when_no_log_can_be_synced():
     async def story(world, cluster):
         async with logged(world, cluster) as volume:
-            await write(volume, 0, b"c" * 4096)
-            for node in world.nodes:
-                node.process.fail_next["fdatasync"] = errno.EIO
+            with drives_hanging(world):
+                await write(volume, 0, b"c" * 4096)
+                for node in world.nodes:
+                    node.process.fail_next["fdatasync"] = errno.EIO
             assert not await is_flushed(volume)
 
     tell(story, as_it_is=True)
