@@ -10,7 +10,8 @@ Always holds:
 - What is not needed any more is freed, so the file stays as small as the document.
 - A process of an earlier version may have served in between. If it knew nothing of the write cache,
   the cache's contents are older than its writes, and are dropped. If it knew nothing of the disks'
-  state machines, they are derived from what it did write.
+  state machines, they are derived from what it did write. If it knew nothing of the flush marks,
+  they are cleared.
 Source: docs/internals/holding.md has the format.
 """
 
@@ -49,6 +50,10 @@ _VERSION, _VERSION_END = 2, 3
 """Indexes of two more: the version, and where the last record ends that this version wrote."""
 _REQUESTS_VERSION = 4
 """Index of the next word: the version of the memory for requests; 0 if there is none."""
+_MARKS_END = 5
+"""Index of the next word: where the last record ends of a process that keeps the flush marks."""
+_MARKS = slice(64, 4096)
+"""The bytes of the flush marks, a u32 each."""
 _CACHE = mmap.PAGESIZE
 """Where the write cache begins."""
 CACHE_SIZE = 16 << 20
@@ -83,7 +88,8 @@ class Journal:
         self.file = file
         self.document: Document = {}
         self._start = self._end = self._limit = _RECORDS
-        self._places = memoryview(bytearray(32)).cast("Q")
+        self._places = memoryview(bytearray(64)).cast("Q")
+        self._marks = memoryview(b"").cast("I")
         self._requests: mmap.mmap | None = None
         """Never closed: that would drop the process's lock on the file."""
         self.writes = WriteCache()
@@ -96,7 +102,10 @@ class Journal:
             self.writes = WriteCache(memory[_CACHE:])
             if self._end > self._places[_END]:
                 self.writes.forget_all()
-            self._places[_END] = self._end
+            self._marks = memory[_MARKS].cast("I")
+            if self._end != self._places[_MARKS_END]:
+                memory[_MARKS] = bytes(self._marks.nbytes)
+            self._places[_END] = self._places[_MARKS_END] = self._end
             self._restart_holds()
 
     def _restart_holds(self) -> None:
@@ -121,6 +130,23 @@ class Journal:
         """Leave nothing that was written to a VDI to a later attach."""
         self.writes.forget(vdi)
         self.change({HELD: {str(vdi): None}})
+
+    def flush_mark(self, vdi: int) -> memoryview:
+        """Return a word that its holder sets to the VDI's id while no write is unflushed.
+
+        It changes twice in each commit, and records would be too slow for that. If all words are
+        taken, the word is not in the file, so the next process assumes unflushed writes.
+        """
+        held = self.document.get(HELD, {})
+        number = held.get(str(vdi), {}).get("mark")
+        if number is None:
+            taken = {each.get("mark") for each in held.values()}
+            number = next((n for n in range(len(self._marks)) if n not in taken), None)
+            if number is None:
+                return memoryview(bytearray(4)).cast("I")
+            self._marks[number] = 0
+            self.change({HELD: {str(vdi): {"mark": number}}})
+        return self._marks[number : number + 1]
 
     def request_memory(self) -> mmap.mmap:
         """Return the memory for `sheepfs.mount.unanswered`; the first call makes room for it."""
@@ -161,7 +187,8 @@ class Journal:
 
     def _append(self, record: MergePatch) -> None:
         data = _encode(record).encode() + b"\n"
-        self._places[_END] = self._places[_VERSION_END] = self._end + len(data)
+        places = self._places
+        places[_END] = places[_VERSION_END] = places[_MARKS_END] = self._end + len(data)
         os.pwrite(self.file, data, self._end)
         self._end += len(data)
 

@@ -9,7 +9,8 @@ Always holds:
 - If all members that had accepted unflushed writes are lost at once, the next flush reports it. No
   flush succeeds before the map names only what is left (sheepfs.volume.losses).
 - *Housekeeping* is flushed like writes, but no flush reports its loss, because this holder has
-  acknowledged it to nobody: deletions, repairs, copies of maps, and what another holder left.
+  acknowledged it to nobody: deletions, repairs, the map's pages, copies that no map names yet, and
+  what another holder left. Whoever needs it repeats it if `housekeeping_losses` has changed.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class Unflushed:
         groups: groups with complete changes that were not flushed.
         layers: layers of their objects; `ALL_LAYERS` stands for any.
         losses: how often every member that had accepted unflushed changes of a group was lost.
-        housekeeping_losses: the same for groups that had only housekeeping.
+        housekeeping_losses: the same, but also counting groups that had only housekeeping.
         lost: the groups of losses that are not repaired yet.
         is_losing: writes were lost, and the map is not repaired yet.
         turned: set when `is_losing` changes; another event takes its place.
@@ -109,10 +110,11 @@ class Unflushed:
         self._told = 0
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
-        """Called with each epoch up to which no loss is left to repair; with 0 once no write is
-        left that could be lost."""
+        """Called with each epoch up to which no loss is left to repair."""
+        self.on_unflushed: Callable[[bool], None] = lambda is_any: None
+        """Called with whether any write could be lost now: twice in each commit."""
         self._is_watched = False
-        """`on_intact` was last called with an epoch."""
+        """What `on_unflushed` was last called with."""
         self.on_fenced = on_fenced
         self._on_lost = on_lost
         self._is_fenced = False
@@ -126,14 +128,18 @@ class Unflushed:
         self._ahead: dict[ObjectWrite, int] = {}
         """Incomplete writes that were sent ahead of the running flush -> their request numbers."""
 
-    def completed(self, writes: Iterable[ObjectWrite]) -> None:
-        """Every member has accepted these writes."""
+    def completed(self, writes: list[ObjectWrite], earlier: Iterable[ObjectWrite] = ()) -> None:
+        """Every member has accepted cached writes, or one other change and its `earlier` ones."""
+        if writes[0].is_housekeeping and all(each.is_housekeeping for each in earlier):
+            self._completed_housekeeping(writes[0])
+            return
         ahead, housekeeping = self._ahead, self._housekeeping
         for write in writes:
             state = write.state
             if ahead and write.request and ahead.get(write) == write.request:
                 del ahead[write]
                 self._flushing.add(state.group)
+                self._flushing_housekeeping.discard(state.group)
                 state.flush = max(state.flush, self._begun - 1)
             else:
                 self.groups.add(state.group)
@@ -142,7 +148,19 @@ class Unflushed:
                 if housekeeping:
                     housekeeping.discard(state.group)
         if not self._is_watched:
-            self._tell_intact(self._router.map.epoch)
+            self._is_watched = True
+            self.on_unflushed(True)
+
+    def _completed_housekeeping(self, write: ObjectWrite) -> None:
+        state = write.state
+        if write.request and self._ahead.get(write) == write.request:
+            del self._ahead[write]
+            if state.group not in self._flushing:
+                self._flushing.add(state.group)
+                self._flushing_housekeeping.add(state.group)
+            state.flush = max(state.flush, self._begun - 1)
+        else:
+            self.add(state)
 
     def add(self, state: ObjectState) -> None:
         """Housekeeping has changed an object, on all its members or some."""
@@ -174,14 +192,16 @@ class Unflushed:
 
     def _tell_intact(self, epoch: int) -> None:
         if not self.lost:
+            self.on_intact(epoch)
             self._is_watched = bool(self._with_writes())
-            self.on_intact(epoch if self._is_watched else 0)
+            self.on_unflushed(self._is_watched)
 
     def _succeeded(self, number: int) -> None:
         """The flush with this number has made its groups durable."""
         self.covered = number
-        if self._is_watched and len(self.groups) == len(self._housekeeping):
-            self._tell_intact(self._router.map.epoch)
+        if self._is_watched and len(self.groups) == len(self._housekeeping) and not self.lost:
+            self._is_watched = False
+            self.on_unflushed(False)
 
     def watch_losses(self, since: int, intact: Callable[[int], None]) -> None:
         """Start watching for lost writes, as the new holder.
@@ -204,10 +224,10 @@ class Unflushed:
                 self._vdi, pg, pool,
                 extra=fields(event="lost-writes", vdi=self._vdi),
             )  # fmt: skip
+        if lost_groups(self.groups | self._flushing, since, new):
+            self.housekeeping_losses += 1
         if lost:
             self.lose(lost)
-        elif lost_groups(self.groups | self._flushing, since, new):
-            self.housekeeping_losses += 1
         self._tell_intact(new.epoch)
 
     def regroup(self, old: ClusterMap, new: ClusterMap) -> None:
@@ -295,9 +315,8 @@ class Unflushed:
                 self._check_usable()
         finally:
             if self._flushing:
-                self._add_housekeeping(self._flushing)
-                self._give_back(self._flushing - self._flushing_housekeeping, layers)
-            self._flushing, self._flushing_housekeeping = set(), set()
+                self._undo_flush(layers)
+            self._flushing_housekeeping = set()
         self._check_usable()
         self._succeeded(number)
 
@@ -368,8 +387,6 @@ class Unflushed:
         """
         if not (self.groups or behind) or self._is_fenced or not self._intact:
             return False
-        if self._housekeeping:
-            return False  # Only `make_durable` keeps it apart from writes.
         router, sender = self._router, self._sender
         taken, layers = self.groups, self.layers
         groups, began_with = taken.copy(), router.map
@@ -386,21 +403,28 @@ class Unflushed:
                 now = router.map.pools
                 good = good and all(now[pool][pg].changed <= began_with.epoch for pool, pg in taken)
             good = good and self._intact and not self._ahead
-            self._flushing, self._ahead = set(), {}
+            self._ahead = {}
             if good:
+                self._flushing, self._flushing_housekeeping = set(), set()
                 self._succeeded(number)
             else:
-                self._give_back(taken, layers)
+                self._undo_flush(layers)
             done(good)
 
         self._flushing, self.groups, self.layers = taken, set(), set()
+        self._flushing_housekeeping, self._housekeeping = self._housekeeping, set()
         if claimed(began_with, groups) or not self._send(groups, layers, flushed, bool(behind)):
-            self._flushing = set()
-            self._give_back(taken, layers)
+            self._undo_flush(layers)
             return False
         for write in behind:
             self._ahead[write] = write.request
         return True
+
+    def _undo_flush(self, layers: set[int]) -> None:
+        """Leave what the running flush has not made durable to the next one."""
+        self._add_housekeeping(self._flushing)
+        self._give_back(self._flushing - self._flushing_housekeeping, layers)
+        self._flushing, self._flushing_housekeeping = set(), set()
 
     def _give_back(self, groups: set[Group], layers: set[int]) -> None:
         """Have the next flush cover groups with writes."""

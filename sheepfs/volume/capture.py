@@ -19,6 +19,7 @@ from sheepfs.callbacks import completion
 from sheepfs.core.geometry import map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
+from sheepfs.replication.object_writes import Housekeeping
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import plain_errors
 from sheepfs.volume.attached import Attached
@@ -102,5 +103,6 @@ async def copy_maps(replicator: Replicator, source: int, target: int, maps: int)
 
 async def _copy_map(replicator: Replicator, source: int, target: int, index: int) -> None:
     state = replicator.state(map_object(target, index))
-    await copy_in_place(replicator, state, map_object(source, index), Op.WRITE, 0, 0, b"")
+    base = map_object(source, index)
+    await copy_in_place(replicator, state, base, Op.WRITE, 0, 0, b"", Housekeeping)
     replicator.objects.pop(state.oid, None)

@@ -5,13 +5,16 @@ Always holds:
   index wait. So nobody sees a change before it is acknowledged.
 - The frozen object is never changed; its replicas are equal before they are copied.
 - The first attempt needs no task. At any disagreement a task begins anew.
+- A copy that no program has asked for is a *draft*: the map names it only once it is durable. So an
+  outage that takes it loses nothing. Nobody waits for a draft; a program's change replaces it.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -19,11 +22,18 @@ import trio
 
 from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import CorruptError, SheepError, to_errno
-from sheepfs.core.geometry import BLOCK_SIZE, data_object, describe_oid, pool_of_layer, tag_of
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    data_object,
+    describe_oid,
+    layer_of,
+    pool_of_layer,
+    tag_of,
+)
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.replication.object_writes import EQUAL, ObjectState
+from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
 from sheepfs.volume.vdimap import VdiMap
@@ -36,7 +46,7 @@ COPY_TRIES = 5
 
 @dataclass(slots=True)
 class _Copy:
-    """One in progress: the ids of both objects, and the change's op, offset, span and data."""
+    """The ids of both objects, the change's op, offset, span and data, and the losses before it."""
 
     index: int
     base: int
@@ -44,7 +54,11 @@ class _Copy:
     is_in_place: bool
     change: tuple[int, int, int, Buffer]
     done: Completed
+    kind: type[ObjectWrite]
     losses: int
+    housekeeping_losses: int
+    version: int = 0
+    """Of a draft."""
 
 
 class CopyOnWrite:
@@ -73,6 +87,9 @@ class CopyOnWrite:
         self._failed = failed
         self.waiting: dict[int, list[Callable[[], None]]] = {}
         """Index that is being copied -> the changes that wait for that."""
+        self.drafts: dict[int, _Copy] = {}
+        """By object id. Whoever makes that object anew takes its draft out."""
+        self._drafters = 0
 
     def wait_for(self, index: int, again: Callable[[], None]) -> bool:
         """If the object is being copied, have `again` called after that; else False."""
@@ -91,20 +108,25 @@ class CopyOnWrite:
 
     def change(
         self, index: int, target: int, op: int, within: int, span: int, data: Buffer,
-        done: Completed,
+        done: Completed, kind: type[ObjectWrite] = ObjectWrite,
     ) -> None:  # fmt: skip
         """Copy the object of `index` to layer `target` and change the copy.
 
         The map's page must be loaded, and the object not already being copied (`wait_for`).
+
+        Args:
+            kind: `Housekeeping` makes a draft, within `drafting`. After an outage there may be none
+                although `done` gets 0.
         """
         self.waiting[index] = []
         self._gate.enter()
         replicator, source = self._replicator, self._map.get(index) or 0
         copy = _Copy(
             index, data_object(source, index), data_object(target, index),
-            can_copy_in_place(source, target), (op, within, span, data), done,
-            replicator.unflushed.losses,
+            can_copy_in_place(source, target), (op, within, span, data), done, kind,
+            replicator.unflushed.losses, replicator.unflushed.housekeeping_losses,
         )  # fmt: skip
+        self.drafts.pop(copy.oid, None)
         if not copy.is_in_place:
             self._nursery.start_soon(self._run, copy)
         elif replicator.look_up(base := replicator.state(copy.base)):
@@ -122,7 +144,7 @@ class CopyOnWrite:
 
         if failure is None and base.replicas is EQUAL:
             state = self._replicator.state(copy.oid)
-            self._replicator.make_copy(state, base, *copy.change, copied)
+            self._replicator.make_copy(state, base, *copy.change, copied, copy.kind)
         else:
             self._nursery.start_soon(self._run, copy)
 
@@ -131,9 +153,9 @@ class CopyOnWrite:
         code = 0
         try:
             if copy.is_in_place:
-                await copy_in_place(self._replicator, state, copy.base, *copy.change)
+                await copy_in_place(self._replicator, state, copy.base, *copy.change, copy.kind)
             else:
-                await self._copy_over(state, copy.base, *copy.change)
+                await self._copy_over(state, copy)
         except SheepError as error:
             code = to_errno(error)
             log.warning("disk %d: object %d: %s", self._replicator.vdi, copy.index, error)
@@ -144,14 +166,60 @@ class CopyOnWrite:
             code = errno.EIO  # The map goes back to what it named before.
         if code:
             self._failed(state.oid, state.version)
+            if copy.kind.is_housekeeping and self._may_be_lost(copy):
+                code = 0
+        elif copy.kind.is_housekeeping:
+            copy.version = state.version
+            self.drafts[copy.oid] = copy
+            if not self._drafters:
+                self.drop_drafts()
         else:
-            self._map.replace(copy.index, state.layer)
-            self.copied += 1
+            self._name(copy)
         waiting = self.waiting.pop(copy.index)
         copy.done(code)
         for again in waiting:
             again()
         self._gate.leave()
+
+    def _name(self, copy: _Copy) -> None:
+        self._map.replace(copy.index, layer_of(copy.oid))
+        self.copied += 1
+
+    def _may_be_lost(self, copy: _Copy) -> bool:
+        return self._replicator.unflushed.housekeeping_losses != copy.housekeeping_losses
+
+    @contextmanager
+    def drafting(self) -> Iterator[None]:
+        """Make and adopt drafts in the block. Those that nobody can adopt any more are deleted."""
+        self._drafters += 1
+        try:
+            yield
+        finally:
+            self._drafters -= 1
+            if not self._drafters:
+                self.drop_drafts()
+
+    def adopt(self, flushed: Iterable[_Copy], open_layer: int) -> None:
+        """Have the map name drafts, unless they are outdated or lost.
+
+        Args:
+            flushed: the drafts as they were before a `Flusher.flush_data` that has just returned.
+        """
+        for draft in flushed:
+            if self.drafts.get(draft.oid) is not draft:
+                continue
+            del self.drafts[draft.oid]
+            is_current = self._map.names(draft.base) and layer_of(draft.oid) == open_layer
+            if is_current and not self._may_be_lost(draft):
+                self._name(draft)
+            else:
+                self._failed(draft.oid, draft.version)
+
+    def drop_drafts(self) -> None:
+        """Have all drafts deleted."""
+        while self.drafts:
+            oid, draft = self.drafts.popitem()
+            self._failed(oid, draft.version)
 
     @property
     def oldest(self) -> ObjectState | None:
@@ -167,16 +235,15 @@ class CopyOnWrite:
         base = self.oldest
         return "" if base is None else why_silent(self._replicator.router, base.group)
 
-    async def _copy_over(
-        self, state: ObjectState, base: int, op: int, within: int, span: int, data: Buffer
-    ) -> None:
+    async def _copy_over(self, state: ObjectState, copy: _Copy) -> None:
         """The old object lies on other nodes (in another pool): read and write it."""
-        replicator = self._replicator
+        replicator, base, kind = self._replicator, copy.base, copy.kind
+        op, within, span, data = copy.change
         state.make_anew()
 
         async def send(op: int, offset: int, span: int, payload: Buffer, flags: int = 0) -> None:
             await completion(
-                lambda done: replicator.change(state, op, offset, span, payload, done, flags)
+                lambda done: replicator.change(state, op, offset, span, payload, done, flags, kind)
             )
 
         await send(Op.WRITE, 0, 0, b"", FLAG_CREATE)
@@ -201,6 +268,7 @@ async def copy_in_place(
     offset: int,
     span: int,
     data: Buffer,
+    kind: type[ObjectWrite] = ObjectWrite,
 ) -> None:
     """Make an object as a changed copy of `base`, by each replica on its own.
 
@@ -215,7 +283,7 @@ async def copy_in_place(
         try:
             await completion(
                 lambda done, base_state=base_state: replicator.make_copy(  # type: ignore[misc]
-                    state, base_state, op, offset, span, data, done
+                    state, base_state, op, offset, span, data, done, kind
                 )
             )
         except OperationError as error:

@@ -27,6 +27,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.replication.object_writes import Housekeeping, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
@@ -199,18 +200,25 @@ class Discards:
             await completion(wait)
             await self.copies.wait(index)
 
-    def _punch_part(self, index: int, within: int, size: int, done: Completed) -> None:
+    def _punch_part(
+        self,
+        index: int,
+        within: int,
+        size: int,
+        done: Completed,
+        kind: type[ObjectWrite] = ObjectWrite,
+    ) -> None:
         layer = self.map.get(index)
+        again = partial(self._punch_part, index, within, size, done, kind)
         if index in self.first_writes.pending:
-            again = partial(self._punch_part, index, within, size, done)
             self.first_writes.punch(index, within, size, again, done)
         elif not layer:
             done(0)
         elif layer == self.open_layer():
             state = self.replicator.state(data_object(layer, index))
-            self.replicator.change(state, Op.PUNCH, within, size, b"", done)
-        elif not self.copies.wait_for(index, partial(self._punch_part, index, within, size, done)):
-            self.copies.change(index, self.open_layer(), Op.PUNCH, within, size, b"", done)
+            self.replicator.change(state, Op.PUNCH, within, size, b"", done, kind=kind)
+        elif not self.copies.wait_for(index, again):
+            self.copies.change(index, self.open_layer(), Op.PUNCH, within, size, b"", done, kind)
 
     async def _discard(self, index: int) -> None:
         """Make a whole object a hole; its data goes once the map is durable, if it is ours."""
@@ -239,12 +247,25 @@ class Discards:
             await self.grow_over_data()
         size = self.live.size
         last, within = divmod(size, OBJECT_SIZE)
-        if within and await self._holds_data(last, within):
-            await self._punch_piece(last, within, OBJECT_SIZE - within)
+        while within and await self._holds_data(last, within):
+            await self._cut_off(last, within)
         index = self.map.skip_holes(object_count(size), MAX_OBJECTS)
         while index < MAX_OBJECTS:
             await self._punch_piece(index, 0, OBJECT_SIZE)
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+
+    async def _cut_off(self, index: int, within: int) -> None:
+        """Punch an object from `within` on, durably: the VDI may grow over that range next."""
+        unflushed, losses = self.replicator.unflushed, None
+        punch = partial(self._punch_part, index, within, OBJECT_SIZE - within, kind=Housekeeping)
+        while losses != unflushed.housekeeping_losses:
+            losses = unflushed.housekeeping_losses
+            with self.copies.drafting():
+                async with self.gate.passing():
+                    await completion(punch)
+                drafts = list(self.copies.drafts.values())
+                await self.flusher.flush_data()
+                self.copies.adopt(drafts, self.open_layer())
 
     async def _find_holes(self) -> None:
         for map_index in self.map.stored_objects:

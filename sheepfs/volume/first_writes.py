@@ -72,6 +72,7 @@ class FirstWrites:
         """The object is new, whatever a replica may have of that name."""
         state.make_anew()
         self.flusher.spare(state.oid)
+        self.copies.drafts.pop(state.oid, None)
         self.live.allocated += OBJECT_SIZE
         self.map.begin_create(index, state.layer, self.replicator.last_version)
 

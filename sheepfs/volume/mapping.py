@@ -26,6 +26,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.map_page import format_pages
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
+from sheepfs.replication.object_writes import Housekeeping
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
 from sheepfs.volume.attached import Attached
@@ -40,6 +41,7 @@ Progress = Callable[[int, int], None]
 """Called periodically with (objects done, total objects)."""
 
 PARALLEL_COPIES = 8
+COPIES_PER_FLUSH = 64
 CLEAR_END_S = 10.0
 RESYNC_S = 5.0
 
@@ -146,13 +148,20 @@ async def _surely(held: Attached, commit: CommitMap) -> VdiRecord:
 async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progress) -> None:
     """Copy to the open layer every object whose layer is chosen.
 
+    The copies are drafts (copyonwrite.py), and are made again after an outage or a snapshot.
+
     Raises:
-        OperationError: an object could not be copied; those copied before stay so.
+        OperationError: an object could not be copied; those that `progress` has counted stay so.
+        SheepError: the copies could not be flushed.
         LetGoError: the VDI was released in the middle.
     """
     await held.map.load_all()
     indexes = [index for index, layer in held.map.named() if chosen(layer)]
     done = 0
+
+    def is_left(index: int) -> bool:
+        layer = held.map.get(index)
+        return bool(layer and layer != held.open_layer and chosen(layer))
 
     async def let_detach_pass() -> None:
         """A detach waits for a moment without changes, which would come only at the end."""
@@ -160,29 +169,44 @@ async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progr
             pass
 
     async def copy_up(index: int) -> None:
-        nonlocal done
         await let_detach_pass()
         async with held.gate.passing():
             await completion(partial(_copy_up, held, index))
-        done += 1
-        progress(done, len(indexes))
 
     held.rewrites += 1
     try:
-        await for_each(copy_up, indexes, PARALLEL_COPIES)
+        while done < len(indexes):
+            # Batches begin small, so that there is progress soon.
+            end = min(done + max(done, PARALLEL_COPIES), done + COPIES_PER_FLUSH, len(indexes))
+            batch = indexes[done:end]
+            while batch:
+                with held.copies.drafting():
+                    await for_each(copy_up, batch, PARALLEL_COPIES)
+                    await _adopt_drafts(held)
+                batch = list(filter(is_left, batch))
+            done = end
+            progress(done, len(indexes))
         await let_detach_pass()
     finally:
         held.rewrites -= 1
 
 
+async def _adopt_drafts(held: Attached) -> None:
+    async with held.whole_map():
+        if drafts := list(held.copies.drafts.values()):
+            await held.flusher.flush_data()
+            held.copies.adopt(drafts, held.open_layer)
+
+
 def _copy_up(held: Attached, index: int, done: Completed) -> None:
     layer = held.map.get(index)
+    has_draft = data_object(held.open_layer, index) in held.copies.drafts
     if index in held.first_writes.pending:
         held.first_writes.wait_for(index, partial(_copy_up, held, index, done), done)
-    elif not layer or layer == held.open_layer:
+    elif not layer or layer == held.open_layer or has_draft:
         done(0)
     elif not held.copies.wait_for(index, partial(_copy_up, held, index, done)):
-        held.copies.change(index, held.open_layer, Op.WRITE, 0, 0, b"", done)
+        held.copies.change(index, held.open_layer, Op.WRITE, 0, 0, b"", done, Housekeeping)
 
 
 async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int, int]:
@@ -219,8 +243,10 @@ async def drop(held: Attached, replaced: dict[int, int]) -> None:
     """Free what `share` replaced; the new map must already be stored."""
     for index, layer in replaced.items():
         if layer == held.open_layer:
-            if held.map.get(index) != layer and index not in held.copies.waiting:
-                held.half_made(data_object(layer, index), held.replicator.last_version)
+            oid = data_object(layer, index)
+            is_copy = index in held.copies.waiting or oid in held.copies.drafts
+            if held.map.get(index) != layer and not is_copy:
+                held.half_made(oid, held.replicator.last_version)
         elif layer:
             held.copies.copied += 1
 

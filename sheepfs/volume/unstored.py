@@ -25,10 +25,13 @@ class Unstored:
     def __init__(self, journal: Journal, vdi: int) -> None:
         self._journal = journal
         self._vdi = str(vdi)
+        self._id = vdi
+        self._mark = journal.flush_mark(vdi)
 
     def end(self) -> None:
         """Stop journaling: the VDI is released."""
         self._journal = Journal()
+        self._mark = self._journal.flush_mark(self._id)
 
     def _change(self, change: dict[str, Any]) -> None:
         self._journal.change({HELD: {self._vdi: change}})
@@ -86,11 +89,15 @@ class Unstored:
     @property
     def epoch(self) -> int:
         """The last epoch up to which no loss is left to repair; 0: no write is unflushed."""
-        return int(self._content().get("epoch", 0))
+        return 0 if self._mark[0] == self._id else int(self._content().get("epoch", 0))
 
     def intact(self, epoch: int) -> None:
-        """No loss up to this epoch is left to repair; 0: no write is unflushed."""
+        """No loss up to this epoch is left to repair."""
         self._change({"epoch": epoch})
+
+    def mark(self, is_unflushed: bool) -> None:
+        """Note whether any write is unflushed."""
+        self._mark[0] = 0 if is_unflushed else self._id
 
     @property
     def has_lost(self) -> bool:

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.volume import capture
-from sim.open_files import DISK, LATE_S, commit, fails, on_two_hosts, written
+from sheepfs.volume import capture, flusher
+from sim.open_files import DISK, LATE_S, commit, fails, on_two_hosts, restart, written
 from sim.outages import end, health, start
 from sim.power_cuts import cut_power
 from sim.stories import MIB
@@ -51,6 +51,33 @@ def test_a_mount_that_dies_with_all_writes_flushed_loses_none_in_an_outage():
         await cut_power(mount.world)
         await mount.start()
         await commit(file, b"c")
+
+    on_two_hosts(story)
+
+
+def test_a_successor_answers_for_other_groups_only_until_it_has_started(monkeypatch):
+    monkeypatch.setattr(flusher, "FLUSH_EVERY_S", 1000.0)
+
+    async def story(mount, _other, tool):
+        await tool.prepare_pool(1)
+        await tool.catalog.vdis.create("single.raw", 4 * MIB, 1)
+        file = await mount.open("single.raw")
+        await commit(file, b"a")
+        await file.write(0, b"b")
+        await trio.sleep(0.1)
+        ((pool, pg),) = unflushed_of(mount, file).groups
+        await restart(mount)
+        await trio.sleep(0.5)
+        world = mount.world
+        groups = world.map().pools[pool]
+        node = next(group.sync for group in groups if group.sync != groups[pg].sync)[0]
+        host = world.map().nodes[node].address.split(":")[0]
+        await next(each for each in world.nodes if each.name == host).kill(power=True)
+        while not any(group.lost for group in world.map().pools[pool]):
+            await trio.sleep(0.1)
+        await world.wait_whole()
+        await file.fsync()
+        assert await file.read(0, 1) == b"b"
 
     on_two_hosts(story)
 

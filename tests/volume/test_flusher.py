@@ -59,6 +59,8 @@ class Recorder:
         submit()
         return False
 
+    housekeeping_losses = 0
+
     async def make_durable(self) -> None:
         await self.gate.wait()
         self.events.append("flush")
@@ -69,7 +71,7 @@ class Recorder:
 
     def change(
         self, state: ObjectState, op: int, offset: int, span: int, payload: bytes,
-        done: Completed, flags: int = 0,
+        done: Completed, flags: int = 0, kind: type = object,
     ) -> None:  # fmt: skip
         if op == Op.DELETE:
             self.events.append("delete")

@@ -393,7 +393,7 @@ async def test_a_copy_under_way_when_writes_are_lost_fails(tmp_path: Path) -> No
         assert await here.read(0, BLOCK) == C
 
 
-async def test_a_map_object_that_is_gone_is_not_named_any_more(tmp_path: Path) -> None:
+async def test_a_map_object_that_is_gone_is_made_again(tmp_path: Path) -> None:
     index = MAP_ENTRIES_PER_OBJECT + 3
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord((index + 1) * OBJECT_SIZE)
@@ -414,14 +414,13 @@ async def test_a_map_object_that_is_gone_is_not_named_any_more(tmp_path: Path) -
             await make_durable()
 
         replicator.unflushed.make_durable = stored_and_not_durable  # type: ignore[method-assign]
-        await has_mended(here)
-        assert await here.read(index * OBJECT_SIZE, BLOCK) == B
-        await here.write(index * OBJECT_SIZE, C)
-        await let_go(here)
+        await here.flush()
+        assert replicator.unflushed.housekeeping_losses == 1
         assert etcd.record.maps == 3
+        await here.end()
         there = await mount_of(cluster, etcd)
         await there.volume.attach()
-        assert await there.read(index * OBJECT_SIZE, BLOCK) == C
+        assert await there.read(index * OBJECT_SIZE, BLOCK) == B
 
 
 async def test_a_snapshot_that_meets_the_loss_does_not_hide_it_from_the_next_flush(
@@ -511,7 +510,7 @@ async def test_growing_a_vdi_names_no_map_object_that_is_not_durable(tmp_path: P
         seen: list[int] = []
 
         async def grown_meanwhile() -> None:
-            if here.held.map.existing:
+            if cluster.nodes[1].store.get(map_object(LAYER, 1)):
                 await here.volume.resize((index + 2) * OBJECT_SIZE)
                 seen.append(etcd.record.maps)
             await make_durable()
