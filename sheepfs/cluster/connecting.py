@@ -121,13 +121,14 @@ async def connect(
                 await me.close()
 
 
-async def probe_etcd(etcd: str) -> None:
+async def probe_etcd(etcd: str, cluster: str = "default") -> None:
     """Check that etcd takes changes, as an attach needs. A full one still answers reads.
 
     Raises:
         SheepError: it does not.
     """
     async with Etcd(etcd) as store:
+        store.trust(Keys(cluster).fencing)  # A mount may read only the keys of its cluster.
         await store.revoke(await store.grant(LEASE_TTL_S))
 
 

@@ -33,6 +33,16 @@ class EtcdUsers:
         for role in (Role.MOUNT, Role.MONITOR):
             await self._make_role(role)
 
+    async def revoke_former_rights(self) -> None:
+        """Take back the right to read the key "\\0", which releases up to 0.4 granted. Idempotent.
+
+        It lets a watch see every key, secrets included.
+        Source: etcd's advisory GHSA-xg4h-6gfc-h4m8, fixed in 3.5.33.
+        """
+        for role in (Role.MOUNT, Role.MONITOR):
+            with suppress(UsageError):  # Not granted.
+                await self._etcd.administer("RoleRevokePermission", role=self._name(role), key="\0")
+
     async def require(self) -> None:
         """Enable authentication, so that only users get in. Idempotent."""
         await self._etcd.administer("AuthEnable")
@@ -55,8 +65,6 @@ class EtcdUsers:
         with suppress(UsageError):  # Already exists.
             await self._etcd.administer("RoleAdd", name=name)
         await self._allow(name, "READ", self._keys.root)
-        # What programs read to see whether an etcd answers.
-        await self._allow(name, "READ", "\0")
         if role is Role.MOUNT:
             for key in (*self._keys.of_mounts, marks_of(role.value)):
                 await self._allow(name, "READWRITE", key)

@@ -193,6 +193,7 @@ class Identities:
             draft.put(self._keys.setting("security"), replace(security, etcd_users=True))
 
         await self._users.make_roles()
+        await self._users.revoke_former_rights()
         # First, so that an identity that registers meanwhile becomes a user, too.
         await self._records.commit(decide)
         for who in await self.all():
@@ -203,6 +204,11 @@ class Identities:
         """Update etcd's role permissions for this version, if access is restricted."""
         if (await self.security()).etcd_users:
             await self._users.make_roles()
+
+    async def finish_upgrade(self) -> None:
+        """Revoke the permissions in etcd that only earlier releases need."""
+        if (await self.security()).etcd_users:
+            await self._users.revoke_former_rights()
 
     async def security(self) -> SecurityRecord:
         """Return the cluster's access settings."""

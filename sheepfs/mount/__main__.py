@@ -300,7 +300,7 @@ def _load_connect(settings: Settings) -> tuple[Connect, Probe]:
     # Here, not above: --help and a bad mount point need neither etcd nor its threads.
     from sheepfs.cluster.connecting import connect, probe_etcd
 
-    return partial(connect, stays=True), partial(probe_etcd, settings.etcd)
+    return partial(connect, stays=True), partial(probe_etcd, settings.etcd, settings.cluster)
 
 
 def main(arguments: Sequence[str] | None = None, connect: Connect | None = None) -> int:

@@ -11,14 +11,17 @@ from unittest.mock import Mock
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.etcd_process import EtcdProcess
 from fakes.waiting import DEADLINE_S
 from sheepfs.api.session import open_store
+from sheepfs.cluster.connecting import probe_etcd
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import describe
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import DeniedError, Etcd
 from sheepfs.metadata.etcd_member import etcdrpc, grpc
@@ -101,7 +104,9 @@ async def test_each_role_does_what_it_needs_until_it_is_revoked(
     keys = Keys("default")
 
     def connect(who: Path) -> Etcd:
-        return Etcd(f"https://{process.endpoint}", deadline_s=DEADLINE_S, identity=who)
+        etcd = Etcd(f"https://{process.endpoint}", deadline_s=DEADLINE_S, identity=who)
+        etcd.trust(keys.fencing)
+        return etcd
 
     try:
         async with connect(tmp_path / "node") as node:
@@ -186,6 +191,43 @@ async def test_a_tool_needs_to_read_only_the_prefix_of_its_cluster(
             assert len(await trio.to_thread.run_sync(store._identify)) == 2
             with pytest.raises(DeniedError):
                 await store.get("\0")
+    finally:
+        process.stop()
+
+
+@slow
+@pytest.mark.parametrize("role", [Role.MOUNT, Role.MONITOR])
+async def test_a_limited_role_cannot_watch_all_keys_also_after_an_upgrade(
+    authority, tmp_path, role, monkeypatch
+):
+    keys, node, limited = Keys("other"), tmp_path / "node", tmp_path / "limited"
+    authority.issue(me := new_id(Role.NODE), "host1", node, addresses=["127.0.0.1"])
+    process = EtcdProcess(tmp_path / "etcd", identity=node)
+    process.start()
+
+    def may_watch_all():
+        files = (limited / name for name in (AUTHORITY, KEY, CERTIFICATE))
+        credentials = grpc.ssl_channel_credentials(*(file.read_bytes() for file in files))
+        everything = etcdrpc.WatchCreateRequest(key=b"\0", range_end=b"\0")
+        with grpc.secure_channel(process.endpoint, credentials) as channel:
+            requests = iter([etcdrpc.WatchRequest(create_request=everything)])
+            return not next(etcdrpc.WatchStub(channel).Watch(requests, DEADLINE_S)).canceled
+
+    try:
+        async with Etcd(f"https://{process.endpoint}", DEADLINE_S, node) as etcd:
+            identities, users = Identities(etcd, keys), EtcdUsers(etcd, keys)
+            await identities.adopt(authority)
+            await identities.register(me, "host1", time.time() + 60)
+            await identities.issue(limited, new_id(role), "limited")
+            await identities.limit_etcd()
+            assert not may_watch_all()
+
+            await users._allow(users._name(role), "READ", "\0")  # As 0.4 did.
+            for _ in range(2):
+                await identities.finish_upgrade()
+            assert not may_watch_all()
+        monkeypatch.setattr("sheepfs.metadata.etcd.TCP", Mock(identity=Mock(directory=limited)))
+        await probe_etcd(f"https://{process.endpoint}", "other")
     finally:
         process.stop()
 

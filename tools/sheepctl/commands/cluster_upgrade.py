@@ -34,13 +34,15 @@ async def cluster_upgrade(arguments: Namespace) -> int:
             return answer(arguments, {"version": __version__, "left": left})
         await refuse_older_daemons(session.store, session.keys)
         await refuse_older_mounts(session.store, session.keys)
-        await Identities(session.store, session.keys).follow_version()
+        identities = Identities(session.store, session.keys)
+        await identities.follow_version()
         if left:
             _check_settled(await session.statuses(await session.cluster_map()))
             say(CONVERSION)
         while left:
             await _lead_through(session, *next(iter(left.items())))
             left = await _behind(session)
+        await identities.finish_upgrade()
     print(
         f"All storage daemons have version {__version__}. Now the mounts, on each host, in any"
         " order; VMs go on meanwhile:\n  systemctl restart 'sheepfs-mount@*'"
