@@ -14,6 +14,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import HeldElsewhereError, UnreachableError
+from sheepfs.core.geometry import data_object
 from sheepfs.core.records import Purpose
 from sheepfs.core.wire import Op
 from sheepfs.metadata import claims
@@ -84,8 +85,10 @@ def tell(story, size, zones=3):
 
 
 def unwatched_member(world, cluster):
-    found = world.map()
-    members = Counter(node for group in found.pools[3] for node in group.sync)
+    """Return a node that `commit` writes to, and that the mount does not watch."""
+    found, (volume,) = world.map(), cluster.volumes.held()
+    places = (found.place(data_object(volume.open_layer, index)) for index in range(OBJECTS))
+    members = Counter(node for pool, pg in places for node in found.pools[pool][pg].sync)
     nodes = {node._options.advertise: node for node in world.nodes}
     far = (n for n, _ in members.most_common() if n not in cluster.router.watched)
     return [next(node for n in far if (node := nodes[found.nodes[n].address]) != world.leader())]
