@@ -8,7 +8,7 @@ Always holds:
   deleted or replaced; then it is in the trash. So the disk of a running virtual machine that was
   deleted by mistake can be brought back.
 - Snapshots are files too (`vm1@daily.raw`), read-only, and cached by the kernel for ever.
-- Extended attributes are those of `user.*`, kept in etcd, and `sheepfs.family` (see `FAMILY`).
+- Extended attributes are those of `user.*`, kept in etcd, and `FAMILY` and `SNAPSHOT`.
 - What an open VDI shows comes from its volume; etcd learns sizes only now and then.
 """
 
@@ -54,6 +54,11 @@ FAMILY = b"sheepfs.family"
 
 Copying between files of one family shares data; so a program that has copied the start of a file
 into an empty one sees here whether it is sharing (sheep-cp --reflink=always).
+"""
+SNAPSHOT = b"sheepfs.snapshot"
+"""Extended attribute that can only be set: its value is the tag of a snapshot to take now.
+
+For Proxmox VE, which stops a VM until its snapshots are taken: sheepctl needs long to start.
 """
 _USER = b"user."
 STAT_BLOCK = 512
@@ -366,6 +371,8 @@ class Directory(pyfuse3.Operations):
         self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext
     ) -> None:
         """Set a `user.*` attribute; pyfuse3 has checked whether it may or must exist."""
+        if name == SNAPSHOT:
+            return await self._take_snapshot(inode, _text(value), ctx)
         changed = _user_attribute(name)
         if len(value) > MAX_ATTRIBUTES_BYTES:
             raise _refuse(errno.E2BIG)
@@ -375,6 +382,12 @@ class Directory(pyfuse3.Operations):
         if used + len(_raw(changed)) + len(value) > MAX_ATTRIBUTES_BYTES:
             raise _refuse(errno.ENOSPC)
         await self._namespace.set_user_attribute(inode, changed, _text(value))
+
+    async def _take_snapshot(self, inode: int, tag: str, ctx: pyfuse3.RequestContext) -> None:
+        # Snapshots keep space in use, so a QEMU that may write to a disk must not take them.
+        if ctx.uid not in (0, self._uid):
+            raise _refuse(errno.EPERM)
+        await self._namespace.snapshot(inode, tag)
 
     @_by_inode
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import time
@@ -210,6 +211,31 @@ print(os.listxattr("x2.raw"), os.listxattr("."))
         "['user.bytes', 'user.owner'] b''",
         "['user.owner'] []",
     ]
+
+
+def test_setting_an_attribute_takes_a_snapshot(mount: MountProcess) -> None:
+    assert mount.python("""
+open("asked.raw", "w").write("then")
+for tag in b"t", b"t", b"a/b":
+    try: os.setxattr("asked.raw", "sheepfs.snapshot", tag)
+    except OSError as e: print(errno.errorcode[e.errno])
+open("asked.raw", "w").write("now")
+print(open("asked@t.raw").read(), os.listxattr("asked.raw"))
+""").splitlines() == ["EEXIST", "EINVAL", "then []"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_user_who_may_write_to_a_disk_takes_no_snapshot(mount: MountProcess) -> None:
+    said = mount.python("""
+disk = os.open("guest.raw", os.O_CREAT | os.O_RDWR)
+os.fchown(disk, 1234, 1234)
+os.setuid(1234)
+os.setxattr(disk, "user.allowed", b"t")
+try: os.setxattr(disk, "sheepfs.snapshot", b"t")
+except OSError as e: print(errno.errorcode[e.errno])
+""")
+    assert said == "EPERM"
+    assert "guest@t.raw" not in mount.ok("ls").split()
 
 
 def test_errors_of_extended_attributes(mount: MountProcess) -> None:

@@ -1,7 +1,7 @@
 # The storage type `sheepfs` of Proxmox VE 8 and 9: see docs/guide/proxmox.md.
 #
-# sheepctl makes every change to a disk. What Proxmox VE polls is read from the mount, since a
-# start of sheepctl costs half a second.
+# sheepctl makes most changes to a disk. Its start costs half a second, so the mount answers what
+# Proxmox VE polls, and takes the snapshots, for which a VM is stopped.
 #
 # Always holds:
 # - No code here touches the mount in the caller's process: a mount without a process blocks.
@@ -546,8 +546,11 @@ sub volume_snapshot_needs_fsfreeze (@) { return 1 }
 # The guest is frozen meanwhile, so activate_volume waits for the snapshot's file instead.
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snap, @) {
     die "only raw disks have snapshots on sheepfs\n" if $volname !~ /\.raw\z/;
-    my $name = name_of(disk_path($class, $scfg, $volname));
-    sheepctl('vdi', 'snapshot', $name, '--tag', tag_of($snap), '--exact');
+    my ($path, $tag) = (disk_path($class, $scfg, $volname), tag_of($snap));
+    my $take = sub { PVE::Tools::setxattr($path, 'sheepfs.snapshot', $tag, 0) ? 1 : 0 };
+    return if (in_mount($path, $SHEEPCTL_S, $take))[0];
+    # The mount is of an older version, or has refused, and only sheepctl can say why.
+    sheepctl('vdi', 'snapshot', name_of($path), '--tag', $tag, '--exact');
     return;
 }
 

@@ -49,6 +49,11 @@ sub locked ($class, $timeout_s, $method) {
     return $class->cluster_lock_storage('vdis', 1, $timeout_s, $class->can($method), $class);
 }
 
+sub without_programs ($class, $method, @arguments) {
+    local $ENV{PATH} = '/nonexistent';
+    return $class->$method(@arguments);
+}
+
 die "run this with perl -T\n" if !${^TAINT};
 $ENV{PATH} = untainted($ENV{PATH});
 delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};

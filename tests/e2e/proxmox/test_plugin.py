@@ -167,6 +167,18 @@ def test_the_disk_of_an_ova_archive_is_kept_until_it_is_converted(shared_cluster
     assert converted not in [item["id"] for item in ask(shared_cluster, "trash", "list")]
 
 
+def test_a_stopped_vm_does_not_wait_for_sheepctl_to_take_a_snapshot(nodes):
+    a = nodes[0]
+    disk = a.path / "images/230/vm-230-disk-0.raw"
+    disk.parent.mkdir()
+    with disk.open("wb", buffering=0) as guest:
+        guest.write(b"old")
+        a.raw_call("main::without_programs", "volume_snapshot", a.config, STORE,
+                   f"230/{disk.name}", "daily", variables=PATIENT)  # fmt: skip
+        os.pwrite(guest.fileno(), b"new", 0)
+    assert start_of(a.file(f"230/{disk.name}", "daily")) == b"old"
+
+
 def test_features_depend_on_the_kind_of_volume(nodes):
     a = nodes[0]
 
