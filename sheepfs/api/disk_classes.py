@@ -14,16 +14,14 @@ from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.device_classes import candidates, check_class, class_shortfall
-from sheepfs.core.errors import NoSpaceError, NotAFolderError, TerminalError, UsageError
+from sheepfs.core.errors import NotAFolderError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
 from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, describe_pool, make_pool
 from sheepfs.core.quoting import command, excerpt
 from sheepfs.core.records import EntryRecord, SnapshotRecord, VdiRecord
-from sheepfs.core.room import portions, writable
 from sheepfs.feedback import note
 from sheepfs.metadata.older_programs import name_some, programs_without
-from sheepfs.units import format_size
 
 INHERIT = "inherit"
 
@@ -102,7 +100,7 @@ async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chose
     """Like `prepare`, for data that exists.
 
     Raises:
-        NoSpaceError: the data clearly does not fit.
+        NoSpaceError: the data does not fit.
         TerminalError: too many drives of the class are down.
     """
     pool = make_pool(record.copies, chosen)
@@ -114,16 +112,22 @@ async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chose
             f"the pool of {describe_pool(pool)} takes no writes now, so the disk would stall"
             " there: too few of its drives are up. See sheepctl cluster status"
         )
-    # After an interruption, an unknown part of the data is there already.
-    if record.allocated and record.pool != pool and not record.is_moving:
-        statuses = await client.session.statuses(found)
-        rooms = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
-        if (room := writable(found, pool, rooms)) < record.allocated:
-            raise NoSpaceError(
-                f"the disk has {format_size(record.allocated)} of data, but the class"
-                f" {chosen or ANY} has room for {format_size(room)}: add drives, or free space"
-            )
     await prepare(client, pool, record.size)
+    await check_room(client, record, pool)
+
+
+async def check_room(client: Client, record: VdiRecord | SnapshotRecord, pool: int) -> None:
+    """Raise NoSpaceError unless a pool has room for the data that a stored map names.
+
+    The holder checks too, but only from this version on, and only once a clone has been made.
+    A move that has begun is left to the holder, which has to redirect its writes if it stops.
+    """
+    from sheepfs.cluster.move_room import admit_stored
+
+    if record.pool != pool and record.maps:
+        async with client.connect() as cluster:
+            await cluster.prepare_pool(pool)
+            await admit_stored(client.catalog, cluster.router, record, pool)
 
 
 def _takes_writes(found: ClusterMap, pool: int) -> bool:

@@ -7,8 +7,8 @@ etcd does not answer, and VdiNotFoundError when its disk is not there.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, TypeAlias
 
 from sheepfs.api import audit, disk_classes, disks
@@ -26,8 +26,10 @@ from sheepfs.api.records import (
 )
 from sheepfs.api.text import excerpt, note_lookalike, printable
 from sheepfs.cluster.birth import AS_USUAL, Birth
-from sheepfs.cluster.holder_requests import OnProgress, delete_vdi
+from sheepfs.cluster.holder_requests import OnProgress, RefusedByHolderError, delete_vdi
 from sheepfs.core.errors import (
+    ErrorCode,
+    NoSpaceError,
     SheepError,
     SnapshotNotFoundError,
     StillHeldError,
@@ -472,11 +474,23 @@ async def check(client: Client, vdi: Ref, *, deep: bool = False) -> Report:
     return await Checker(client.session, (await get(client, vdi)).record, deep).run()
 
 
+@contextmanager
+def _rewriting(title: str) -> Iterator[OnProgress]:
+    """Show the progress of a rewrite. Its lack of room is a NoSpaceError on whichever host."""
+    try:
+        with steps(title, OBJECT_SIZE) as shown:
+            yield shown
+    except RefusedByHolderError as error:
+        if error.code is ErrorCode.NO_SPACE:
+            raise NoSpaceError(str(error)) from error
+        raise
+
+
 async def flatten(client: Client, vdi: Ref, on_progress: OnProgress | None = None) -> VdiInfo:
     """Make a clone independent of its origin. Progress goes to `feedback` by default."""
     found = await get(client, vdi)
     async with client.connect() as cluster:
-        with steps(f"flattening {found.name}", OBJECT_SIZE) as shown:
+        with _rewriting(f"flattening {found.name}") as shown:
             await cluster.flatten(found.id, on_progress or shown)
     return await get(client, found.id)
 
@@ -491,9 +505,11 @@ async def set_copies(
     check_copies(copies)
     found = await get(client, vdi)
     await cold_policies.check_new_copies(client, found, copies)
-    await disk_classes.prepare(client, make_pool(copies, found.record.device_class), found.size)
+    pool = make_pool(copies, found.record.device_class)
+    await disk_classes.prepare(client, pool, found.size)
+    await disk_classes.check_room(client, found.record, pool)
     async with client.connect() as cluster:
-        with steps(f"copying {found.name}", OBJECT_SIZE) as shown:
+        with _rewriting(f"copying {found.name}") as shown:
             await cluster.change_copies(found.id, copies, on_progress or shown)
     return await get(client, found.id)
 
@@ -508,7 +524,7 @@ async def set_class(
 
     Raises:
         UsageError: the class has too few hosts for the disk's copies.
-        NoSpaceError: the class has too little room.
+        NoSpaceError: the class has too little room, at the start or later. The disk is whole.
         TerminalError: programs of an older version run.
     """
     chosen, found = disk_classes.parse_class(device_class), await get(client, vdi)
@@ -516,7 +532,7 @@ async def set_class(
         return found
     await disk_classes.prepare_move(client, found.record, chosen)
     async with client.connect() as cluster:
-        with steps(f"moving {found.name} to {device_class}", OBJECT_SIZE) as shown:
+        with _rewriting(f"moving {found.name} to {device_class}") as shown:
             await cluster.change_class(found.id, chosen, on_progress or shown)
     snapshots = await client.catalog.snapshots.of(found.id)
     if left := sum(each.record.device_class != chosen for each in snapshots):

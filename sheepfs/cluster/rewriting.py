@@ -5,11 +5,18 @@ Always holds:
 - A VDI changes its pool for one request at a time.
 - `VdiRecord.is_moving` is set before the first write goes to another class, and cleared only when
   the stored map names nothing outside that class.
+- Data is copied only while the rest of it fits (move_room.py). A move that does not fit at its
+  start changes nothing.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import errno
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
 from weakref import WeakValueDictionary
 
 import trio
@@ -17,16 +24,31 @@ import trio
 from sheepfs.callbacks import completion
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.cluster.layer_transactions import LayerTransactions
-from sheepfs.core.errors import TerminalError
+from sheepfs.cluster.move_room import (
+    Backlog,
+    Headroom,
+    MoveRoom,
+    has_fewer_copies,
+    headroom_for,
+    home_pool,
+    not_moved,
+)
+from sheepfs.core.errors import NoSpaceError, SheepError, TerminalError
 from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.names import check_copies, check_size_in
-from sheepfs.core.pools import copies_in, make_pool
+from sheepfs.core.pools import ANY, class_of_pool, copies_in, describe_pool, make_pool
+from sheepfs.core.quoting import command
 from sheepfs.core.records import VdiRecord
+from sheepfs.core.room import rebuild_headroom
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
+from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured
+from sheepfs.volume.copyonwrite import can_copy_in_place
 from sheepfs.volume.mapping import move_map, rewrite
 from sheepfs.volume.volume import Volume
+
+log = logging.getLogger(__name__)
 
 
 class Rewriting:
@@ -44,7 +66,23 @@ class Rewriting:
         """
         await volume.borrow()
         own = await self._catalog.layers.of_vdi(volume.record.id)
-        await volume.as_holder(lambda held: rewrite(held, lambda x: x not in own, on_progress))
+
+        async def copy(held: Attached) -> None:
+            def needs_room(layer: int) -> bool:
+                # A copy in place shares all its blocks.
+                return layer not in own and not can_copy_in_place(layer, held.open_layer)
+
+            room = await _room(held, volume.record.pool, rebuild_headroom, needs_room)
+            await room.admit()
+            await rewrite(held, lambda layer: layer not in own, on_progress, room.before_copy)
+
+        try:
+            await volume.as_holder(copy)
+        except NoSpaceError as error:
+            raise NoSpaceError(
+                f"{volume.name} was not flattened: {error}. It keeps working as a clone."
+                " Add drives or free space, and try again"
+            ) from error
         await completion(volume.flush)
         await self._transactions.commit(volume, lambda r: dataclasses.replace(r, parent=0))
 
@@ -59,7 +97,9 @@ class Rewriting:
         check_copies(copies)
         async with self._pool_lock(volume):
             await volume.borrow()
-            await self._move(volume, make_pool(copies, volume.record.device_class), on_progress)
+            pool = make_pool(copies, volume.record.device_class)
+            async with self._within_room(volume, pool) as headroom:
+                await self._move(volume, pool, headroom, on_progress)
 
     async def change_class(
         self, volume: Volume, device_class: str, on_progress: OnProgress
@@ -69,16 +109,55 @@ class Rewriting:
             await volume.borrow()
             pool = make_pool(volume.record.copies, device_class)
             check_size_in(pool, volume.size)
-            await self._transactions.commit(
-                volume, lambda r: dataclasses.replace(r, is_moving=True)
-            )
-            await self._move(volume, pool, on_progress)
+            async with self._within_room(volume, pool) as headroom:
+                await self._transactions.commit(
+                    volume, lambda r: dataclasses.replace(r, is_moving=True)
+                )
+                await self._move(volume, pool, headroom, on_progress)
 
     def _pool_lock(self, volume: Volume) -> trio.Lock:
         return self._pool_locks.setdefault(volume.record.id, trio.Lock())
 
-    async def _move(self, volume: Volume, pool: int, on_progress: OnProgress) -> None:
-        """Send new writes to a pool, and then copy there what the VDI has in other pools."""
+    @asynccontextmanager
+    async def _within_room(self, volume: Volume, pool: int) -> AsyncIterator[Headroom]:
+        """Admit the move that the block makes, and tell what to do if it runs out of room."""
+        record = volume.record
+        origin = home_pool(record) if record.pool == pool else record.pool
+        headroom = await headroom_for(self._catalog, record, pool)
+        try:
+            await _admit(volume, pool, headroom)
+            yield headroom
+        except SheepError as error:
+            # A node refuses a copy itself if its drive has filled up between two checks.
+            if error.errno != errno.ENOSPC:
+                raise
+            if volume.record.pool != pool or origin == pool:
+                raise not_moved(volume.name, error) from error
+            await self._turn_back(volume, origin)
+            raise NoSpaceError(
+                f"the move of {volume.name} has stopped: {error}. The disk is whole, and its new"
+                f" writes get {describe_pool(volume.record.pool)}. To go on, add drives or free"
+                f" space, and run `{_command(volume.name, origin, pool)}`. To go back, run"
+                f" `{_command(volume.name, pool, origin)}`"
+            ) from error
+
+    async def _turn_back(self, volume: Volume, origin: int) -> None:
+        """Send new writes to the pool that a stopped move came from, if that has room.
+
+        A write to an object of another pool copies the whole object. So a VM would otherwise
+        continue the move by itself, and fill the drives after all.
+        """
+        if has_fewer_copies(volume.record.pool, than=origin):
+            return  # Writes would take more room there, and the record would promise too much.
+        try:
+            if await volume.as_holder(partial(_takes_writes, origin)):
+                await _admit(volume, origin, rebuild_headroom)
+                await self._redirect(volume, origin)
+        except SheepError as error:
+            log.warning("%s cannot write to its former pool: %s", volume.name, error)
+
+    async def _redirect(self, volume: Volume, pool: int) -> None:
+        """Send new writes to a pool."""
         copies = copies_in(pool)
 
         async def publish(captured: Captured) -> None:
@@ -86,6 +165,17 @@ class Rewriting:
                 volume,
                 lambda r: dataclasses.replace(r, layer=captured.layer, next=0, copies=copies),
             )
+
+        await self._transactions.capture(volume, publish, copy_map=False, copies=pool)
+
+    async def _move(
+        self, volume: Volume, pool: int, headroom: Headroom, on_progress: OnProgress
+    ) -> None:
+        """Send new writes to a pool, and then copy there what the VDI has in other pools."""
+
+        async def copy(held: Attached) -> None:
+            room = await _room(held, pool, headroom, _outside(pool))
+            await rewrite(held, _outside(pool), on_progress, room.before_copy)
 
         def finished(record: VdiRecord) -> VdiRecord:
             if record.pool != pool:
@@ -95,10 +185,8 @@ class Rewriting:
         async def reclaim(draft: Draft) -> None:
             draft.put(self._catalog.keys.reclaim_family(volume.record.family))
 
-        await self._transactions.capture(volume, publish, copy_map=False, copies=pool)
-        await volume.as_holder(
-            lambda held: rewrite(held, lambda layer: pool_of_layer(layer) != pool, on_progress)
-        )
+        await self._redirect(volume, pool)
+        await volume.as_holder(copy)
         # Flushing first keeps the pause short in which the map moves.
         await volume.as_holder(lambda held: completion(held.flush))
         if pool_of_layer(volume.record.map) != pool:
@@ -125,3 +213,35 @@ class Rewriting:
                 )
 
             await volume.as_holder(lambda held: move_map(held, target, commit))
+
+
+def _outside(pool: int) -> Callable[[int], bool]:
+    return lambda layer: pool_of_layer(layer) != pool
+
+
+async def _room(
+    held: Attached, pool: int, headroom: Headroom, chosen: Callable[[int], bool]
+) -> MoveRoom:
+    """Return the check for copying the objects of the chosen layers to a pool."""
+    await held.map.load_all()
+    backlog = await Backlog.of(held.map.named(), chosen)
+    return MoveRoom(held.replicator.router, pool, backlog, headroom, held.map.get)
+
+
+async def _admit(volume: Volume, pool: int, headroom: Headroom) -> None:
+    """Raise NoSpaceError unless a pool has room for all that a VDI has in other pools."""
+    room = await volume.as_holder(lambda held: _room(held, pool, headroom, _outside(pool)))
+    await room.admit()
+
+
+async def _takes_writes(pool: int, held: Attached) -> bool:
+    found = held.replicator.router.map
+    groups = range(len(found.pools.get(pool, ())))
+    return bool(groups) and all(found.writable(pool, pg) for pg in groups)
+
+
+def _command(name: str, source: int, target: int) -> str:
+    """Return the command that moves a disk between two pools."""
+    if class_of_pool(source) == class_of_pool(target):
+        return command("sheepctl vdi copies", name, copies_in(target))
+    return command("sheepctl vdi class", name, class_of_pool(target) or ANY)

@@ -145,10 +145,18 @@ async def _surely(held: Attached, commit: CommitMap) -> VdiRecord:
     return record
 
 
-async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progress) -> None:
+async def rewrite(
+    held: Attached,
+    chosen: Callable[[int], bool],
+    progress: Progress,
+    before_copy: Callable[[int], Awaitable[None]] | None = None,
+) -> None:
     """Copy to the open layer every object whose layer is chosen.
 
     The copies are drafts (copyonwrite.py), and are made again after an outage or a snapshot.
+
+    Args:
+        before_copy: gets an object's index, and may raise to stop the rewrite.
 
     Raises:
         OperationError: an object could not be copied; those that `progress` has counted stay so.
@@ -169,6 +177,8 @@ async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progr
             pass
 
     async def copy_up(index: int) -> None:
+        if before_copy:
+            await before_copy(index)
         await let_detach_pass()
         async with held.gate.passing():
             await completion(partial(_copy_up, held, index))
