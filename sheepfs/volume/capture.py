@@ -66,6 +66,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
         # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
         # snapshot had frozen, so the stored map must name that first.
         await completion(held.flush)
+        await held.live.measure_briefly()  # A snapshot keeps its figure for good.
         held.has_unused_next = True
         upcoming, target = await begin(held.open_layer)
         # Wait for the slowest VDI here, where that blocks no writes.
@@ -75,7 +76,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
                 # No VDI of the group has a change in flight, and none resumes before it is frozen.
                 await together.meet()
                 held.open_layer, held.has_unused_next = upcoming, False
-                size, allocated = held.live.size, max(held.live.allocated, 0)
+                size, allocated = held.live.size, held.live.allocated
                 pages = held.flusher.begin()
             await held.flusher.store(pages)
             # Storing the pages may have made map objects.

@@ -98,6 +98,7 @@ class Discards:
             limit = min(len(busy), BUSY_AT_ONCE)
             await for_each(lambda index: punch_piece(index, 0, OBJECT_SIZE), busy, limit)
         await punch_edge(max(first, last) * OBJECT_SIZE, end)
+        self.live.modified = time.time()  # Other hosts may have read the range meanwhile.
 
     async def _discard_idle(self, index: int, end: int, passing: _Passing) -> list[int]:
         """Make holes of the objects [`index`, `end`), a map page at a time.
@@ -141,7 +142,7 @@ class Discards:
         if not owners:
             return
         self.map.replace_all(dict.fromkeys(owners, 0))
-        self.live.allocated -= len(owners) * OBJECT_SIZE
+        self.live.space.remove(*owners)
         open_layer = self.open_layer()
         own = [data_object(layer, index) for index, layer in owners.items() if layer == open_layer]
         self.copies.copied += len(owners) - len(own)  # Reclaim frees the frozen ones.

@@ -73,13 +73,13 @@ class FirstWrites:
         state.make_anew()
         self.flusher.spare(state.oid)
         self.copies.drafts.pop(state.oid, None)
-        self.live.allocated += OBJECT_SIZE
+        self.live.space.add(index)
         self.map.begin_create(index, state.layer, self.replicator.last_version)
 
     def _end(self, states: dict[int, ObjectState], code: int) -> None:
         self.map.end_create(*states, created=not code)
         if code:
-            self.live.allocated -= len(states) * OBJECT_SIZE
+            self.live.space.remove(*states)
             self.flusher.discarded |= {state.oid: state.version for state in states.values()}
 
     # -- cached ones ------------------------------------------------------------------------

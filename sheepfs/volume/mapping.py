@@ -22,7 +22,7 @@ from sheepfs.core.errors import (
     OutcomeUnknownError,
     RetryableError,
 )
-from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.geometry import data_object
 from sheepfs.core.map_page import format_pages
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
@@ -95,7 +95,8 @@ async def seal_map(held: Attached, *, resyncs: bool = True) -> Captured:
         await resync_all(held.map, held.replicator)
     with suppress(CorruptError, ObjectNotFoundError):
         await held.flusher.store(held.flusher.begin())
-    allocated = max(held.live.allocated, 0)
+    await held.live.measure_briefly()
+    allocated = held.live.allocated
     return Captured(held.live.size, held.map.layer, held.map.existing, allocated, held.open_layer)
 
 
@@ -242,7 +243,7 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
                 old = vdi_map.get(index) or 0
                 if old != layer:
                     before[index] = old
-                    live.allocated += (bool(layer) - bool(old)) * OBJECT_SIZE
+                    (live.space.add if layer else live.space.remove)(index)
             vdi_map.replace_all({index: entries[index] for index in before})
             live.grow(size)
             live.modified = time.time()

@@ -94,10 +94,6 @@ class LiveRecord:
         """Bytes of data; exact after `measure`."""
         return min(self.space.size_bytes, object_count(self.size) * OBJECT_SIZE)
 
-    @allocated.setter
-    def allocated(self, size_bytes: int) -> None:
-        self.space.size_bytes = max(size_bytes, 0)
-
     def grow(self, size: int) -> None:
         """Raise the size to at least `size` bytes."""
         self.resize(max(self.size, size))
