@@ -169,6 +169,8 @@ want_test_tools() {
 }
 
 want_slow_test_tools() {
+    want restic has_command restic
+    want borgbackup has_command borg
     want debootstrap has_command debootstrap
     # What tools/package would install while tests run.
     want debhelper has_command dh

@@ -30,6 +30,7 @@ from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
 from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
 from sim.planted_splits import IN_SPLITS
+from sim.planted_stat import subtract_whole_objects, trust_the_report_of_a_dead_holder
 from storaged.leader import decision as leader
 from storaged.leader import group_decision, liveness
 from storaged.leader.decision import Groups
@@ -232,6 +233,7 @@ PLANTED: dict[str, Callable[[Put], None]] = {
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
         free_the_disks_of_a_dead_process, let_the_source_write_again, read_without_a_lease,
         lease_objects_with_cached_writes, drop_adopted_reads_with_their_link,
+        trust_the_report_of_a_dead_holder, subtract_whole_objects,
     )
 }  # fmt: skip
 """What seeds find soon."""

@@ -20,7 +20,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
 from sheepfs.volume import vdimap
-from sim import class_moves, hangs, lanes, neighbour, segment_stores, splits
+from sim import class_moves, hangs, lanes, neighbour, segment_stores, splits, stat_checks
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -258,7 +258,11 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
         ]
         clients = (*faults.vms, Visitor(mounts[2], 3, shelf, faults.deadline))
         busy = neighbour.beside(faults, mounts, outcome.seed) if size.has_neighbour else None
-        async with busy or nullcontext(), trio.open_nursery() as watching:
+        async with (
+            busy or nullcontext(),
+            stat_checks.beside(faults, mounts, outcome.seed),
+            trio.open_nursery() as watching,
+        ):
             async with trio.open_nursery() as nursery:
                 for client in clients:
                     client.pause_s = PAUSE_S

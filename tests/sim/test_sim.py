@@ -21,7 +21,9 @@ FINDERS = {
     "never_give_up_a_hung_disk": "4",
     "read_without_a_lease": "13",
     "serve_before_caught_up": "0",
+    "subtract_whole_objects": "29",
     "trust_the_first_node_back": "h0",
+    "trust_the_report_of_a_dead_holder": "13",
     "take_whatever_has_no_lock": "2",
 }
 """A seed that finds the bug, to begin with. Any change of the code moves them; the test then takes

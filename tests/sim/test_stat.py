@@ -2,6 +2,7 @@
 
 import dataclasses
 import time
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,7 +12,9 @@ from sheepfs.api.disks import all_vdis
 from sheepfs.callbacks import completion
 from sheepfs.cluster.activity_reporter import REPORT_EVERY_S
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sim.stories import MIB, change, cut_off, write
+from sim.kernel import SimMount
+from sim.stat_checks import OPERATIONS, Inspector
+from sim.stories import MIB, change, cut_off, tell, write
 from sim.two_hosts import LEASE_OVER_S, tell_two
 
 pytestmark = slow
@@ -226,3 +229,20 @@ def test_data_under_a_record_of_an_earlier_release_has_blocks():
             assert (await seen(two, name)).allocated == 17 * BLOCK_SIZE
 
     tell_two(story)
+
+
+@in_soak
+@pytest.mark.parametrize("half", [0, 1])
+def test_each_operation_shows_exactly_when_no_fault_excuses_it(half):
+    async def story(world, cluster):
+        mounts = [SimMount(world, f"c{number}") for number in (1, 2, 3)]
+        for mount in mounts:
+            await mount.start()
+        inspector = Inspector(SimpleNamespace(world=world, troubles=[]), mounts, half)
+        for operation in OPERATIONS[half::2]:
+            await inspector.check(operation)
+        await inspector.close()
+        for mount in mounts:
+            await mount.unmount()
+
+    tell(story, as_it_is=True)
