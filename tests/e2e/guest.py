@@ -75,6 +75,10 @@ counter=01500000
 define_counter() { tpm 012a "" 0000000e${counter}000b0002001200000008; }
 increment_counter() { tpm 0134 $counter; }
 print_counter() { tpm 014e $counter 00080000; echo "TPM $1 $((0x${answer:32:16}))"; }
+if test -d /sys/module/virtio_scsi; then
+    until test -b /dev/sda; do sleep 0.1; done
+    ln -s sda /dev/vda
+fi
 test -b /dev/vda || fail "no /dev/vda"
 files=$(sed -n 's/.*files=\([0-9]*\).*/\1/p' /proc/cmdline)
 case $(cat /proc/cmdline) in
@@ -149,16 +153,36 @@ poweroff -f
 
 
 @dataclass(frozen=True, slots=True)
+class ProxmoxDisk:
+    """A disk as Proxmox VE attaches it; the defaults are those of its web interface."""
+
+    iothread: bool = True
+    discard: bool = False
+
+    def options(self, disk: Path) -> list[str]:
+        """Return QEMU's arguments. Proxmox VE's QEMU takes no locks unless it is told to."""
+        drive = f"file={disk},format=raw,if=none,id=disk,cache=none,aio=io_uring,file.locking=off"
+        zeroes = "discard=on,detect-zeroes=unmap" if self.discard else "detect-zeroes=on"
+        return [
+            *("-object", "iothread,id=io", "-drive", f"{drive},{zeroes}"),
+            *("-device", "virtio-scsi-pci,iothread=io" if self.iothread else "virtio-scsi-pci"),
+            *("-device", "scsi-hd,drive=disk"),
+        ]
+
+
+@dataclass(frozen=True, slots=True)
 class Guest:
     """Kernel and initramfs, ready to boot.
 
     Attributes:
         locking: whether QEMU takes file locks.
+        proxmox: how the disk is attached instead of virtio-blk.
     """
 
     kernel: Path
     initramfs: Path
     locking: bool = True
+    proxmox: ProxmoxDisk | None = None
 
     def run(self, disk: Path, task: str, timeout_s: float = 300) -> str:
         """Boot with `disk` as /dev/vda, do a task of `INIT`, and give the console's text.
@@ -191,12 +215,13 @@ class Guest:
     def _argv(self, disk: Path, task: str) -> list[str]:
         disk_format = "qcow2" if disk.suffix == ".qcow2" else "raw"
         drive = DRIVE if self.locking else f"{DRIVE},file.locking=off"
+        virtio = ["-drive", f"file={disk},format={disk_format},if=virtio,{drive}"]
         return [
             *(EMULATOR, *BOARD, "-accel", "tcg,thread=multi", "-m", f"{MEMORY_KIB}k"),
             *("-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
             *("-kernel", str(self.kernel), "-initrd", str(self.initramfs)),
             *("-append", f"{OPTIONS} task={task}"),
-            *("-drive", f"file={disk},format={disk_format},if=virtio,{drive}"),
+            *(self.proxmox.options(disk) if self.proxmox else virtio),
         ]
 
 
@@ -279,7 +304,13 @@ def libraries(program: str) -> list[Path]:
     return [Path(path) for path in re.findall(r"(/\S+)", listed)]
 
 
-def build_guest(directory: Path, *, locking: bool = True, agent: bool = False) -> Guest:
+def build_guest(
+    directory: Path,
+    *,
+    locking: bool = True,
+    agent: bool = False,
+    proxmox: ProxmoxDisk | None = None,
+) -> Guest:
     """Make the initramfs below `directory`; the task `agent` needs one with `agent`."""
     kernel = kernel_image()
     if kernel is None:
@@ -302,7 +333,8 @@ def build_guest(directory: Path, *, locking: bool = True, agent: bool = False) -
             place = root / str(library).lstrip("/")
             place.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, place)
-    modules = module_closure((*MODULES, "virtio_console") if agent else MODULES)
+    wanted = (*MODULES, "virtio_scsi", "sd_mod") if proxmox else MODULES
+    modules = module_closure((*wanted, "virtio_console") if agent else wanted)
     for path in modules:
         (root / "modules" / f"{path.name.partition('.')[0]}.ko").write_bytes(read_module(path))
     order = "\n".join(f"{path.name.partition('.')[0]}.ko" for path in modules)
@@ -319,4 +351,4 @@ def build_guest(directory: Path, *, locking: bool = True, agent: bool = False) -
     # Not compressed: an emulated processor takes 2 s to unpack it.
     initramfs.write_bytes(packed)
     shutil.rmtree(root)
-    return Guest(kernel, initramfs, locking)
+    return Guest(kernel, initramfs, locking, proxmox)
