@@ -5,6 +5,8 @@ Always holds:
   deleted only once that map is durable (I3).
 - A whole object costs no round trip of its own, unless a change of it is in flight. The kernel
   holds the file's lock during a discard, so the guest's writes wait for it.
+- A few whole blocks of an object in the open layer are overwritten with zeros through the write
+  cache instead. Members store no block of zeros, so that frees the same space and needs no room.
 - Frozen objects never change: a part is punched in a copy.
 """
 
@@ -19,6 +21,7 @@ from functools import partial
 from sheepfs.callbacks import Completed, completion
 from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
+    BLOCK_SIZE,
     MAP_ENTRIES_PER_BLOCK,
     MAX_OBJECTS,
     OBJECT_SIZE,
@@ -36,7 +39,8 @@ from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.vdimap import VdiMap
-from sheepfs.volume.write_gate import WriteGate
+from sheepfs.volume.write_back import WriteBack
+from sheepfs.volume.write_gate import OPEN, WriteGate
 
 PunchPiece = Callable[[int, int, int], Awaitable[None]]
 """`await punch_piece(index, offset within the object, length)`."""
@@ -44,6 +48,8 @@ _Passing = Callable[[], AbstractAsyncContextManager[None]]
 """Returns the context in which the VDI may be changed."""
 BUSY_AT_ONCE = 64
 """How many objects with changes in flight a discard waits for at the same time."""
+LARGEST_CACHED = 32 << 10
+"""Bytes. For more, sending the zeros would cost as much as the round trip of a punch."""
 
 
 @dataclass(eq=False)
@@ -59,6 +65,7 @@ class Discards:
     copies: CopyOnWrite
     first_writes: FirstWrites
     flusher: Flusher
+    write_back: WriteBack
     open_layer: Callable[[], int]
     is_restored: bool = False
     """The size is from restored metadata, and has not been compared with the map yet."""
@@ -70,7 +77,33 @@ class Discards:
             LetGoError: the VDI was released; punch again.
             SheepError: parts of the range may be zeros.
         """
-        await self._punch(offset, length, self._punch_piece, self.gate.passing)
+        if self._is_like_a_write(offset, length):
+            await completion(partial(self._write_zeros, offset, length))
+        else:
+            await self._punch(offset, length, self._punch_piece, self.gate.passing)
+
+    def _is_like_a_write(self, offset: int, length: int) -> bool:
+        """With `detect-zeroes`, QEMU turns each of a guest's writes of zeros into a punch."""
+        index, within = divmod(offset, OBJECT_SIZE)
+        is_small = 0 < length <= min(LARGEST_CACHED, OBJECT_SIZE - within)
+        if not is_small or (offset | length) % BLOCK_SIZE or offset + length >= self.live.size:
+            return False
+        layer = self.open_layer()
+        if self.gate.state is not OPEN or self.map.get(index) != layer:
+            return False
+        state = self.replicator.objects.get(data_object(layer, index))
+        cached = state.early.values() if state else ()
+        # A cached write may have to wait for room, and only a punch ends that wait (I14).
+        is_covering = any(start < within + length and within < end for start, end, _ in cached)
+        return not is_covering and index not in self.map.creating
+
+    def _write_zeros(self, offset: int, length: int, done: Completed) -> None:
+        self.live.modified = time.time()
+        if not self.write_back.write_many(
+            self.open_layer(), self.live.size, (offset,), (bytes(length),),
+            lambda first, end, code: done(code),
+        ):  # fmt: skip
+            self._punch_part(*divmod(offset, OBJECT_SIZE), length, done)
 
     async def punch_held(self, offset: int, length: int) -> None:
         """Do as `punch` does, for a caller that holds the gate closed."""
