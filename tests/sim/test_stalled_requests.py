@@ -10,7 +10,7 @@ import trio
 from e2e.soak import slow
 from sheepfs.mount.file_requests import Requests
 from sim import kernel
-from sim.open_files import DISK, fails, on_two_hosts, written
+from sim.open_files import DISK, fails, on_two_hosts, restart, written
 from sim.power_cuts import cut_power
 
 pytestmark = slow
@@ -86,13 +86,9 @@ def test_a_discard_that_is_never_repeated_spares_later_writes(then):
                 await trio.sleep(0.2)
                 if then == "close":
                     nursery.start_soon(qemu.close)
-                elif then == "kill":
-                    mount.kill()
-                elif then == "leave":
-                    nursery.start_soon(mount.leave)
+                elif then != "nothing":
+                    nursery.start_soon(restart, mount, then)
                 await trio.sleep(0.5)
-            if then in ("kill", "leave"):
-                await mount.start()
         await trio.sleep(3)
         await repeated(later.fsync)
         assert await later.read(BLOCK, BLOCK) == b"c" * BLOCK
