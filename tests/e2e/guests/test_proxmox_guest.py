@@ -46,17 +46,20 @@ def survive_hangs(machine, mounted, timed):
     wait_commits(machine, timed)
 
 
-def migrate(machine, disk, timed):
+def migrate(machine, disk, record_stall):
     """As in Proxmox VE, the source quits only after the target has resumed."""
-    source = machine.qemu
+    source, timed, arrived = machine.qemu, Stopwatch(), Stopwatch()
     with machine.moving(disk, downtime_limit=DOWNTIME_MS) as target:
         wait_for(
             lambda: timed(machine.migration)["status"] == "completed", MIGRATION_S, "the migration"
         )
+        print(machine.migration())
         machine.go_on_in(target)
-        wait_commits(machine, timed)
+        wait_commits(machine, arrived)
         source.quit()
     machine.disk = disk
+    record_stall("the monitor of a migration's source", timed.longest_s, 1)
+    record_stall("the monitor of a migration's target", arrived.longest_s, 1)
 
 
 @in_soak
@@ -77,12 +80,12 @@ def test_a_guest_survives_hung_nodes_and_a_migration(
     run("truncate", "-s", "256M", here)
     wait_for(there.exists, 30, "the disk on the other host")
     machine = Machine(build_guest(tmp_path / "guest", proxmox=options), here, tmp_path)
-    hanging, moving = Stopwatch(), Stopwatch()
+    hanging = Stopwatch()
     try:
         machine.boot()
         survive_hangs(machine, mounted, hanging)
         holder = mounted.holder(name)
-        migrate(machine, there, moving)
+        migrate(machine, there, record_stall)
         assert mounted.holder(name) not in (holder, None)
         survive_hangs(machine, mounted, hanging)
         machine.kill()
@@ -91,4 +94,3 @@ def test_a_guest_survives_hung_nodes_and_a_migration(
         machine.kill()
     mounted.assert_replicas_agree(name)
     record_stall("the monitor of a guest whose nodes hang", hanging.longest_s, 1)
-    record_stall("the monitor of a guest that migrates", moving.longest_s, 1)
