@@ -69,7 +69,12 @@ def test_one_good_copy_wins_although_it_returns_last(nodes, how, loss):
         await end(world.nodes, how)
         for node in stale:
             spoil(node, before[node], loss)
-        await start(stale)
+        if how == "stop":
+            # Members that return from clean stops in the same epoch do not peer.
+            for node in stale:
+                await start([node])
+        else:
+            await start(stale)
 
         async with trio.open_nursery() as nursery:
 
