@@ -156,6 +156,8 @@ class Oracle:
         session, figures = self._site.client.session, growth.Figures()
         nodes = set(map(str, (await session.cluster_map()).nodes))
         for kv in (await session.store.list("/"))[0]:
+            if kv.lease and kv.key.startswith(session.keys.activity):
+                continue  # One for each mount that has written in the last few seconds.
             key = kv.key.removeprefix(session.keys.root).lstrip("/")
             kind, (folder, _, node) = key.partition("/")[0], key.rpartition("/")
             if kind not in BOUNDED and (folder not in OF_NODES or node in nodes):
