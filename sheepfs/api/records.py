@@ -25,7 +25,7 @@ class VdiInfo:
     """Never changes, and is never given out again."""
     size: int
     allocated: int
-    """In each copy, as of the last flush."""
+    """Bytes of data in each copy; up to a minute old while the disk is written."""
     copies: int
     mode: int
     uid: int
