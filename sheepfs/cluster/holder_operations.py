@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
 import trio
@@ -144,8 +143,6 @@ class HolderOperations:
             # The lock is visible before the attach completes, and the requester would not retry
             # soon. Other requests must not wait: another mount may run them meanwhile.
             await volume.settled()
-        elif request.what != "sweep":  # A repair never takes a disk from a holder that may return.
-            await self._sharing.take_from_dead(_disks_of(request, volume))
         if volume.attached is not None:
             await volume.revalidate()  # A holder that was replaced must not answer for the new one.
         attached = volume.attached
@@ -172,13 +169,6 @@ class HolderOperations:
                 with trio.CancelScope(shield=True):
                     await volume.give_back()
         return True
-
-
-def _disks_of(request: RequestRecord, volume: Volume) -> list[int]:
-    """Return the VDIs that a request to the holder of `volume` needs."""
-    with suppress(KeyError, ValueError):
-        return list(decode_group(request.arguments))
-    return [volume.record.id]
 
 
 async def _grow(volume: Volume, size: int) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -177,13 +176,6 @@ class HostSharing(Sharing):
     async def _keep(self, vdi: int) -> None:
         if self.on_free is not None:
             await self.on_free(vdi)
-
-    async def take_from_dead(self, vdis: Iterable[int]) -> None:
-        """See `Sharing`."""
-        try:
-            await self._reservations.take_from_dead(vdis)
-        except SheepError as error:
-            log.info("open disks are not taken from their silent holder yet: %s", error)
 
     async def request_handover(self, vdi: int) -> bool:
         """See `Sharing`."""

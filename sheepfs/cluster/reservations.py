@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 import trio
@@ -22,9 +22,9 @@ from sheepfs.cluster.open_volumes import OpenVolumes
 from sheepfs.core.errors import HeldElsewhereError, SheepError, VdiNotFoundError
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import HANDOVER, folder_of
-from sheepfs.core.records import EntryRecord, HolderRecord
+from sheepfs.core.records import EntryRecord
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import for_each, gather
+from sheepfs.tasks import for_each
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
@@ -43,12 +43,10 @@ class _Waiting:
     """A disk that is to be reserved.
 
     Attributes:
-        since: when it began to wait, which is usually when it was opened.
         is_on: hand-over is known to be on for it.
         refused: the holder's record that last kept it from being taken, and `refused_at` when.
     """
 
-    since: float
     is_on: bool = False
     refused: KeyValue | None = None
     refused_at: float = -math.inf
@@ -87,7 +85,7 @@ class Reservations:
             return
         if is_wanted:
             self._wanted.add(vdi)
-            self._waiting[vdi] = _Waiting(trio.current_time())
+            self._waiting[vdi] = _Waiting()
         else:
             self._wanted.remove(vdi)
             self._waiting.pop(vdi, None)
@@ -166,35 +164,14 @@ class Reservations:
             try:
                 await self._on_free(vdi)
             finally:
-                await volume.give_back()
+                with trio.CancelScope(shield=True):
+                    await volume.give_back()
         except (HeldElsewhereError, VdiNotFoundError) as error:
             log.debug("%s is not reserved: %s", volume.name, error)
             waiting.refused, waiting.refused_at = holder, trio.current_time()
         except SheepError as error:
             # Not raised, because that would cancel the attaches of other disks.
             await self._retry_later(error)
-
-    async def take_from_dead(self, vdis: Iterable[int]) -> None:
-        """Take those of some disks whose programs a platform has restarted here. (SheepError)
-
-        Their holder has been silent since before they were opened here. It may yet return, so this
-        is only for work that cannot be done otherwise.
-        """
-        await gather(self._take_from_dead, list(vdis))
-
-    async def _take_from_dead(self, vdi: int) -> None:
-        catalog, waiting = self._catalog, self._waiting.get(vdi)
-        if waiting is None or not waiting.is_on:
-            return
-        last = await catalog.records.get(catalog.keys.holder(vdi), HolderRecord)
-        if last is None or not last.client:
-            return
-        waited_s = trio.current_time() - waiting.since
-        if await catalog.claims.silent_s(last.client) < waited_s:
-            return  # It ran beside the program here, as the source of a migration does.
-        if await self._volumes.attachments.take_from_silent(vdi, last.owner):
-            log.warning("disk %d is open here, and was taken from the silent %s", vdi, last.owner)
-            await self._reserve(vdi, None)
 
 
 async def has_handover(catalog: Catalog, vdi: int) -> bool:

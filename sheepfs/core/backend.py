@@ -177,9 +177,6 @@ class Sharing:
     def reserve(self, vdi: int, *, is_wanted: bool) -> None:
         """Say whether to call `on_free` when an open VDI is free, if hand-over is on for it."""
 
-    async def take_from_dead(self, vdis: Iterable[int]) -> None:
-        """Reserve those VDIs whose holder has been silent since before they were opened here."""
-
     def note_attach_wait(self, vdi: int, why: str) -> None:
         """Note what the attach of a VDI waits for, to report a stall; empty: it has ended."""
 

@@ -182,12 +182,6 @@ class Claims:
                 return False
         return True
 
-    async def silent_s(self, client: str) -> float:
-        """Return for how long a storage node has not heard a mount; 0 if none answers."""
-        # The longest, because a node that has restarted counts from its start.
-        answers = await self._answers({"client": client})
-        return max((float(answer.get("silent_s", 0.0)) for answer in answers), default=0.0)
-
     async def last_owner(self, vdi: int) -> str:
         """Return who attached the VDI last; empty if that mount has released it cleanly."""
         found = await self._store.get(self._keys.holder(vdi))

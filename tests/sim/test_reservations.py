@@ -249,9 +249,8 @@ def test_a_source_that_is_away_for_long_keeps_its_disk_from_the_target(how, open
             a.host.stand_still(2 * LATE_S)
         target = target or await b.open(DISK)
         await trio.sleep(LATE_S)
-        if opens_first or how == "no etcd":
-            with trio.move_on_after(12), suppress(SheepError):
-                await tool.snapshot(source.vdi, "hourly")
+        with trio.move_on_after(12), suppress(SheepError):
+            await tool.snapshot(source.vdi, "hourly")
         await close(target)
         if how == "no etcd":
             a.world.clients["a"].heal()
@@ -261,13 +260,48 @@ def test_a_source_that_is_away_for_long_keeps_its_disk_from_the_target(how, open
         assert await letter_at(b, 8 * MIB) == b"u"
 
 
+def test_a_snapshot_spares_an_absent_source_after_the_mount_of_the_target_has_restarted() -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await allow_handover(tool)
+        source, target = await written(a), await b.open(DISK)
+        await a.leave()
+        await restart(b, "leave", after_s=2)
+        await trio.sleep(15)
+        with trio.move_on_after(20), suppress(SheepError):
+            await tool.snapshot(source.vdi, "hourly")
+        await close(target)
+        await a.start()
+        await commit(source, b"s")
+
+
+@in_soak
+def test_a_reservation_that_is_cancelled_gives_the_disk_back() -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await allow_handover(tool)
+        file, scope = await b.open(DISK), trio.CancelScope()
+
+        async def cancel(vdi) -> None:
+            scope.cancel()
+            await trio.lowlevel.checkpoint()
+
+        async def reserve(cluster) -> None:
+            cluster.sharing.on_free = cancel
+            with scope:
+                await cluster.sharing._reservations._reserve(file.vdi, "no holder")
+            assert scope.cancelled_caught
+            assert cluster.volumes.get(file.vdi).attached is None
+
+        await b.call(reserve)
+
+
 # -- failovers ------------------------------------------------------------------------------------
 
 
-@gate_cases("group-0")
-@pytest.mark.parametrize("after_s", [0, 25])
+@gate_cases("group")
 @pytest.mark.parametrize("work", ["snapshot", "grow", "group"])
-def test_the_disks_of_a_restarted_vm_are_taken_from_its_dead_host_for_work(work, after_s) -> None:
+def test_a_restarted_vm_reserves_the_disks_that_its_platform_takes_from_a_dead_host(work) -> None:
     @on_two_hosts
     async def story(a, b, tool) -> None:
         second = await tool.catalog.vdis.create("second.raw", MIB, 3)
@@ -275,9 +309,12 @@ def test_the_disks_of_a_restarted_vm_are_taken_from_its_dead_host_for_work(work,
         await a.open("second.raw")
         old = await idle(a, tool)
         a.kill()
-        await trio.sleep(after_s)
+        await trio.sleep(LATE_S)
         new, _ = await b.open(DISK), await b.open("second.raw")
-        await trio.sleep(2)
+        assert await holder(tool) == "a"
+        for vdi in (new.vdi, second.id):
+            assert await tool.attachments.take_from_silent(vdi, "a:1:/mnt")
+        assert await holder(tool) == "b"
         if work == "snapshot":
             await tool.snapshot(new.vdi, "daily")
         elif work == "grow":

@@ -22,7 +22,7 @@ from grpc import StatusCode
 
 from sheepfs.api import platform_volumes, vdis
 from sheepfs.api.records import VdiInfo
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import SheepError, UsageError
 from sheepfs_csi import filesystems, loop_devices, mount_table
 from sheepfs_csi.arguments import Access, absolute_path, access_of, require, size_range
 from sheepfs_csi.backend import Backend, InFlight
@@ -89,6 +89,8 @@ class Node:
             raise _precondition(f"{devices[0].path} has another disk that was called {name}")
         device = devices[0] if devices else self._attach(vdi, access)
         try:
+            if access.shared and not devices:
+                self._take_from_dead_host(vdi.id)
             self._stage(vdi, device, access, path)
         except Exception:
             # kubelet does not unstage after a failure, and the lock would stay for ever.
@@ -104,6 +106,21 @@ class Node:
         except BlockingIOError:
             holder = self._run(vdis.get, vdi.id).held_by or "another program"
             raise _precondition(f"{vdi.name} is in use by {holder}") from None
+
+    def _take_from_dead_host(self, vdi: int) -> None:
+        """Free a shared volume after a failover, so that it can be snapshotted before any write.
+
+        Call this once the file is open: the open waits for a restarted mount to hold its disks.
+        """
+        try:
+            # A mount that has ended in order leaves its disks clean, and waits for a new process.
+            if not self._run(vdis.get, vdi).record.clean:
+                done = self._run(vdis.unlock, vdi, if_silent=True)
+                if done.taken_from:
+                    log.warning("%s was taken from the silent %s", done.name, done.taken_from)
+        except SheepError as error:
+            # The pod can start all the same: its first write takes the disk, too.
+            log.warning("cannot check who holds disk %d: %s", vdi, error)
 
     def _visible_file(self, vdi: VdiInfo) -> Path:
         """Return a disk's file once the kernel knows it, and its present size."""
