@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import struct
 from collections import defaultdict
+from collections.abc import Container
 from typing import NamedTuple
 
 from sheepfs.core.wire import Buffer
@@ -27,6 +28,8 @@ class Burst(NamedTuple):
     largest: int
     last_end: int
     other_flags: int
+    other_files: Container[int] = ()
+    """Their writes may have to wait, and then need the sender's id, which a burst does not keep."""
 
 
 def gather(fd: int, buffer: memoryview, burst: Burst, most: int) -> tuple[int, int | None]:
@@ -56,6 +59,8 @@ def add(buffer: memoryview, length: int, burst: Burst) -> bool:
         return True
     is_plain = op == _WRITE and length == _REQUEST.size + size and not flags & burst.other_flags
     if not is_plain or size > burst.largest or offset + size > burst.last_end:
+        return False
+    if fh in burst.other_files:
         return False
     burst.writes[fh].append((unique, offset, size, buffer[_REQUEST.size : length].tobytes()))
     return True

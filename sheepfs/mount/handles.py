@@ -38,11 +38,13 @@ from sheepfs.core.holding import DEAD, Disk, Event, File, FileEvent
 from sheepfs.hold_table import FILES, LOCKS
 from sheepfs.journal import Journal
 from sheepfs.mount.appends import Appends
+from sheepfs.mount.askers import Askers, Caller
 from sheepfs.mount.holder import RETRY_S as RETRY_S
 from sheepfs.mount.holder import Holder
 from sheepfs.mount.interrupts import Interrupts
 from sheepfs.mount.lanes import Lanes
 from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, denies_writers, means_writing
+from sheepfs.mount.processes import Processes
 from sheepfs.scheduler import Scheduler
 
 log = logging.getLogger(__name__)
@@ -63,13 +65,13 @@ class Node:
         "held_elsewhere",
         "holder",
         "id",
+        "is_attaching",
         "lanes",
         "lockless",
         "locks",
         "traffic",
         "unlocked",
         "volume",
-        "waiting",
         "writable",
     )
 
@@ -93,14 +95,17 @@ class Node:
         self.locks = LockTable(on_locks)
         self.unlocked = trio.Event()
         """Set, and replaced by a fresh one, whenever a lock is dropped."""
-        self.waiting: list[Callable[[int], None]] = []
+        self.askers: Askers
+        self.is_attaching = False
+
+    @property
+    def waiting(self) -> list[Done]:
         """Changes that came before the VDI was attached, in order."""
-        self.askers: set[int] = set()
-        """The open files whose changes are worth asking another host for the VDI."""
+        return self.askers.waiting
 
     @property
     def asks(self) -> bool:
-        """Whether such a change waits. Its file is closed if its program was killed."""
+        """Whether a change waits that is worth asking another host for the VDI."""
         return bool(self.askers)
 
     @property
@@ -160,12 +165,15 @@ class Handles:
     Attributes:
         interrupts: the requests that tasks work on.
         holds: the state of each disk and file.
+        unattached: the open files whose disk is not attached.
     """
 
     def __init__(self, namespace: Namespace, nursery: trio.Nursery, journal: Journal) -> None:
         self.interrupts = Interrupts()
         self.by_fh: dict[int, Handle] = {}
         self.nodes: dict[int, Node] = {}
+        self.unattached: set[int] = set()
+        self.processes = Processes()
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
@@ -228,10 +236,12 @@ class Handles:
         if node is None or node.volume is not volume:
             lanes = Lanes(self.scheduler)
             node = self._alive[vdi] = Node(vdi, volume, lanes, partial(self._locked, vdi))
+            node.askers = Askers(vdi, self.processes)
             node.holder = Holder(
                 vdi, volume, self.holds, self.sharing, node.is_locked_by_writer,
-                partial(self._follow, node),
+                partial(self._follow, node), node.askers,
             )  # fmt: skip
+            node.askers.on_none_left = node.holder.stop_asking
         self.nodes[vdi] = node
         node.handles += 1
         if writable:
@@ -250,6 +260,7 @@ class Handles:
         for fh, file in hold.files.items():
             if handle := self.by_fh.get(fh):
                 handle.may_change = hold.may_change(fh, locked=locked)
+                (self.unattached.discard if node.attached else self.unattached.add)(fh)
                 if file in DEAD:
                     self._nursery.start_soon(self._close, self._remove(handle))
         if not node.volume.read_only:
@@ -303,8 +314,9 @@ class Handles:
         if not node.handles:
             del self.nodes[node.id]
         self._closing[node.id] = self._closing.get(node.id, 0) + 1
-        for handles in (node.writable, node.lockless, node.askers):
+        for handles in (node.writable, node.lockless, self.unattached):
             handles.discard(handle.fh)
+        node.askers.drop_file(handle.fh)
         node.locks.release_handle(handle.fh)
         self.wake(node)
         return node
@@ -498,10 +510,13 @@ class Handles:
             then(0)
             return
         node.waiting.append(then)
-        if len(node.waiting) == 1:
+        if not node.is_attaching:
+            node.is_attaching = True
             self._nursery.start_soon(self._attach_for_waiting, node)
 
-    def when_writable(self, handle: Handle, then: Done, *, asks: bool = True) -> None:
+    def when_writable(
+        self, handle: Handle, then: Done, *, asks: bool = True, caller: Caller | None = None
+    ) -> None:
         """Call `then` with 0 once a file may change its VDI, or with the errno why it may not.
 
         Args:
@@ -518,7 +533,7 @@ class Handles:
             then(self.refusal(handle.fh))
             return
         if asks and not node.attached:
-            node.askers.add(handle.fh)
+            node.askers.add(handle.fh, caller or Caller(object()), attached)
         self.when_attached(node, attached)
 
     async def attached(self, node: Node) -> int:
@@ -534,29 +549,39 @@ class Handles:
 
     @asynccontextmanager
     async def changing(
-        self, handle: Handle, *, asks: bool = True, is_durable: bool = False
-    ) -> AsyncIterator[OpenVolume]:
+        self, handle: Handle, *, asks: bool = True, is_durable: bool = False,
+        thread: int | None = None,
+    ) -> AsyncIterator[OpenVolume]:  # fmt: skip
         """Let the block change a file's volume; see `when_writable` and `Holder.changing`.
 
         Raises OSError: the file may not.
         """
+        caller = Caller(object(), thread)
         try:
             while not handle.may_change:
-                await completion(partial(self.when_writable, handle, asks=asks))
+                await completion(partial(self.when_writable, handle, asks=asks, caller=caller))
         except OperationError as error:
             raise OSError(error.errno, os.strerror(error.errno)) from None
+        finally:
+            handle.node.askers.drop(caller.request, errno.EINTR)
         with handle.node.holder.changing(is_durable=is_durable):
             yield handle.node.volume
 
     async def _attach_for_waiting(self, node: Node) -> None:
         code = 0
-        try:
-            await self.attach(node)
-        except Exception as error:
-            code = code_of(error, f"attaching disk {node.id}")
-        waiting, node.waiting, node.askers = node.waiting, [], set()
-        for then in waiting:
-            then(code)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.askers.watch)
+            try:
+                await node.askers.drop_ended_if_repeated()
+                if node.waiting:
+                    await self.attach(node)
+            except Exception as error:
+                code = code_of(error, f"attaching disk {node.id}")
+            nursery.cancel_scope.cancel()
+            node.is_attaching, is_unwanted = False, not node.waiting
+            node.askers.finish(code)
+        if is_unwanted and node.leaving:
+            await self.detach(node)
 
     def wake(self, node: Node) -> None:
         """Wake the tasks that wait for a lock."""

@@ -29,6 +29,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.holding import Disk, Event, Hold
 from sheepfs.hold_table import HoldTable
+from sheepfs.mount.askers import Askers
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class Holder:
     Args:
         is_locked: returns whether a writer's lock is held here.
         on_step: called after each step of the machine.
+        askers: the changes that wait for the disk.
 
     Attributes:
         in_flight: changes that have begun and not ended.
@@ -63,6 +65,7 @@ class Holder:
         sharing: Sharing,
         is_locked: Callable[[], bool],
         on_step: Callable[[], None],
+        askers: Askers | None = None,
     ) -> None:
         self.gate = trio.Lock()
         self.in_flight = 0
@@ -74,6 +77,8 @@ class Holder:
         self._sharing = sharing
         self._is_locked = is_locked
         self._on_step = on_step
+        self._askers = askers
+        self._asking = trio.CancelScope()
         self._scopes: dict[trio.CancelScope, None] = {}
         self._now = trio.lowlevel.current_clock().current_time
         self._flushed = 0
@@ -184,19 +189,36 @@ class Holder:
             try:
                 return await self._attach_or_ask(asks)
             except (UnreachableError, OutcomeUnknownError) as error:
-                if not asks():
+                if asks():
+                    self._sharing.note_attach_wait(self._vdi, str(error))
+                    await trio.sleep(RETRY_S)
+                if not await self._still(asks):
                     raise
-                self._sharing.note_attach_wait(self._vdi, str(error))
-            await trio.sleep(RETRY_S)
 
     async def _attach_or_ask(self, asks: Callable[[], bool]) -> None:
         for _ in range(HANDOVER_TRIES):
             try:
                 return await self._volume.attach()
             except HeldElsewhereError:
-                if not (asks() and await self._sharing.request_handover(self._vdi)):
+                if not (await self._still(asks) and await self._ask() and await self._still(asks)):
                     raise
         return await self._volume.attach()
+
+    async def _still(self, asks: Callable[[], bool]) -> bool:
+        """Return whether a change waits whose program may still run."""
+        if self._askers is not None:
+            await self._askers.drop_ended(is_overdue_too=True)
+        return asks()
+
+    async def _ask(self) -> bool:
+        """Ask for a hand-over; return False if it is refused."""
+        with trio.CancelScope() as self._asking:
+            return await self._sharing.request_handover(self._vdi)
+        return True  # It was withdrawn. A change that has come since may ask again.
+
+    def stop_asking(self) -> None:
+        """Withdraw the request for a hand-over, which no change waits for any more."""
+        self._asking.cancel()
 
     def _grant(self) -> None:
         self._flushed, self._quiet_since = self.changes, trio.current_time()

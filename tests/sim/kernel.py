@@ -32,6 +32,7 @@ from sheepfs.mount import bursts, protocol
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.namespace import Directory
+from sheepfs.mount.processes import Life
 from sheepfs.mount.protocol import RESENT, FallocateMode, LockType, Op
 from sheepfs.mount.read_lane import ReadLane
 from sheepfs.mount.replies import Replies
@@ -209,6 +210,7 @@ class SimMount:
         cluster: of the process, once that has connected.
         has_bursts: whether a write waits a moment, so that what follows it is taken with it. In a
             world with lanes, a read then waits too.
+        life: what /proc says about the programs on this host.
     """
 
     def __init__(self, world: World, name: str, *, has_bursts: bool = False) -> None:
@@ -220,6 +222,7 @@ class SimMount:
         self.journal = Journal(create_file())
         self.numbers = count(_PID + 1)
         self.has_bursts = has_bursts
+        self.life = Life.RUNS
         self._is_busy = False
         self._queue: list[_Request] = []
         self._scope = trio.CancelScope()
@@ -235,6 +238,10 @@ class SimMount:
         self.world.history.say(self.name, what)
 
     # -- programs ---------------------------------------------------------------------------
+
+    async def life_of(self, program, inode: int) -> Life:
+        """See `Processes`."""
+        return self.life if program.thread else Life.UNKNOWN
 
     async def open(self, name: str, flags: int = os.O_RDWR) -> File:
         """Open a disk or snapshot. Raises OSError, as all that files do."""
@@ -367,7 +374,9 @@ class SimMount:
             store, CLUSTER, f"{self.name}:1:/mnt", stays=True, journal=journal, network=self.host
         ) as self.cluster:
             async with trio.open_nursery() as nursery:
-                await self._serve(_Process(self, Handles(self.cluster, nursery, journal), nursery))
+                handles = Handles(self.cluster, nursery, journal)
+                handles.processes = self
+                await self._serve(_Process(self, handles, nursery))
                 nursery.cancel_scope.cancel()
             await self.cluster.close()
             self._take_back()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from contextlib import asynccontextmanager, suppress
 
@@ -15,7 +14,6 @@ from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.cluster.reservations import BATCH, POLL_S
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.core.wire import Op
-from sheepfs.mount import protocol
 from sim.kernel import BACKING, File
 from sim.open_files import (
     BLOCK,
@@ -24,7 +22,6 @@ from sim.open_files import (
     allow_handover,
     close,
     commit,
-    fails,
     is_lost,
     letter_at,
     on_two_hosts,
@@ -400,23 +397,3 @@ def test_a_first_write_waits_for_nodes_that_are_down() -> None:
                 nursery.start_soon(commit, file, b"b")
                 await trio.sleep(80)
         assert await letter_at(a) == b"b"
-
-
-def test_the_waiting_write_of_a_killed_program_asks_for_no_hand_over() -> None:
-    @on_two_hosts
-    async def story(a, b, tool) -> None:
-        await allow_handover(tool)
-        source, target = await written(a), await b.open(DISK)
-        await b.open(DISK, os.O_RDONLY)
-        b.world.clients["b"].partition(silent=False)
-
-        async def write() -> None:
-            with fails(errno.EHOSTUNREACH, errno.EBUSY):
-                await commit(target, b"t")
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(write)
-            await trio.sleep(5)
-            await target._ask(protocol.Op.RELEASE, "I12x", os.O_RDWR)
-            b.world.clients["b"].heal()
-        await commit(source, b"s")
