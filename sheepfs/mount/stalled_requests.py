@@ -22,6 +22,7 @@ Source: Linux 6.12. In fs/fuse/file.c, fuse_fsync and fuse_file_fallocate hold t
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -42,7 +43,9 @@ SLOW_TICKS = 2
 KEEP_TICKS = 3
 """For so long, writes wait for the repeat that fetches a result. It may never come."""
 REPEAT_WAIT_S = 0.05
-"""How long a repeat waits for the result. QEMU repeats at once, and would keep the mount busy."""
+"""How long repeats wait for the result. QEMU repeats at once, and would keep the mount busy."""
+HURRY_S = 0.1
+"""No repeat waits for this long after a write: QEMU may have more, and each needs the lock."""
 
 
 @dataclass(eq=False, slots=True)
@@ -78,7 +81,8 @@ class _Stall:
         code: the errno or 0 that the work has ended with; None while it runs.
         ticks: since then.
         held: starts the changes that wait, in their order.
-        refused: the requests that got EINTR since one last waited, or since a write last came.
+        repeated: the requests that QEMU is repeating.
+        hurry_until: see `HURRY_S`.
     """
 
     request: Request
@@ -86,7 +90,8 @@ class _Stall:
     ticks: int = 0
     ended: trio.Event = field(default_factory=trio.Event)
     held: list[Callable[[], None]] = field(default_factory=list)
-    refused: set[tuple[int, Fallocate | None]] = field(default_factory=set)
+    repeated: set[tuple[int, Fallocate | None]] = field(default_factory=set)
+    hurry_until: float = -math.inf
 
 
 class StalledRequests:
@@ -108,6 +113,7 @@ class StalledRequests:
         self._nursery = nursery
         self._callers = callers
         self._poller = poller.current()
+        self._now = trio.lowlevel.current_clock().current_time
         self._ages: dict[Request, int] = {}
         """Requests that run and may yet be abandoned -> their age in ticks."""
         self._late: set[int] = set()
@@ -126,7 +132,7 @@ class StalledRequests:
         """Call `start` as soon as the disk has no abandoned request."""
         if stall := self.stalls.get(vdi):
             stall.held.append(start)
-            stall.refused.clear()  # QEMU may have more writes, and each needs the lock.
+            stall.hurry_until = self._now() + HURRY_S
         else:
             start()
 
@@ -234,13 +240,11 @@ class StalledRequests:
         if not await self._is_repeated(request) or not (stall := self.stalls.get(node.id)):
             self._begin(request)
             return
-        # Many of QEMU's threads may queue for the lock, and a write waits behind all of them. So
-        # only one of them waits in each round.
-        if request.what in stall.refused:
-            stall.refused.clear()
-            with trio.move_on_after(REPEAT_WAIT_S):
+        stall.repeated.add(request.what)
+        if self._now() >= stall.hurry_until:
+            # Many of QEMU's threads may queue for the lock, and a write waits behind all of them.
+            with trio.move_on_after(REPEAT_WAIT_S / len(stall.repeated)):
                 await stall.ended.wait()
-        stall.refused.add(request.what)
         is_current = self.stalls.get(node.id) is stall
         if is_current and stall.code is not None and request.what == stall.request.what:
             self._fetch(stall, stall.code, request)

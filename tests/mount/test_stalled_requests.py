@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from fakes.waiting import wait_until
 from mount.tapped import burst, request, writing
 from sheepfs.callbacks import completion
 from sheepfs.hold_table import UNREPORTED
@@ -43,7 +42,8 @@ class Disk:
     async def reply(self, unique, within_s=0.2):
         """Return the errno of a request; None if it has no reply by then."""
         with trio.move_on_after(within_s):
-            await wait_until(lambda: unique in self.replies)
+            while unique not in self.replies:  # noqa: ASYNC110
+                await trio.sleep(0.001)
         return self.replies.get(unique)
 
     async def flush(self, thread=QEMU, within_s=0.2):
@@ -184,10 +184,18 @@ async def test_closing_its_file_ends_an_abandoned_discard(slow_disk, autojump_cl
 async def test_repeats_are_paced_unless_writes_want_the_lock(slow_disk, autojump_clock):
     async with slow_disk() as disk:
         assert await disk.flush() == errno.EINTR
-        began = trio.current_time()
         for _ in range(20):
             disk.write()
             assert await disk.flush(within_s=0.01) == errno.EINTR
-        for _ in range(20):
-            assert await disk.flush() == errno.EINTR
-        assert trio.current_time() - began > 1
+        await trio.sleep(1)
+        assert await disk.flush(within_s=0.04) is None
+
+
+async def test_many_threads_hold_the_lock_for_less_than_a_second_in_all(slow_disk, autojump_clock):
+    async with slow_disk() as disk:
+        assert await disk.flush() == errno.EINTR
+        began = trio.current_time()
+        for length in range(1, 65):
+            for _ in range(2):  # A thread often takes the lock again before the next one wakes.
+                assert await disk.discard(length=length) == errno.EINTR
+        assert trio.current_time() - began < 1
