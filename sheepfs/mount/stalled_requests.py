@@ -241,15 +241,24 @@ class StalledRequests:
             self._begin(request)
             return
         stall.repeated.add(request.what)
-        if self._now() >= stall.hurry_until:
-            # Many of QEMU's threads may queue for the lock, and a write waits behind all of them.
-            with trio.move_on_after(REPEAT_WAIT_S / len(stall.repeated)):
+        if wait_s := self._repeat_wait_s(stall, request):
+            with trio.move_on_after(wait_s):
                 await stall.ended.wait()
         is_current = self.stalls.get(node.id) is stall
         if is_current and stall.code is not None and request.what == stall.request.what:
             self._fetch(stall, stall.code, request)
         else:
             self._replies.fail(request.unique, errno.EINTR)
+
+    def _repeat_wait_s(self, stall: _Stall, repeat: Request) -> float:
+        if repeat.zeroing is None and not stall.held:
+            # If the EINTR comes while QEMU 7.2 still submits (block/io_uring.c, ioq_submit), the
+            # flush stays queued until another request begins or ends. A held write is sure to end.
+            return REPEAT_WAIT_S
+        if self._now() < stall.hurry_until:
+            return 0.0
+        # Many of QEMU's threads may queue for the lock, and a write waits behind all of them.
+        return REPEAT_WAIT_S / len(stall.repeated)
 
     def _fetch(self, stall: _Stall, code: int, repeat: Request) -> None:
         """Give a repeat the result of the abandoned work, unless that is outdated."""

@@ -42,7 +42,7 @@ class Disk:
     async def reply(self, unique, within_s=0.2):
         """Return the errno of a request; None if it has no reply by then."""
         with trio.move_on_after(within_s):
-            while unique not in self.replies:  # noqa: ASYNC110
+            while unique not in self.replies:
                 await trio.sleep(0.001)
         return self.replies.get(unique)
 
@@ -199,3 +199,17 @@ async def test_many_threads_hold_the_lock_for_less_than_a_second_in_all(slow_dis
             for _ in range(2):  # A thread often takes the lock again before the next one wakes.
                 assert await disk.discard(length=length) == errno.EINTR
         assert trio.current_time() - began < 1
+
+
+async def test_a_repeated_flush_is_refused_quickly_only_if_a_write_will_end_later(
+    slow_disk, autojump_clock
+):
+    async with slow_disk() as disk:
+        assert await disk.flush() == errno.EINTR
+        for length in range(1, 9):
+            assert await disk.discard(length=length) == errno.EINTR
+        repeat = disk.send(Op.FSYNC, bytes(8))
+        assert await disk.reply(repeat, 0.04) is None
+        assert await disk.reply(repeat) == errno.EINTR
+        disk.write()
+        assert await disk.flush(within_s=0.01) == errno.EINTR
