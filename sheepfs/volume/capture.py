@@ -63,6 +63,8 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
         SheepError: what `begin` or `commit` raised; or the data could not be made durable.
     """
     async with held.whole_map(after=held.crash_resync.ended):
+        if held.rewrites:
+            await _keep_drafts(held)
         # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
         # snapshot had frozen, so the stored map must name that first.
         await completion(held.flush)
@@ -84,6 +86,19 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
             if target:
                 await copy_maps(held.replicator, held.map.layer, target, maps)
         await commit(Captured(size, target, maps, allocated, upcoming))
+
+
+async def _keep_drafts(held: Attached) -> None:
+    """Have the map name a rewrite's copies, which a new open layer would make useless.
+
+    Otherwise a rewrite never ends under frequent snapshots. It begins no copy while the caller has
+    the map's lock, and the guest's writes go on.
+    """
+    for index in list(held.copies.waiting):
+        await held.copies.wait(index)
+    if drafts := list(held.copies.drafts.values()):
+        await held.flusher.flush_data()
+        held.copies.adopt(drafts, held.open_layer)
 
 
 async def copy_maps(replicator: Replicator, source: int, target: int, maps: int) -> None:

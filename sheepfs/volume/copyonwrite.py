@@ -7,6 +7,8 @@ Always holds:
 - The first attempt needs no task. At any disagreement a task begins anew.
 - A copy that no program has asked for is a *draft*: the map names it only once it is durable. So an
   outage that takes it loses nothing. Nobody waits for a draft; a program's change replaces it.
+- Of a program's copy between pools, only the last step counts as a write: the program's own change.
+  After an outage before that is complete, the copy begins again.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
+from sheepfs.replication.object_writes import EQUAL, Housekeeping, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
 from sheepfs.volume.vdimap import VdiMap
@@ -159,7 +161,17 @@ class CopyOnWrite:
         except SheepError as error:
             code = to_errno(error)
             log.warning("disk %d: object %d: %s", self._replicator.vdi, copy.index, error)
-        self._end(copy, state, code)
+        if self._must_repeat(copy):
+            copy.housekeeping_losses = self._replicator.unflushed.housekeeping_losses
+            self._nursery.start_soon(self._run, copy)
+        else:
+            self._end(copy, state, code)
+
+    def _must_repeat(self, copy: _Copy) -> bool:
+        """Whether an outage may have taken the first steps of a program's copy, but no writes."""
+        if copy.is_in_place or copy.kind.is_housekeeping:
+            return False
+        return self._may_be_lost(copy) and self._replicator.unflushed.losses == copy.losses
 
     def _end(self, copy: _Copy, state: ObjectState, code: int) -> None:
         if self._replicator.unflushed.losses != copy.losses:
@@ -237,22 +249,25 @@ class CopyOnWrite:
 
     async def _copy_over(self, state: ObjectState, copy: _Copy) -> None:
         """The old object lies on other nodes (in another pool): read and write it."""
-        replicator, base, kind = self._replicator, copy.base, copy.kind
+        replicator, base = self._replicator, copy.base
         op, within, span, data = copy.change
+        # Without a change to follow them, the first steps have to count as the write.
+        kind = Housekeeping if span else copy.kind
         state.make_anew()
 
-        async def send(op: int, offset: int, span: int, payload: Buffer, flags: int = 0) -> None:
-            await completion(
-                lambda done: replicator.change(state, op, offset, span, payload, done, flags, kind)
-            )
+        async def write(offset: int, payload: Buffer, length: int, flags: int = 0) -> None:
+            change = partial(replicator.change, state, Op.WRITE, offset, length, payload)
+            await completion(lambda done: change(done, flags, kind))
 
-        await send(Op.WRITE, 0, 0, b"", FLAG_CREATE)
+        await write(0, b"", 0, FLAG_CREATE)
         extents = int.from_bytes(await self._reader.extents(base), "little")
         for first, end in bit_ranges(extents):
             start, length = first * BLOCK_SIZE, (end - first) * BLOCK_SIZE
-            await send(Op.WRITE, start, length, await self._reader.fetch(base, start, length))
-        if span:
-            await send(op, within, span, data)
+            await write(start, await self._reader.fetch(base, start, length), length)
+        if span and not self._must_repeat(copy):
+            await completion(
+                partial(replicator.change, state, op, within, span, data, kind=copy.kind)
+            )
 
 
 def can_copy_in_place(source: int, target: int) -> bool:

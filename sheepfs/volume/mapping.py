@@ -154,7 +154,7 @@ async def rewrite(
 ) -> None:
     """Copy to the open layer every object whose layer is chosen.
 
-    The copies are drafts (copyonwrite.py), and are made again after an outage or a snapshot.
+    The copies are drafts (copyonwrite.py), and are made again after an outage.
 
     Args:
         before_copy: gets an object's index, and may raise to stop the rewrite.
@@ -167,10 +167,12 @@ async def rewrite(
     await held.map.load_all()
     indexes = [index for index, layer in held.map.named() if chosen(layer)]
     done = 0
+    # A snapshot freezes the open layer, but what was copied to it needs no second copy.
+    targets: set[int] = set()
 
     def is_left(index: int) -> bool:
         layer = held.map.get(index)
-        return bool(layer and layer != held.open_layer and chosen(layer))
+        return bool(layer and layer not in targets and chosen(layer))
 
     async def let_detach_pass() -> None:
         """A detach waits for a moment without changes, which would come only at the end."""
@@ -182,6 +184,7 @@ async def rewrite(
             await before_copy(index)
         await let_detach_pass()
         async with held.gate.passing():
+            targets.add(held.open_layer)
             await completion(partial(_copy_up, held, index))
 
     held.rewrites += 1
@@ -203,9 +206,11 @@ async def rewrite(
 
 
 async def _adopt_drafts(held: Attached) -> None:
-    async with held.whole_map():
-        if drafts := list(held.copies.drafts.values()):
-            await held.flusher.flush_data()
+    if drafts := list(held.copies.drafts.values()):
+        # Not under the map's lock: the running flush may wait for etcd, and only a detach, which
+        # needs that lock, ends the wait.
+        await held.flusher.flush_data()
+        async with held.whole_map():
             held.copies.adopt(drafts, held.open_layer)
 
 

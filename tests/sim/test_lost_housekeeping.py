@@ -8,6 +8,8 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
+from sheepfs.cluster import rewriting
+from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import copies_of, is_map_object
 from sheepfs.core.wire import Op
 from sheepfs.replication.replicator import Replicator
@@ -107,6 +109,48 @@ def test_a_rewrite_repeats_what_an_outage_took_and_fails_no_flush(case, monkeypa
         async with outage_after(mount.world, LAST_CHANGES[case]):
             await rewrite(mount, file, how)
         await assert_rewritten(mount, other, file, how)
+
+
+@gate_cases("move")
+@pytest.mark.parametrize("how", ["flatten", "move"])
+def test_a_rewrite_ends_although_one_snapshot_follows_another(how):
+    @on_two_hosts
+    async def story(mount, other, tool):
+        async def take_snapshots():
+            for number in range(20):
+                await mount.cluster.snapshot(file.vdi, f"s{number}")
+                if has_ended.is_set():
+                    return
+            pytest.fail("the rewrite makes its copies again and again")
+
+        file, has_ended = await filled_clone(mount, tool), trio.Event()
+        for block in range(4, 44, 2):  # Copying so many extents takes longer than a snapshot.
+            await file.write(12 * MIB + block * BLOCK, b"b" * BLOCK)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take_snapshots)
+            await rewrite(mount, file, how)
+            has_ended.set()
+        await assert_rewritten(mount, other, file, how)
+
+
+@gate_cases("copy")
+@pytest.mark.parametrize("step", ["empty copy", "half a copy", "copy"])
+def test_an_outage_during_a_guests_copy_between_pools_fails_nothing(step, monkeypatch):
+    async def interrupted(*_):
+        raise TerminalError("interrupted")
+
+    monkeypatch.setattr(rewriting, "rewrite", interrupted)
+
+    @on_two_hosts
+    async def story(mount, other, tool):
+        file = await filled_clone(mount, tool)
+        with pytest.raises(TerminalError, match="interrupted"):
+            await rewrite(mount, file, "move")
+        async with outage_after(mount.world, LAST_CHANGES[f"move-{step}"]):
+            await commit(file, b"z", BLOCK)
+        await close(file)
+        again = await other.open("clone.raw")
+        assert b"".join([await again.read(block * BLOCK, 1) for block in range(3)]) == b"aza"
 
 
 @gate_cases("open")

@@ -5,6 +5,7 @@ import trio
 
 from e2e.soak import slow
 from fakes.waiting import wait_until
+from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_writes import Housekeeping, ObjectWrite
@@ -40,12 +41,14 @@ async def test_a_draft_never_replaces_what_happened_meanwhile(tmp_path, monkeypa
     async with written_once(tmp_path) as (_, mount):
 
         async def meanwhile():
+            targets.append(mount.held.open_layer)
             if change == "discard and write":
                 await mount.volume.punch(0, OBJECT_SIZE)
             await (mount.snapshot() if change == "snapshot" else mount.write(0, B))
 
+        targets = []
         await rewrite_with(mount, meanwhile, monkeypatch)
-        assert mount.held.map.get(0) == mount.held.open_layer
+        assert [mount.held.map.get(0)] == targets
         await mount.volume.detach()
         expected = {"write": B + A, "discard and write": B + ZEROS, "snapshot": A + A}
         assert await mount.read(0, 2 * BLOCK) == expected[change]
@@ -59,6 +62,30 @@ async def test_a_detach_deletes_drafts(tmp_path, monkeypatch):
         assert mount.etcd.record.clean
         assert not any(node.store.get(draft) for node in cluster.nodes.values())
         assert await mount.read(0, 2 * BLOCK) == A + A
+
+
+async def test_a_detach_ends_while_drafts_wait_for_a_flush_that_needs_etcd(tmp_path, monkeypatch):
+    async def away(*_):
+        raise RetryableError("etcd is away")
+
+    async def rewrite():
+        with pytest.raises(LetGoError):
+            await mapping.rewrite(held, lambda layer: True, lambda *progress: None)
+
+    async with written_once(tmp_path) as (_, mount):
+        await mount.snapshot()
+        held = mount.held
+        monkeypatch.setattr(held._attacher, "save", away)
+        held.live.grow(held.live.size + BLOCK)
+        held.flush(lambda code: None)
+        await wait_until(lambda: held.live.waits)
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(rewrite)
+                await wait_until(lambda: held.flusher._pausing)
+                with pytest.raises(SheepError):
+                    await mount.volume.detach()
+        assert mount.volume.attached is None
 
 
 @pytest.mark.parametrize("kind", [Housekeeping, ObjectWrite])

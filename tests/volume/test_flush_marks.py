@@ -29,6 +29,7 @@ def test_a_commit_adds_no_record_and_each_disk_has_its_own_mark(file):
     flushed.mark(True)
     flushed.mark(False)
     assert os.fstat(file).st_size == size
+    assert os.pread(file, 8, 40) == size.to_bytes(8, "little")
     assert os.pread(file, 8, 64) == bytes.fromhex("01000000 00000000")
     following = Journal(file)
     assert [Unstored(following, vdi).epoch for vdi in (1, 2)] == [0, 9]

@@ -21,6 +21,7 @@ from sheepfs.replication.replicator import Replicator
 from sheepfs.volume import flusher as flusher_module
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.vdimap import VdiMap
+from sheepfs.volume.write_gate import LetGoError
 
 LAYER = 7
 
@@ -304,6 +305,30 @@ async def test_everybody_is_answered_when_the_vdi_is_let_go() -> None:
     parts.recorder.fenced = True
     parts.flusher.flush(codes.append)
     assert codes == [errno.EIO] * 3
+
+
+async def test_a_flush_of_data_stops_waiting_when_the_vdi_is_let_go() -> None:
+    async def flush_data() -> None:
+        with pytest.raises(LetGoError), trio.fail_after(60):
+            await parts.flusher.flush_data()
+
+    async with flushing() as parts, trio.open_nursery() as nursery:
+        parts.recorder.gate = trio.Event()
+        for _ in range(2):  # One waits for the nodes, the other for its turn.
+            nursery.start_soon(flush_data)
+        await trio.testing.wait_all_tasks_blocked()
+        parts.flusher.fail_waiting()
+
+
+async def test_a_flush_that_is_due_during_a_pause_follows_it() -> None:
+    async with flushing() as parts:
+        await parts.make(0)
+        async with parts.flusher.paused():
+            parts.flusher.flush_soon()
+            await trio.testing.wait_all_tasks_blocked()
+            assert not parts.recorder.events
+        await trio.testing.wait_all_tasks_blocked()
+        assert "save" in parts.recorder.events
 
 
 def test_a_countdown_ends_once_with_the_first_error() -> None:
