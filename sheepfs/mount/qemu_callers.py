@@ -1,7 +1,7 @@
 """Recognises the requests that QEMU repeats when they end with EINTR.
 
 Always holds:
-- In doubt the answer is no, because any other caller would take EINTR for a failure.
+- In doubt a caller is not QEMU, because any other program would take EINTR for a failure.
 - A thread is judged while it waits for its request, so its id cannot pass to another meanwhile.
 - Nothing here waits for the mount, or for a lock that a blocked QEMU holds.
 
@@ -30,6 +30,8 @@ _NAME = re.compile(r"(kvm|qemu-.+?)( \(deleted\))?")
 """Of the executable. It is deleted if QEMU's package was upgraded while the VM ran."""
 _BANNER = re.compile(rb"QEMU emulator version (\d+)\.")
 """What `--version` prints. It is a constant in the executable."""
+_WORKER = b"iou-wrk-"
+"""The name of a worker thread of io_uring, before the id of the thread that it serves."""
 _CHUNK_BYTES = 1 << 20
 _OVERLAP_BYTES = 64
 
@@ -68,6 +70,17 @@ class QemuCallers:
             return False
         return True
 
+    def is_submitter_blocked(self, worker: int) -> bool:
+        """Return whether the thread that an io_uring worker serves may wait for a file's lock."""
+        directory = f"{self._proc}/{worker}"
+        try:
+            with open(f"{directory}/comm", "rb") as file:
+                submitter = int(file.read().removeprefix(_WORKER))
+            with open(f"{directory}/task/{submitter}/stat", "rb") as file:
+                return file.read().rpartition(b") ")[2].startswith(b"D")
+        except (OSError, ValueError):
+            return True  # The name has the id of the host's pid namespace, which may not be ours.
+
     def forget(self, fh: int) -> None:
         """A file was closed."""
         self._verified.pop(fh, None)
@@ -91,7 +104,7 @@ class QemuCallers:
 
 def _is_io_uring_worker(directory: str) -> bool:
     with open(f"{directory}/comm", "rb") as file:
-        return file.read().startswith(b"iou-wrk-")
+        return file.read().startswith(_WORKER)
 
 
 def _uses_as_disk(directory: str, inode: int) -> bool:

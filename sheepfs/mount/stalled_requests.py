@@ -218,6 +218,8 @@ class StalledRequests:
 
     async def _abandon(self, request: Request) -> None:
         is_repeated = await self._is_repeated(request)
+        while is_repeated and request in self._ages and not self._repeats_surely(request):  # noqa: ASYNC110
+            await trio.sleep(TICK_S)
         is_running = self._ages.pop(request, None) is not None
         if is_repeated and is_running:
             stall = self.stalls.setdefault(request.handle.node.id, _Stall(request))
@@ -233,32 +235,38 @@ class StalledRequests:
             request.thread, handle.fh, handle.node.id, is_flush=is_flush
         )
 
+    def _repeats_surely(self, request: Request) -> bool:
+        """Return whether QEMU would repeat a request even if the guest asked for nothing more.
+
+        If a flush's EINTR arrives while QEMU submits, the repeat only leaves when the next request
+        begins or ends. So a flush gets EINTR only for a write that waits, here or for the lock.
+
+        Source: QEMU 7.2.0, block/io_uring.c (the end of ioq_submit). 10.0.13 repeats at once.
+        """
+        assert self._callers is not None
+        return request.zeroing is not None or self._callers.is_submitter_blocked(request.thread)
+
     # -- repeats --------------------------------------------------------------------------------
 
     async def _run_in_stall(self, request: Request) -> None:
-        node = request.handle.node
-        if not await self._is_repeated(request) or not (stall := self.stalls.get(node.id)):
-            self._begin(request)
-            return
-        stall.repeated.add(request.what)
-        if wait_s := self._repeat_wait_s(stall, request):
-            with trio.move_on_after(wait_s):
-                await stall.ended.wait()
-        is_current = self.stalls.get(node.id) is stall
-        if is_current and stall.code is not None and request.what == stall.request.what:
-            self._fetch(stall, stall.code, request)
-        else:
-            self._replies.fail(request.unique, errno.EINTR)
-
-    def _repeat_wait_s(self, stall: _Stall, repeat: Request) -> float:
-        if repeat.zeroing is None and not stall.held:
-            # If the EINTR comes while QEMU 7.2 still submits (block/io_uring.c, ioq_submit), the
-            # flush stays queued until another request begins or ends. A held write is sure to end.
-            return REPEAT_WAIT_S
-        if self._now() < stall.hurry_until:
-            return 0.0
-        # Many of QEMU's threads may queue for the lock, and a write waits behind all of them.
-        return REPEAT_WAIT_S / len(stall.repeated)
+        vdi, is_repeated = request.handle.node.id, await self._is_repeated(request)
+        while is_repeated and (stall := self.stalls.get(vdi)):
+            stall.repeated.add(request.what)
+            if self._now() >= stall.hurry_until:
+                # Many of QEMU's threads may queue for the lock, and a write waits behind them all.
+                with trio.move_on_after(REPEAT_WAIT_S / len(stall.repeated)):
+                    await stall.ended.wait()
+            if self.stalls.get(vdi) is not stall:
+                continue
+            if stall.code is not None and request.what == stall.request.what:
+                self._fetch(stall, stall.code, request)
+                return
+            if stall.held or self._repeats_surely(request):
+                self._replies.fail(request.unique, errno.EINTR)
+                return
+            if stall.code is not None:
+                self._end(stall)
+        self._begin(request)
 
     def _fetch(self, stall: _Stall, code: int, repeat: Request) -> None:
         """Give a repeat the result of the abandoned work, unless that is outdated."""

@@ -61,3 +61,12 @@ async def test_a_thread_that_is_unseen_or_only_has_a_former_ones_id_does_not_rep
     (tmp_path / f"{THREAD}/exe").unlink()
     (tmp_path / f"{THREAD}/exe").symlink_to("/usr/bin/postgres")
     assert not await callers.repeats(THREAD, FH, INODE, is_flush=True)
+
+
+@pytest.mark.parametrize(("state", "is_blocked"), [("D", True), ("S", False), (None, True)])
+def test_whether_the_submitting_thread_is_blocked(tmp_path, state, is_blocked):
+    callers = start(tmp_path)
+    if state:
+        (task := tmp_path / f"{THREAD}/task/4700").mkdir(parents=True)
+        (task / "stat").write_text(f"4700 (IO a) D b) {state} 1 4700")
+    assert callers.is_submitter_blocked(THREAD) == is_blocked

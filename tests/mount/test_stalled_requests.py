@@ -27,6 +27,7 @@ class Disk:
     def __init__(self, tap, handle, replies):
         self.tap, self.handle, self.replies = tap, handle, replies
         self.running = []
+        self.is_qemu_blocked = True
         self._numbers = count(10)
 
     def send(self, op, body=b"", thread=QEMU):
@@ -64,6 +65,9 @@ def slow_disk(nursery, monkeypatch):
         monkeypatch.setattr(QemuCallers, "repeats", repeats)
         async with writing(nursery, monkeypatch) as (tap, handle, replies):
             disk, volume = Disk(tap, handle, replies), handle.node.volume
+            monkeypatch.setattr(
+                QemuCallers, "is_submitter_blocked", lambda *_: disk.is_qemu_blocked
+            )
             note = tap._replies.send
             monkeypatch.setattr(tap._replies, "send", lambda parts: note(parts) or True)
             monkeypatch.setattr(volume, "flush", disk.running.append)
@@ -102,6 +106,23 @@ async def test_another_program_waits_for_its_result(slow_disk, autojump_clock, a
         assert await ask(disk) == errno.EINTR
         assert await ask(disk, FIO, 1) is None
         assert len(disk.running) == 2
+
+
+@both
+async def test_a_flush_gets_eintr_only_for_a_write_that_waits(slow_disk, autojump_clock, ask):
+    async with slow_disk() as disk:
+        assert await ask(disk) == errno.EINTR
+        disk.is_qemu_blocked = False
+        flush = disk.send(Op.FSYNC, bytes(8))
+        while disk.running:
+            assert await disk.reply(flush, 0.5) is None
+            disk.running.pop()(0)
+            await trio.sleep(0.01)
+        assert await disk.reply(flush) == 0
+        flush = disk.send(Op.FSYNC, bytes(8))
+        assert await disk.reply(flush, 0.5) is None
+        disk.is_qemu_blocked = True
+        assert await disk.reply(flush) == errno.EINTR
 
 
 async def test_a_preallocation_is_never_abandoned(slow_disk, autojump_clock, monkeypatch):
@@ -208,8 +229,10 @@ async def test_a_repeated_flush_is_refused_quickly_only_if_a_write_will_end_late
         assert await disk.flush() == errno.EINTR
         for length in range(1, 9):
             assert await disk.discard(length=length) == errno.EINTR
+        disk.is_qemu_blocked = False
         repeat = disk.send(Op.FSYNC, bytes(8))
-        assert await disk.reply(repeat, 0.04) is None
+        assert await disk.reply(repeat, 1) is None
+        disk.write()
         assert await disk.reply(repeat) == errno.EINTR
         disk.write()
         assert await disk.flush(within_s=0.01) == errno.EINTR

@@ -21,6 +21,9 @@ class AllAreQemu:
     async def repeats(self, thread, fh, inode, *, is_flush):
         return True
 
+    def is_submitter_blocked(self, worker):
+        return True
+
     def forget(self, fh):
         pass
 
