@@ -99,15 +99,10 @@ class SnapshotRecords:
         """Find a snapshot by its id. Unless this object `knows` it, all are searched."""
         if vdi := self._vdi_of.get(item):
             found = _with_id(await self.of(vdi), item)
-            if found or not await self._may_have_passed_on(item, vdi):
+            # Unless it is in the trash, it may have passed to a file that replaced its VDI.
+            if found or await self._trash.find(item) is not None:
                 return found
         return _with_id(await self.all(), item)
-
-    async def _may_have_passed_on(self, item: int, vdi: int) -> bool:
-        """Return whether a snapshot that its VDI has lost may be another's now."""
-        named = await self._names.name_of(vdi)
-        is_deleted = named is None or bool(named.former)
-        return is_deleted and await self._trash.find(item) is None
 
     def knows(self, item: int) -> bool:
         """Return whether an id was seen as that of a snapshot, which may be gone."""

@@ -104,3 +104,11 @@ async def test_too_many_for_one_transaction_keep_the_name(catalog, monkeypatch):
     with pytest.raises(VdiExistsError, match="too many"):
         await create(catalog, await unlink(catalog))
     assert await owners(catalog) == before
+
+
+async def test_another_host_finds_them_after_the_former_disk_was_restored(catalog, fake_etcd):
+    elsewhere = Catalog(fake_etcd, KEYS)
+    daily = (await elsewhere.snapshots.get(NAME, "daily")).record
+    new = await create(catalog, await unlink(catalog))
+    await catalog.trash.restore(daily.vdi, "former.raw")
+    assert (await elsewhere.snapshots.find(daily.id)).record.vdi == new.id
