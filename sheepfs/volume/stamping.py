@@ -54,6 +54,9 @@ class Stamps:
             )
             self._changed = 0.0
             return
+        if math.floor(next_time(last, self._changed)) == math.floor(last):
+            # The time was as far ahead as it may be. Only the clock's progress frees a new second.
+            self._changed = time.time()
         stamp = next_time(last, self._changed)
         if held.stamp:
             stamp = max(stamp, next_time(held.stamp, self._changed))
