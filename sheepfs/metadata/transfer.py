@@ -5,6 +5,8 @@ Always holds:
   Until then no daemon creates or serves a cluster of that name.
 - Accepting what an etcd holds is one transaction: either all counters advance as after an import,
   or none does.
+- Both give every disk a later time first. It may have been written since the metadata was saved,
+  and backup tools skip a file whose time they know.
 - An export has the whole cluster map in `map`, however etcd stores it.
 - An interrupted import resumes only with the same file, and only over keys that it wrote itself.
 """
@@ -13,15 +15,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
+from sheepfs.core.file_times import next_time
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.map_log import HEAD, plan_write, with_whole_map
 from sheepfs.core.metadata_export import Export, imported
-from sheepfs.core.records import ClusterConfig, ImportRecord
+from sheepfs.core.records import ClusterConfig, ImportRecord, VdiRecord
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import as_changes, commit_staged
 
@@ -79,7 +83,7 @@ async def import_metadata(
     """Import a cluster into an etcd that has none of this name.
 
     Args:
-        started: seconds since 1970; informational.
+        started: seconds since 1970; the disks get this time.
         on_progress: called with the bytes of keys put since the last call.
 
     Cancellation: written keys stay, marked by `importing`; the same call resumes.
@@ -94,6 +98,7 @@ async def import_metadata(
     values |= {**write.staged, **write.puts}
     wanted = {keys.root + key: value for key, value in values.items()}
     marker, present = await _begin(store, keys, export, wanted, started)
+    wanted |= _dated(keys, wanted, started)
     config = wanted.pop(keys.config)
     for batch in _batches({k: v for k, v in wanted.items() if k not in present}):
         conditions = [Unchanged(keys.importing, marker), *(Unchanged(k, 0) for k in batch)]
@@ -131,10 +136,35 @@ async def _begin(
             "another file was being imported here, and did not finish: complete that one, or give"
             f" it up with: etcdctl del --prefix {keys.root}"
         )
-    if any(kv.lease or wanted.get(key) != kv.value for key, kv in there.items()):
+    if any(kv.lease or not _is_same(keys, kv, wanted.get(key)) for key, kv in there.items()):
         raise UsageError(_occupied(there, keys))
     log.info("%d keys of an earlier attempt are there", len(there))
     return marker.mod_revision, set(there)
+
+
+def _disk(keys: Keys, key: str, value: bytes) -> VdiRecord | None:
+    """Return the record in a key, if that is a disk's and can be read."""
+    if key.startswith(keys.vdis):
+        with suppress(ProtocolError):
+            return VdiRecord.decode(value)
+    return None
+
+
+def _dated(keys: Keys, values: Mapping[str, bytes], now: float) -> dict[str, bytes]:
+    """Return the disks' records among `values`, as if each disk had changed at `now`."""
+    return {
+        key: replace(disk, modified=next_time(disk.modified, now)).encode()
+        for key, value in values.items()
+        if (disk := _disk(keys, key, value))
+    }
+
+
+def _is_same(keys: Keys, found: KeyValue, wanted: bytes | None) -> bool:
+    """Return whether an earlier attempt wrote a key. Each attempt gives disks its own time."""
+    if wanted is None or found.value == wanted:
+        return wanted is not None
+    disk, exported = _disk(keys, found.key, found.value), _disk(keys, found.key, wanted)
+    return bool(disk and exported and replace(disk, modified=exported.modified) == exported)
 
 
 def _batches(pending: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
@@ -205,18 +235,20 @@ class Acceptance:
         export: what etcd holds.
         change: advances all counters, provided that nothing changed and there is no leader.
         staged: parts of a large cluster map, which are put before that.
+        dating: gives the disks a later time before that; they may be too many for one transaction.
     """
 
     export: Export
     change: Transaction
     staged: Sequence[Put] = ()
+    dating: Sequence[Transaction] = ()
 
 
 async def propose_acceptance(store: Store, keys: Keys, created: float) -> Acceptance:
     """Read what etcd holds of a cluster that does not run; nothing is changed.
 
     Args:
-        created: seconds since 1970; informational.
+        created: seconds since 1970; the disks get this time.
 
     Raises:
         UsageError: there is no such cluster, it is still served, or numbers would run out.
@@ -243,20 +275,29 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
     ]
     conditions += [Unchanged(keys.importing, 0), Unchanged(keys.leader, 0)]
     changes += [Put(*item) for item in changed.items()]
-    return Acceptance(export, Transaction(conditions, changes), staged)
+    dating = [
+        Transaction(
+            [*conditions, *(Unchanged(key, there[key].mod_revision) for key in batch)],
+            [Put(*item) for item in batch.items()],
+        )
+        for batch in _batches(_dated(keys, wanted, created))
+    ]
+    return Acceptance(export, Transaction(conditions, changes), staged, dating)
 
 
 async def accept(store: Store, acceptance: Acceptance) -> None:
     """Let the cluster go on with what etcd holds.
 
     Raises:
-        SheepError: it was changed since it was read; nothing was done.
+        SheepError: it was changed since it was read; at most the disks' times have changed.
         UnreachableError: etcd does not answer: it may have happened. Safe to retry.
     """
+    changed = "etcd was changed meanwhile, and nothing was accepted: run the command again"
+    for transaction in acceptance.dating:
+        if await store.commit(transaction) is None:
+            raise SheepError(changed)
     if await commit_staged(store, acceptance.staged, acceptance.change) is None:
-        raise SheepError(
-            "etcd was changed meanwhile, and nothing was accepted: run the command again"
-        )
+        raise SheepError(changed)
 
 
 async def refuse_half_done(store: Store, keys: Keys) -> None:

@@ -21,7 +21,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, imported
-from sheepfs.core.records import ClusterConfig
+from sheepfs.core.records import ClusterConfig, VdiRecord
 from sheepfs.metadata.attach import attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import PATIENCE_S, LeaseKeeper
@@ -98,7 +98,11 @@ async def test_an_imported_cluster_has_all_that_hangs_on_no_lease(
     assert done == ImportResult(len(after), False)
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     counters = {KEYS.counter(what) for what in ("node", "vdi", "layer")}
-    assert changed == counters | {KEYS.map, KEYS.fencing}
+    disks = {KEYS.vdi(f"vm{number}.raw") for number in range(300)}
+    assert changed == counters | disks | {KEYS.map, KEYS.fencing}
+    # They may have been written since the export, so backup tools must see a later time.
+    for key in disks:
+        assert VdiRecord.decode(after[key]) == replace(VdiRecord.decode(before[key]), modified=2e9)
     catalog = Catalog(new, KEYS)
     assert len(await catalog.vdis.all()) == 300
     assert await register(new, KEYS, "u" * 32, 1) == 1
@@ -290,12 +294,15 @@ async def test_accepting_lets_all_numbers_go_on_as_an_import_does(
     export = await export_metadata(etcd, KEYS, 1e9)
     before = dict(etcd.server.keys)
     revision = etcd.server.revision
-    acceptance = await propose_acceptance(etcd, KEYS, 1e9)
+    acceptance = await propose_acceptance(etcd, KEYS, 2e9)
     assert acceptance.export.keys == export.keys
     assert etcd.server.keys == before
     await accept(etcd, acceptance)
-    assert kept(etcd) == {KEYS.root + key: value for key, value in imported(export).items()}
-    assert etcd.server.revision == revision + 1
+    wanted = {KEYS.root + key: value for key, value in imported(export).items()}
+    for key in (KEYS.vdi(f"vm{number}.raw") for number in range(3)):
+        wanted[key] = replace(VdiRecord.decode(wanted[key]), modified=2e9).encode()
+    assert kept(etcd) == wanted
+    assert etcd.server.revision == revision + 2  # The disks' times, and then all numbers at once.
     fences = Fences()
     fences.tokens = dict.fromkeys(range(100), token)
     made = await Catalog(etcd, KEYS).vdis.create("late.raw", 1 << 30)
