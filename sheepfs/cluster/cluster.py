@@ -225,12 +225,14 @@ class Cluster:
         uid: int | None = None,
         gid: int | None = None,
         modified: float | None = None,
+        *,
+        by_root: bool = True,
     ) -> Attributes:
         """Change mode, owner and times in etcd."""
         item = await self._listing.by_id(vdi)
         given = {"mode": mode, "uid": uid, "gid": gid, "modified": modified}
         changes = {key: value for key, value in given.items() if value is not None}
-        await self._attributes.change(item, changes)
+        await self._attributes.change(item, changes, by_root=by_root)
         self._listing.forget()
         return await self._attributes.of(await self._listing.by_id(vdi))
 

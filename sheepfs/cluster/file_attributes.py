@@ -54,7 +54,7 @@ class FileAttributes:
             await self._remote.refresh_briefly(volume.record)
         return volume.attributes()
 
-    async def change(self, item: Item, changes: Mapping[str, Any]) -> None:
+    async def change(self, item: Item, changes: Mapping[str, Any], *, by_root: bool) -> None:
         """Set `mode`, `uid`, `gid` or `modified` in etcd. Raises ReadOnlyError."""
         catalog, dated = self._catalog, {**changes, "changed": time.time()}
         if isinstance(item, Entry):
@@ -71,7 +71,10 @@ class FileAttributes:
                 await self._touch(vdi, dated)
             else:
                 await catalog.vdis.update(vdi.id, lambda r: dataclasses.replace(r, **dated))
-            await catalog.snapshots.restrict(vdi.id, *map(changes.get, ("mode", "uid", "gid")))
+            mode, uid, gid = map(changes.get, ("mode", "uid", "gid"))
+            if uid == vdi.uid and not by_root:
+                uid = None  # Linux lets an owner "change" the owner to the same one.
+            await catalog.snapshots.restrict(vdi.id, mode, uid, gid, by_root=by_root)
 
     async def _touch(self, vdi: VdiRecord, changes: Mapping[str, Any]) -> None:
         """Set a time that overrules the holder's changes so far, but none of its later ones."""

@@ -81,7 +81,8 @@ class Snapshots:
                 await self._catalog.layers.finish(captured.map, draft)
                 # Not `volume.record`: a chmod or chown on another host may have come in between.
                 _, disk, _ = await self._catalog.vdis.find(record.vdi)
-                draft.put(key, record.restricted(disk.mode, disk.uid, disk.gid))
+                # Its data is the disk's own of just now, so it may follow any change of owner.
+                draft.put(key, record.restricted(disk.mode, disk.uid, disk.gid, by_root=True))
 
             def change(old: VdiRecord) -> VdiRecord:
                 return dataclasses.replace(

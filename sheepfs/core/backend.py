@@ -264,10 +264,13 @@ class Namespace(Protocol):
         uid: int | None = None,
         gid: int | None = None,
         modified: float | None = None,
+        *,
+        by_root: bool = True,
     ) -> Attributes:
         """Change what `chmod`, `chown` and `touch` change; it is kept in etcd.
 
-        A VDI's snapshots get its new owner and group, and lose the permissions that it loses.
+        A VDI's snapshots lose the permissions that it loses. Only if `by_root` can they get its
+        new owner and group.
 
         Raises:
             ReadOnlyError: a write bit in the mode, or `modified`, of a snapshot.

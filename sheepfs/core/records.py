@@ -306,17 +306,25 @@ class SnapshotRecord(Record):
         """Its time-limited lock against deletion."""
         return SnapshotLock(self.locked_since, self.locked_until, self.lock_final_from)
 
-    def restricted(self, mode: int | None, uid: int | None, gid: int | None) -> SnapshotRecord:
+    def restricted(
+        self, mode: int | None, uid: int | None, gid: int | None, *, by_root: bool = False
+    ) -> SnapshotRecord:
         """Return the record after its VDI got this mode, owner and group; None: unchanged.
 
         It gains no permission: a disk that was cleaned for others may have had secrets before.
+        Only root passes it to a new owner or group, and only if it was taken of this VDI.
         """
-        return replace(
-            self,
-            mode=self.mode if mode is None else self.mode & mode,
-            uid=self.uid if uid is None else uid,
-            gid=self.gid if gid is None else gid,
-        )
+        mode = self.mode if mode is None else self.mode & mode
+        uid, gid = self.uid if uid is None else uid, self.gid if gid is None else gid
+        if by_root and not self.is_inherited:
+            return replace(self, mode=mode, uid=uid, gid=gid)
+        if gid != self.gid:
+            mode &= ~0o070 | (mode & 0o007) << 3  # Its group keeps what everybody may do.
+        if self.uid in (uid, 0):
+            return replace(self, mode=mode)
+        if self.is_inherited:
+            return replace(self, mode=mode & ~0o700)
+        return replace(self, mode=mode, uid=0)  # An owner could undo any change of the mode.
 
 
 class Purpose(StrEnum):

@@ -179,10 +179,12 @@ class SnapshotRecords:
 
         return await self._records.commit(decide)
 
-    async def restrict(self, vdi: int, mode: int | None, uid: int | None, gid: int | None) -> None:
+    async def restrict(
+        self, vdi: int, mode: int | None, uid: int | None, gid: int | None, *, by_root: bool
+    ) -> None:
         """Apply a VDI's new mode, owner or group to its snapshots (`SnapshotRecord.restricted`).
 
-        Call it after the VDI's record has changed: later snapshots then get them from that record.
+        If the VDI may get a snapshot meanwhile, change its record first: later snapshots follow it.
         Many snapshots take several transactions, so repeat it after an error.
         """
         if (mode, uid, gid) == (None, None, None):
@@ -191,7 +193,7 @@ class SnapshotRecords:
         async def decide(draft: Draft) -> bool:
             size_bytes = 0
             for _, tag, record, revision in await self.of(vdi):
-                if (changed := record.restricted(mode, uid, gid)) != record:
+                if (changed := record.restricted(mode, uid, gid, by_root=by_root)) != record:
                     key, value = self._keys.snapshot(vdi, tag), changed.encode()
                     draft.unchanged(key, revision)
                     draft.put(key, value)

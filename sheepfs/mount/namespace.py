@@ -311,7 +311,8 @@ class Directory(pyfuse3.Operations):
                 modified,
             )
         if any(change is not None for change in changes):
-            return self._entry(await self._namespace.set_attributes(inode, *changes))
+            changed = await self._namespace.set_attributes(inode, *changes, by_root=ctx.uid == 0)
+            return self._entry(changed)
         return await self.getattr(inode, ctx)
 
     async def _resize(

@@ -577,6 +577,8 @@ class MemoryNamespace:
         uid: int | None = None,
         gid: int | None = None,
         modified: float | None = None,
+        *,
+        by_root: bool = True,
     ) -> Attributes:
         await self.round_trip()
         found = self._any(vdi)
@@ -593,7 +595,8 @@ class MemoryNamespace:
         )
         for snapshot in self.cluster.snapshots_of(vdi):
             narrower = None if mode is None else snapshot.attributes.mode & mode
-            await self.set_attributes(snapshot.attributes.id, narrower, uid, gid)
+            owners = (uid, gid) if by_root else ()
+            await self.set_attributes(snapshot.attributes.id, narrower, *owners)
         if isinstance(found, MemoryVdi):
             found.modified = found.modified if modified is None else modified
             self.cluster.changed(found, self)

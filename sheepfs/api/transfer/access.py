@@ -238,9 +238,13 @@ class Access:
     async def apply(self, name: str, settings: DiskSettings) -> None:
         """Replace the settings of a VDI that no mount holds."""
         _, old, _ = await self._catalog.vdis.find((await self.find(name)).vdi)
-        new = await self._catalog.vdis.update(old.id, settings.applied_to)
-        if (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid):
-            await self._catalog.snapshots.restrict(new.id, new.mode, new.uid, new.gid)
+        # Snapshots first: after a crash, only the VDI's old settings show that work is left.
+        if (old.mode, old.uid, old.gid) != (settings.mode, settings.uid, settings.gid):
+            by_root = settings.uid != old.uid  # Nobody else can have changed the owner.
+            uid = settings.uid if by_root else None
+            gid = settings.gid if settings.gid != old.gid else None
+            await self._catalog.snapshots.restrict(old.id, settings.mode, uid, gid, by_root=by_root)
+        await self._catalog.vdis.update(old.id, settings.applied_to)
 
     async def clone(self, source: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
