@@ -45,7 +45,6 @@ class Op(IntEnum):
     STATFS = 17
     RELEASE = 18
     FSYNC = 20
-    SETXATTR = 21
     GETXATTR = 22
     FLUSH = 25
     INIT = 26
