@@ -88,6 +88,7 @@ examples:
 good to know:
   One host writes to a disk at a time. The first write, truncate or lock attaches it; if another
   host holds it, writing fails at once with EBUSY, and QEMU says: Failed to get "write" lock.
+  Under hand-over, an open for writing attaches a free disk, and a write waits for the other host.
   Reading is always allowed; qemu-img convert needs -U for it.
   A file that is deleted while a program has it open lives until it is closed.
   fsync, close and O_SYNC return when the data is on stable storage of every current replica.

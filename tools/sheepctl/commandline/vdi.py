@@ -308,7 +308,8 @@ AREA = Area(
 
           sheepctl vdi copies vm1 3
 
-        Copies all its data once. Snapshots keep their number of replicas.
+        Copies all its data once, and refuses or stops if the drives lack room.
+        Snapshots keep their number of replicas.
         """,
         vdi(),
         Argument("copies", metavar="N", type=int, help="1 to 5"),
@@ -323,7 +324,8 @@ AREA = Area(
 
         Copies all its data once, while its VM keeps running. If the move is
         interrupted, the disk still works, and the same command copies the rest.
-        Snapshots and clones stay where they are.
+        It refuses or stops if the drives lack room. Snapshots and clones stay
+        where they are.
         """,
         vdi(),
         Argument("device_class", nargs="?", choices=(*DEVICE_CLASSES, ANY), help="the new class"),
