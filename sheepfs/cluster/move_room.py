@@ -4,25 +4,27 @@ Always holds:
 - No recorded figure decides. The nodes tell their room and the objects' sizes, and an object that
   no node has reported counts as full.
 - The fullest drive decides, for its share of the pool's groups. It keeps the room that a rebuild
-  would leave, unless the move gives that room back (`headroom_for`).
+  would leave, unless the move gives that room back (`allowance_for`).
 - The check is repeated while the move runs, because VMs and other moves take room too. A move that
   cannot finish any more stops at once, which leaves more room to the VMs.
+- A move that frees more than it takes may begin although the rest does not fit. It then uses at
+  most half of the room that it found, and waits for its old copies to be freed.
 """
 
 from __future__ import annotations
 
-import logging
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import trio
 
+from sheepfs.cluster.room_reports import statuses_since
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import MALFORMED, NoSpaceError, SheepError, UnreachableError
+from sheepfs.core.errors import NoSpaceError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
@@ -33,23 +35,27 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.pools import class_of_pool, copies_in, describe_pool
 from sheepfs.core.records import SnapshotRecord, VdiRecord
-from sheepfs.core.room import FULL, Room, least_headroom, portions, rebuild_headroom, room_of
+from sheepfs.core.room import FULL, least_headroom, portions, rebuild_headroom
 from sheepfs.core.stored_map import stored_entries
-from sheepfs.core.wire import USAGE, Op
+from sheepfs.core.wire import USAGE
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
 from sheepfs.units import format_size
 
-log = logging.getLogger(__name__)
-
 LOOK_EVERY_S = 1.0
-STATUS_TIMEOUT_S = 2.0
+NODES_AT_ONCE = 8
 ADMISSION_S = 60.0
 """How long a move waits for a silent node. By then the leader has voted out a dead one."""
+WINDOW_BYTES = 1 << 30
+"""The least room for a move that waits for reclaim: half of it holds a batch of copies."""
+RECLAIM_POLL_S = 5.0
+RECLAIM_WAIT_S = 660.0
+"""How long such a move waits. Its holder requests reclaim twice in that time."""
 
 Headroom = Callable[[int], int]
 """Takes the size of a drive, and returns the bytes that must stay free on it."""
@@ -65,18 +71,25 @@ def home_pool(record: VdiRecord) -> int:
     return pool_of_layer(record.map)
 
 
-async def headroom_for(catalog: Catalog, record: VdiRecord, pool: int) -> Headroom:
-    """Return what a move of a VDI must leave free.
+class Allowance(NamedTuple):
+    """What a move must leave free, and whether it may count on its old copies being freed."""
+
+    headroom: Headroom = rebuild_headroom
+    frees_room: bool = False
+
+
+async def allowance_for(catalog: Catalog, record: VdiRecord, pool: int) -> Allowance:
+    """Return the room that a move of a VDI may use.
 
     Going back, and dropping copies to free space, must also work on drives that are nearly full.
     """
     if pool == home_pool(record):
-        return last_headroom
+        return Allowance(last_headroom)
     if has_fewer_copies(pool, than=home_pool(record)):
         roots = await roots_for_report(catalog, record.family, record.id)
         if len(roots.maps) == 1:  # Otherwise a snapshot or a clone may keep the old copies.
-            return last_headroom
-    return rebuild_headroom
+            return Allowance(last_headroom, frees_room=True)
+    return Allowance()
 
 
 def has_fewer_copies(pool: int, than: int) -> bool:
@@ -138,11 +151,15 @@ class Backlog:
         """Ask the nodes how much data the objects have. The largest replica counts."""
         layers = set(self._layers) - {0}
         is_told = bytearray(len(self._indexes))
-        for node in list(router.map.nodes.values()) if layers else ():
-            if node.state is not NodeState.DOWN:
-                with suppress(SheepError):  # Other replicas cover most of its objects.
-                    async for records in usage_of(router, node.id, layers):
-                        self._note_sizes(records, is_told)
+
+        async def ask(node: int) -> None:
+            with suppress(SheepError):  # Other replicas cover most of its objects.
+                async for records in usage_of(router, node, layers):
+                    self._note_sizes(records, is_told)
+
+        if layers:
+            up = [n.id for n in router.map.nodes.values() if n.state is not NodeState.DOWN]
+            await for_each(ask, up, NODES_AT_ONCE)
 
     def _note_sizes(self, records: memoryview, is_told: bytearray) -> None:
         for oid, _, _, blocks in USAGE.iter_unpack(records):
@@ -170,6 +187,7 @@ class MoveRoom:
 
     Args:
         layer_at: returns the layer that the map of an attached VDI now has at an index.
+        check_held: raises if the VDI has been released. It is called while the move waits.
     """
 
     def __init__(
@@ -177,18 +195,21 @@ class MoveRoom:
         router: Router,
         pool: int,
         backlog: Backlog,
-        headroom: Headroom,
+        allowance: Allowance,
         layer_at: Callable[[int], int | None] | None = None,
+        check_held: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
         self._router, self._pool, self._backlog = router, pool, backlog
-        self._headroom, self._layer_at = headroom, layer_at
+        self._headroom, self._frees_room = allowance
+        self._layer_at, self._check_held = layer_at, check_held
         self._statuses: dict[int, dict[str, Any]] = {}
         self._looking = trio.Lock()
-        self._look_at = 0.0
+        self._looked_at = trio.current_time()
         self._bytes_until_look = 0
+        self._first_fit_bytes: int | None = None
 
     async def admit(self) -> None:
-        """Make sure that all of the backlog fits.
+        """Make sure that the backlog fits; for a move that frees room, a window of it.
 
         Raises:
             NoSpaceError: it does not.
@@ -201,32 +222,60 @@ class MoveRoom:
             if trio.current_time() > deadline:
                 raise UnreachableError(f"node {min(silent)} does not tell its room: try again")
             await trio.sleep(LOOK_EVERY_S)
-        await self._check()
+        fit = self._fit()
+        if not fit or (self._frees_room and fit.size_bytes >= WINDOW_BYTES):
+            return
+        if not await self._rest_fits(fit):
+            raise NoSpaceError(self._explain(fit))
 
     async def before_copy(self, index: int) -> None:
         """Wait until an object may be copied. Raises NoSpaceError: the move has to stop."""
         async with self._looking:
-            is_due = self._bytes_until_look <= 0 or trio.current_time() >= self._look_at
-            if is_due and self._backlog.size_bytes:
-                # A silent node counts with its last report. Writes to it wait anyway.
-                await self._ask_nodes()
-                await self._check()
+            is_old = trio.current_time() >= self._looked_at + LOOK_EVERY_S
+            if (is_old or self._bytes_until_look <= 0) and self._backlog.size_bytes:
+                await self._look()
             self._bytes_until_look -= self._backlog.remove(index)
 
-    async def _check(self) -> None:
-        backlog, rooms = self._backlog, portions(self._statuses)
-        fit = self._fit(rooms)
-        if fit and backlog.size_bytes > fit.size_bytes:
-            # Only now, because measuring lists every object on every node.
-            if self._layer_at:
-                await backlog.remove_changed(self._layer_at)
-            await backlog.measure(self._router)
-            if backlog.size_bytes > fit.size_bytes:
-                raise NoSpaceError(self._explain(fit, rooms[fit.node]))
-        self._look_at = trio.current_time() + LOOK_EVERY_S
+    async def _look(self) -> None:
+        # A silent node counts with its last report. Writes to it wait anyway.
+        await self._ask_nodes()
+        fit = self._fit()
+        if fit and not self._is_in_window(fit) and not await self._rest_fits(fit):
+            if not self._frees_room:
+                raise NoSpaceError(self._explain(fit))
+            await self._wait_for_reclaim()
         # On a small drive, a few moves could use up the headroom within a second.
-        least_bytes = min((self._headroom(room.total) for room in rooms.values()), default=0)
-        self._bytes_until_look = least_bytes // 4
+        rooms = portions(self._statuses).values()
+        self._bytes_until_look = min((self._headroom(r.total) for r in rooms), default=0) // 4
+
+    def _is_in_window(self, fit: _Fit) -> bool:
+        """Return whether a move that frees room may go on, whatever is left to copy.
+
+        It leaves half of the room to the VMs, since a new snapshot could keep the old copies.
+        """
+        if self._first_fit_bytes is None:
+            self._first_fit_bytes = fit.size_bytes
+        return self._frees_room and fit.size_bytes > self._first_fit_bytes // 2
+
+    async def _wait_for_reclaim(self) -> None:
+        deadline = trio.current_time() + RECLAIM_WAIT_S
+        while (fit := self._fit()) and not self._is_in_window(fit):
+            if self._backlog.size_bytes <= fit.size_bytes:
+                return
+            if trio.current_time() > deadline:
+                raise NoSpaceError(self._explain(fit))
+            await trio.sleep(RECLAIM_POLL_S)
+            await self._check_held()
+            await self._ask_nodes()
+
+    async def _rest_fits(self, fit: _Fit) -> bool:
+        backlog = self._backlog
+        if backlog.size_bytes > fit.size_bytes and self._layer_at:
+            await backlog.remove_changed(self._layer_at)
+        if backlog.size_bytes > fit.size_bytes:
+            # Only now, because measuring lists every object on every node.
+            await backlog.measure(self._router)
+        return backlog.size_bytes <= fit.size_bytes
 
     def _shares(self) -> dict[int, float]:
         """Return the part of a disk's data that each node gets."""
@@ -236,7 +285,8 @@ class MoveRoom:
         up = (node for node in counts if found.nodes[node].state is not NodeState.DOWN)
         return {node: counts[node] / len(groups) for node in up}
 
-    def _fit(self, rooms: dict[int, Room]) -> _Fit | None:
+    def _fit(self) -> _Fit | None:
+        rooms = portions(self._statuses)
         fits = (
             _Fit(max(0, int((room.free - self._headroom(room.total)) / share)), node)
             for node, share in self._shares().items()
@@ -246,21 +296,14 @@ class MoveRoom:
 
     async def _ask_nodes(self) -> set[int]:
         """Renew the reports of the pool's nodes; return the nodes that have never answered."""
-
-        async def ask(node: int) -> None:
-            if link := self._router.link(node):
-                try:
-                    status = await link.call_json(Op.STATUS, timeout_s=STATUS_TIMEOUT_S)
-                    self._statuses[node] = status | room_of(status)._asdict()
-                except (SheepError, *MALFORMED) as error:
-                    log.info("node %d did not report its room: %s", node, error)
-
-        async with trio.open_nursery() as nursery:
-            for node in self._shares():
-                nursery.start_soon(ask, node)
+        # What another move has asked for since this one's last look is new enough.
+        since = max(self._looked_at, trio.current_time() - LOOK_EVERY_S)
+        self._statuses |= await statuses_since(self._router, self._shares(), since)
+        self._looked_at = trio.current_time()
         return self._shares().keys() - self._statuses.keys()
 
-    def _explain(self, fit: _Fit, room: Room) -> str:
+    def _explain(self, fit: _Fit) -> str:
+        room = portions(self._statuses)[fit.node]
         chosen = class_of_pool(self._pool)
         place = f"the class {chosen}" if chosen else f"the pool of {describe_pool(self._pool)}"
         limit = 1 - self._headroom(room.total) / max(1, room.total)
@@ -279,10 +322,10 @@ async def admit_stored(
     async for index, layer in stored_entries(ObjectReader(router, 0), record.map, record.maps):
         if pool_of_layer(layer) != pool:
             backlog.add(index, layer)
-    headroom: Headroom = rebuild_headroom
+    allowance = Allowance()
     if isinstance(record, VdiRecord):
-        headroom = await headroom_for(catalog, record, pool)
+        allowance = await allowance_for(catalog, record, pool)
     try:
-        await MoveRoom(router, pool, backlog, headroom).admit()
+        await MoveRoom(router, pool, backlog, allowance).admit()
     except NoSpaceError as error:
         raise not_moved("the disk", error) from error

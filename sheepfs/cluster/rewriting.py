@@ -5,7 +5,7 @@ Always holds:
 - A VDI changes its pool for one request at a time.
 - `VdiRecord.is_moving` is set before the first write goes to another class, and cleared only when
   the stored map names nothing outside that class.
-- Data is copied only while the rest of it fits (move_room.py). A move that does not fit at its
+- Data is copied only while there is room for it (move_room.py). A move that does not fit at its
   start changes nothing.
 """
 
@@ -25,11 +25,11 @@ from sheepfs.callbacks import completion
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.cluster.layer_transactions import LayerTransactions
 from sheepfs.cluster.move_room import (
+    Allowance,
     Backlog,
-    Headroom,
     MoveRoom,
+    allowance_for,
     has_fewer_copies,
-    headroom_for,
     home_pool,
     not_moved,
 )
@@ -39,7 +39,6 @@ from sheepfs.core.names import check_copies, check_size_in
 from sheepfs.core.pools import ANY, class_of_pool, copies_in, describe_pool, make_pool
 from sheepfs.core.quoting import command
 from sheepfs.core.records import VdiRecord
-from sheepfs.core.room import rebuild_headroom
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 from sheepfs.volume.attached import Attached
@@ -72,7 +71,7 @@ class Rewriting:
                 # A copy in place shares all its blocks.
                 return layer not in own and not can_copy_in_place(layer, held.open_layer)
 
-            room = await _room(held, volume.record.pool, rebuild_headroom, needs_room)
+            room = await _room(held, volume.record.pool, Allowance(), needs_room)
             await room.admit()
             await rewrite(held, lambda layer: layer not in own, on_progress, room.before_copy)
 
@@ -98,8 +97,8 @@ class Rewriting:
         async with self._pool_lock(volume):
             await volume.borrow()
             pool = make_pool(copies, volume.record.device_class)
-            async with self._within_room(volume, pool) as headroom:
-                await self._move(volume, pool, headroom, on_progress)
+            async with self._within_room(volume, pool) as allowance:
+                await self._move(volume, pool, allowance, on_progress)
 
     async def change_class(
         self, volume: Volume, device_class: str, on_progress: OnProgress
@@ -109,36 +108,43 @@ class Rewriting:
             await volume.borrow()
             pool = make_pool(volume.record.copies, device_class)
             check_size_in(pool, volume.size)
-            async with self._within_room(volume, pool) as headroom:
+            async with self._within_room(volume, pool) as allowance:
                 await self._transactions.commit(
                     volume, lambda r: dataclasses.replace(r, is_moving=True)
                 )
-                await self._move(volume, pool, headroom, on_progress)
+                await self._move(volume, pool, allowance, on_progress)
 
     def _pool_lock(self, volume: Volume) -> trio.Lock:
         return self._pool_locks.setdefault(volume.record.id, trio.Lock())
 
     @asynccontextmanager
-    async def _within_room(self, volume: Volume, pool: int) -> AsyncIterator[Headroom]:
+    async def _within_room(self, volume: Volume, pool: int) -> AsyncIterator[Allowance]:
         """Admit the move that the block makes, and tell what to do if it runs out of room."""
         record = volume.record
         origin = home_pool(record) if record.pool == pool else record.pool
-        headroom = await headroom_for(self._catalog, record, pool)
+        allowance = await allowance_for(self._catalog, record, pool)
+        has_begun = record.pool == pool and origin != pool
         try:
-            await _admit(volume, pool, headroom)
-            yield headroom
+            await _admit(volume, pool, allowance)
+            has_begun = True
+            yield allowance
         except SheepError as error:
             # A node refuses a copy itself if its drive has filled up between two checks.
             if error.errno != errno.ENOSPC:
                 raise
-            if volume.record.pool != pool or origin == pool:
+            if not has_begun:
                 raise not_moved(volume.name, error) from error
-            await self._turn_back(volume, origin)
+            advice = "Add drives or free space, and run the same command again"
+            if origin != pool:
+                await self._turn_back(volume, origin)
+                advice = (
+                    f"To go on, add drives or free space, and run"
+                    f" `{_command(volume.name, origin, pool)}`. To go back, run"
+                    f" `{_command(volume.name, pool, origin)}`"
+                )
             raise NoSpaceError(
                 f"the move of {volume.name} has stopped: {error}. The disk is whole, and its new"
-                f" writes get {describe_pool(volume.record.pool)}. To go on, add drives or free"
-                f" space, and run `{_command(volume.name, origin, pool)}`. To go back, run"
-                f" `{_command(volume.name, pool, origin)}`"
+                f" writes get {describe_pool(volume.record.pool)}. {advice}"
             ) from error
 
     async def _turn_back(self, volume: Volume, origin: int) -> None:
@@ -147,11 +153,16 @@ class Rewriting:
         A write to an object of another pool copies the whole object. So a VM would otherwise
         continue the move by itself, and fill the drives after all.
         """
-        if has_fewer_copies(volume.record.pool, than=origin):
+        record = volume.record
+        if record.pool == origin:
+            return
+        if has_fewer_copies(record.pool, than=origin):
             return  # Writes would take more room there, and the record would promise too much.
         try:
             if await volume.as_holder(partial(_takes_writes, origin)):
-                await _admit(volume, origin, rebuild_headroom)
+                # With fewer copies on the same drives, every write takes less room than now.
+                if not has_fewer_copies(origin, than=record.pool):
+                    await _admit(volume, origin, await allowance_for(self._catalog, record, origin))
                 await self._redirect(volume, origin)
         except SheepError as error:
             log.warning("%s cannot write to its former pool: %s", volume.name, error)
@@ -169,12 +180,12 @@ class Rewriting:
         await self._transactions.capture(volume, publish, copy_map=False, copies=pool)
 
     async def _move(
-        self, volume: Volume, pool: int, headroom: Headroom, on_progress: OnProgress
+        self, volume: Volume, pool: int, allowance: Allowance, on_progress: OnProgress
     ) -> None:
         """Send new writes to a pool, and then copy there what the VDI has in other pools."""
 
         async def copy(held: Attached) -> None:
-            room = await _room(held, pool, headroom, _outside(pool))
+            room = await _room(held, pool, allowance, _outside(pool))
             await rewrite(held, _outside(pool), on_progress, room.before_copy)
 
         def finished(record: VdiRecord) -> VdiRecord:
@@ -220,17 +231,22 @@ def _outside(pool: int) -> Callable[[int], bool]:
 
 
 async def _room(
-    held: Attached, pool: int, headroom: Headroom, chosen: Callable[[int], bool]
+    held: Attached, pool: int, allowance: Allowance, chosen: Callable[[int], bool]
 ) -> MoveRoom:
     """Return the check for copying the objects of the chosen layers to a pool."""
+
+    async def check_held() -> None:
+        async with held.whole_map():
+            pass
+
     await held.map.load_all()
     backlog = await Backlog.of(held.map.named(), chosen)
-    return MoveRoom(held.replicator.router, pool, backlog, headroom, held.map.get)
+    return MoveRoom(held.replicator.router, pool, backlog, allowance, held.map.get, check_held)
 
 
-async def _admit(volume: Volume, pool: int, headroom: Headroom) -> None:
+async def _admit(volume: Volume, pool: int, allowance: Allowance) -> None:
     """Raise NoSpaceError unless a pool has room for all that a VDI has in other pools."""
-    room = await volume.as_holder(lambda held: _room(held, pool, headroom, _outside(pool)))
+    room = await volume.as_holder(lambda held: _room(held, pool, allowance, _outside(pool)))
     await room.admit()
 
 

@@ -2,20 +2,24 @@
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from unittest.mock import patch
+from functools import partial
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from e2e.soak import in_soak, slow
 from sheepfs.api import snapshots, vdis
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster import move_room
 from sheepfs.cluster.connecting import join
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.cluster.room_reports import SILENT_S, statuses_since
+from sheepfs.core.errors import NoSpaceError, SheepError, UnreachableError
 from sheepfs.core.pools import make_pool
 from sheepfs.core.room import rebuild_headroom, room_of
 from sheepfs.core.wire import Op
+from sheepfs.volume import attached
 from sim.class_moves import pools_named_by
 from sim.class_site import OBJECT, ON_HDD, ON_SSD, on_site
 from sim.full_drives import RESERVE
@@ -119,9 +123,80 @@ async def test_a_stopped_move_can_go_back_to_drives_that_are_nearly_full(site, c
     disk = await thin_disk(site)
     await leave(site, 0, 2 * DATA)
     await leave(site, 2, -8 * DATA)
-    with pytest.raises(NoSpaceError, match="its new writes get 2 copies on ssd"):
+    with pytest.raises(NoSpaceError, match="its new writes get 2 copies on hdd"):
         await vdis.set_class(client, disk.id, "ssd", takes_room(site, 0, 3 * DATA))
     await site.check_in(ON_HDD, await vdis.set_class(client, disk.id, "hdd"))
+
+
+@on_site
+async def test_a_stopped_move_to_more_copies_turns_back_without_any_room(site, client):
+    disk = await thin_disk(site)
+    await vdis.set_copies(client, disk.id, 1)
+    await leave(site, 2, 2 * DATA)
+    with (
+        patch.object(move_room, "last_headroom", lambda total_bytes: total_bytes),
+        pytest.raises(NoSpaceError, match="its new writes get 1 cop"),
+    ):
+        await vdis.set_copies(client, disk.id, 2, takes_room(site, 2, 4 * DATA))
+    await site.check_in(make_pool(1, "hdd"), await vdis.set_copies(client, disk.id, 1))
+
+
+async def leave_room_for_a_window(site):
+    """Leave room for 7/8 of a disk with one copy, of which each hard disk takes half."""
+    for number in (2, 3):
+        await leave(site, number, DATA * 7 // 16, move_room.last_headroom)
+
+
+@on_site
+async def test_lowering_copies_waits_for_the_room_that_it_frees(site, client):
+    disk = await thin_disk(site)
+    await leave_room_for_a_window(site)
+    with pytest.raises(NoSpaceError, match="stays as it is"):
+        await vdis.set_copies(client, disk.id, 1)
+    with (
+        patch.object(attached, "RECLAIM_EVERY_S", 5),
+        patch.multiple(move_room, WINDOW_BYTES=DATA // 2, RECLAIM_POLL_S=1, RECLAIM_WAIT_S=30),
+    ):
+        async with vm_on_another_host(site, disk):
+            await vdis.set_copies(client, disk.id, 1)
+    await site.check_in(make_pool(1, "hdd"), disk)
+
+
+@on_site
+async def test_lowering_copies_stops_if_nothing_is_freed(site, client):
+    disk = await thin_disk(site)
+    await leave_room_for_a_window(site)
+    with (
+        patch.multiple(move_room, WINDOW_BYTES=DATA // 2, RECLAIM_POLL_S=1, RECLAIM_WAIT_S=1),
+        pytest.raises(NoSpaceError, match="has stopped"),
+    ):
+        await vdis.set_copies(client, disk.id, 1)
+    await site.check(disk)
+
+
+def test_moves_share_reports_and_wait_only_once_for_a_silent_node():
+    asked = []
+
+    async def answer(node, _op, timeout_s):
+        asked.append(node)
+        await trio.sleep(timeout_s if node == 2 else 0.01)
+        if node == 2:
+            raise UnreachableError("silent")
+        return {"total": 9, "free": 5}
+
+    async def story():
+        router = Mock(link=lambda node: Mock(call_json=partial(answer, node)))
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(statuses_since, router, (1, 2), -1)
+        assert sorted(asked) == [1, 2]
+        found = await statuses_since(router, (1, 2), trio.current_time())
+        assert (found, asked[2:]) == ({1: {"total": 9, "free": 5}}, [1])
+        await trio.sleep(SILENT_S)
+        await statuses_since(router, (2,), trio.current_time())
+        assert asked[3:] == [2]
+
+    trio.run(story, clock=MockClock(autojump_threshold=0))
 
 
 @on_site
