@@ -61,8 +61,7 @@ def test_a_copy_is_refused_beside_its_original_and_loses_nothing_in_its_place(pa
     cluster.start_node(1)
     cluster.start_node(2)
     wait_for(lambda: pair.state_of(2) != "down", 30, "node 2 to return")
-    wait_for(lambda: "node 1 (behind)" in " ".join(pair.status()["reasons"]), 30, "the report")
-    cluster.sheepctl("cluster", "recover", "--accept-loss", "--yes")
-    assert content() == b"nn"
+    # Nothing was written without node 2, so it takes over from the old copy without an operator.
     pair.wait_healthy()
+    assert content() == b"nn"
     pair.assert_replicas_agree("vm")
