@@ -59,7 +59,10 @@ async def force_unlock(
             return owner  # It detached by itself.
         if now is not None and (lock is None or now.mod_revision != lock.mod_revision):
             successor = LockRecord.decode(now.value)
-            if successor.owner != owner and successor.purpose in (Purpose.RESYNC, Purpose.WORK):
+            # The holder's own mount may be the first to begin the resync.
+            is_new = lock is None or now.create_revision != lock.create_revision
+            is_successor = is_new or successor.owner != owner
+            if is_successor and successor.purpose in (Purpose.RESYNC, Purpose.WORK):
                 # The fenced holder has let go, and such a successor yields to any writer.
                 draft.delete(keys.opener(vdi, owner))
                 return owner

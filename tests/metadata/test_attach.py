@@ -543,8 +543,9 @@ async def test_force_unlock_leaves_the_lock_of_who_came_meanwhile(world: World) 
 
 
 @pytest.mark.parametrize("purpose", [Purpose.RESYNC, Purpose.WORK])
-async def test_force_unlock_succeeds_if_no_writer_came_meanwhile(world, purpose):
-    held, other = await world.one.attach(), world.other
+@pytest.mark.parametrize("successor", ["one", "other"])
+async def test_force_unlock_succeeds_if_no_writer_came_meanwhile(world, purpose, successor):
+    held, other = await world.one.attach(), getattr(world, successor)
 
     async def fence(vdi, token):
         await world.nodes.fence(vdi, token)
