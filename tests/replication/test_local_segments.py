@@ -161,7 +161,7 @@ async def test_cached_writes_are_not_read_past(tmp_path):
 async def test_complete_changes_are_seen_at_once(tmp_path):
     async with holding(tmp_path) as host:
         await host.mount.write(9 * BLOCK, B)
-        await host.mount.volume.punch(2 * BLOCK, BLOCK)
+        await host.mount.held.discards.punch_held(2 * BLOCK, BLOCK)  # `punch` would cache it.
         assert await host.burst(9, 2) == await host.here(9, 2) == [B, ZEROS]
 
 

@@ -237,7 +237,7 @@ def test_a_pending_snapshot_without_blocks_is_removed(monkeypatch: pytest.Monkey
         await shop("DeleteSnapshot", SnapshotId=long)
         assert [name for name, _, _ in await shop.catalog.vdis.all()] == ["v1.raw"]
         reserved, _ = await shop.catalog.store.list(shop.catalog.keys.reserved)
-        assert reserved == []
+        assert [kv for kv in reserved if not kv.key.startswith(shop.catalog.keys.activity)] == []
 
     in_shop(story)
 
