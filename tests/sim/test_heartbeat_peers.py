@@ -132,7 +132,8 @@ def voted_out(world):
 
 
 FAULTS = [
-    (leaders_zone, cut_from_storage, 6),
+    # Up to 4.5 s to replace the leader and 1.5 s to vote its neighbour out; then the commit itself.
+    (leaders_zone, cut_from_storage, 6.1),
     (unwatched_member, cut_from_mount, 6),
     (leader, kill, 3),
     (leader, cut_power, 6),
