@@ -10,10 +10,10 @@ Always holds:
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -22,6 +22,7 @@ from sheepfs.core.geometry import (
     index_of,
     is_map_object,
     layer_of,
+    pool_of,
 )
 from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
@@ -144,14 +145,30 @@ async def _ask(
 ) -> bool:
     """Note what the nodes have of some layers; return whether all that are up have answered."""
     have_answered = True
-    for node in list(router.map.nodes.values()):
+    cluster_map = router.map
+    for node in cluster_map.nodes.values():
         if node.state is not NodeState.DOWN:
+            is_stale = _staleness(cluster_map, node.id)
             try:
                 async for records in usage_of(router, node.id, layers):
-                    _take(records, pages, blocks)
+                    _take(records, pages, blocks, is_stale)
             except SheepError:
                 have_answered = False  # Other replicas cover most of its objects.
     return have_answered
+
+
+def _staleness(cluster_map: ClusterMap, node: int) -> Callable[[int], bool]:
+    """Return a test for the objects that a node is resyncing: it may have missed a discard."""
+    if cluster_map.nodes[node].state is not NodeState.RECOVERING:
+        return lambda oid: False
+
+    def is_stale(oid: int) -> bool:
+        if pool_of(oid) not in cluster_map.pools:
+            return False
+        pool, pg = cluster_map.place(oid)
+        return node in cluster_map.pools[pool][pg].joining
+
+    return is_stale
 
 
 def _untold_layers(page: array[int], blocks: array[int]) -> set[int]:
@@ -161,13 +178,16 @@ def _untold_layers(page: array[int], blocks: array[int]) -> set[int]:
 
 
 def _take(
-    records: memoryview, pages: Mapping[int, array[int]], blocks: Mapping[int, array[int]]
+    records: memoryview,
+    pages: Mapping[int, array[int]],
+    blocks: Mapping[int, array[int]],
+    is_stale: Callable[[int], bool],
 ) -> None:
     """Note how many blocks of data one node has of the objects that the pages name."""
     for oid, _, _, count in USAGE.iter_unpack(records):
         number, entry = divmod(index_of(oid), MAP_ENTRIES_PER_BLOCK)
         page = pages.get(number)
-        if page is None or page[entry] != layer_of(oid) or is_map_object(oid):
+        if page is None or page[entry] != layer_of(oid) or is_map_object(oid) or is_stale(oid):
             continue
         told = blocks[number]
         if told[entry] == _UNTOLD or told[entry] < count:
