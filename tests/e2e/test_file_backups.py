@@ -15,7 +15,9 @@ MIB = 1 << 20
 SIZE = 16 * MIB
 DEADLINE_S = 120
 BACKUPS = {
-    "tar": "tar -C $FROM --sparse -g state -cf $RUN.tar . && tar -C out -G -xf $RUN.tar",
+    # A disk's time may take a second step soon after a change. If tar sees that, it exits with 1.
+    "tar": "tar -C $FROM --sparse -g state -cf $RUN.tar . || test $? = 1;"
+    " tar -C out -G -xf $RUN.tar",
     "rsync": "rsync -a --sparse $FROM/ out/",
     "cp": "cp -au $FROM/. out/",
     "restic": "test -d repo || restic init; top=$PWD; (cd $FROM && restic -r $top/repo backup .)"
