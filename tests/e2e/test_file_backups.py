@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from e2e.soak import gate_cases
+from e2e.soak import gate_cases, slow
 from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
@@ -62,6 +62,7 @@ def wait_same_time(here, there):
     wait_for(is_same, DEADLINE_S, "the other host to show the holder's time")
 
 
+@slow
 @gate_cases("tar,rsync,cp")
 @pytest.mark.parametrize("tools", ["tar,rsync,cp", "restic,borg"])
 def test_changed_disks_and_snapshots_are_copied_whole(mounted, tmp_path, tools):
