@@ -17,7 +17,7 @@ from sheepctl.quickstart.processes import wait_for
 
 GUESTS = "libvirt-guests"
 MOUNT = "sheepfs-mount@mnt-vdis"
-UNITS = ("etcd", "sheepfs-storaged@disk1", MOUNT)
+DAEMONS = ("etcd", "sheepfs-storaged@disk1")
 INSTALL = "DEBIAN_FRONTEND=noninteractive dpkg -i --force-confold /root/new/sheep{ctl,fs}_*.deb"
 
 
@@ -70,10 +70,10 @@ def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts)
     typed(first, "sheepctl cluster upgrade")
     for host in hosts:
         typed(host, "systemctl restart 'sheepfs-mount@*'")
-        assert {slice_of(host, unit) for unit in UNITS} == {"sheepfs.slice"}
+        assert {slice_of(host, unit) for unit in DAEMONS} == {"sheepfs.slice"}
     wait_commits()
 
-    # The keeper was started by the old version, in the unit's former control group.
+    # The old version's keeper still runs, so the mount's unit has its former control group.
     first.type(f"systemctl kill --kill-whom=main --signal=KILL {MOUNT}")
     wait_commits()
     typed(first, "systemctl restart 'sheepfs-mount@*'")
@@ -86,3 +86,4 @@ def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts)
     first.boot()
     wait_commits()  # The guest has read all its commits first.
     wait_healthy(first, steps)
+    assert slice_of(first, MOUNT) == "sheepfs.slice"
