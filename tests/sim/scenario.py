@@ -8,8 +8,8 @@ import signal
 import time
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -174,15 +174,9 @@ def run(
         outcome.report += _split_pools(world)
         outcome.simulated_s = trio.current_time() - start
 
-    def too_slow(*_: object) -> None:
-        raise TooSlow("not done in time: does something go round for ever?")
-
-    former = {number: signal.signal(number, too_slow) for number in _LIMITS}
-    for timer, limit_s in _LIMITS.values():
-        # More than once: what it is raised in may be code that lets nothing out.
-        signal.setitimer(timer, limit_s * length, 1)
     try:
         with (
+            _time_limits(length),
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
@@ -195,14 +189,30 @@ def run(
             raise
         outcome.problem = "".join(traceback.format_exception(error))
     finally:
-        for number, (timer, _) in _LIMITS.items():
-            signal.setitimer(timer, 0)
-            signal.signal(number, former[number])
         for handler in handlers:
             root.removeHandler(handler)
         root.setLevel(level)
     outcome.took_s = time.process_time() - began
     return outcome
+
+
+@contextmanager
+def _time_limits(length: float) -> Iterator[None]:
+    """Raise TooSlow in the block once a limit, multiplied by `length`, has passed."""
+
+    def too_slow(*_: object) -> None:
+        raise TooSlow("not done in time: does something go round for ever?")
+
+    former = {number: signal.signal(number, too_slow) for number in _LIMITS}
+    for timer, limit_s in _LIMITS.values():
+        # More than once: what it is raised in may be code that lets nothing out.
+        signal.setitimer(timer, limit_s * length, 1)
+    try:
+        yield
+    finally:
+        for number, (timer, _) in _LIMITS.items():
+            signal.setitimer(timer, 0)
+            signal.signal(number, former[number])
 
 
 def _split_pools(world: World) -> list[str]:
