@@ -185,7 +185,7 @@ def measure(directory, options=""):
         pytest.skip(reason)
     small = f"--size 8M --spread 64M --turns 1 --runtime 0.1 {options}"
     results = bench_workloads.measure(
-        bench_workloads.build_parser().parse_args(small.split()), directory
+        bench_workloads.parse(bench_workloads.build_parser(), small.split()), directory
     )
     assert list(directory.iterdir()) == []
     return results

@@ -1,5 +1,7 @@
 """Measure requests on large, snapshotted, empty and uncached disks, on a cluster of its own.
 
+--profile vm measures what a VM gets: through QEMU, with encrypted links, on a full disk that is
+far larger than the caches. It needs root.
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
 --beside-ceph and --beside-file can be added to any of them.
 A run in which the hypervisor took the processors away is repeated. After a job's turns, one more
@@ -16,8 +18,9 @@ from pathlib import Path
 from statistics import geometric_mean, median
 from typing import Any
 
-from benchmarks import ceph, other_version, postgres
+from benchmarks import ceph, other_version, postgres, vm_profile
 from benchmarks.own_directory import place_for, run_in, say
+from benchmarks.vm_profile import VmJob
 from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
 from benchmarks.workloads import (
     ON_REQUEST,
@@ -34,6 +37,11 @@ from sheepfs.units import format_size, parse_count, parse_duration, parse_size
 
 MOST_STEAL = 0.05
 ATTEMPTS = 4
+FIO_DISK_BYTES = 512 << 20
+JOBS: dict[str, Sequence[Workload | VmJob]] = {
+    "fio": (*WORKLOADS, *ON_REQUEST),
+    "vm": vm_profile.JOBS,
+}
 NOT_COUNTED = {"calls": None, "idle_calls": None}
 COLUMNS = (
     ("rate", "requests/s", ",.0f"),
@@ -57,7 +65,9 @@ def undisturbed(run: Callable[[], Run], attempts: int = ATTEMPTS) -> Run:
 
 
 def summary(
-    workload: Workload, turns: Sequence[Sequence[Run]], counts: Sequence[dict[str, Any]] = ()
+    workload: Workload | VmJob,
+    turns: Sequence[Sequence[Run]],
+    counts: Sequence[dict[str, Any]] = (),
 ) -> dict[str, Any]:
     """Return medians over the turns, and the counts of calls; either may be missing.
 
@@ -80,6 +90,7 @@ def summary(
     return {
         "name": workload.name,
         "job": workload.title,
+        "in_mean": workload.is_in_mean,
         **figures(0),
         "beside": figures(1) if others else None,
         "ratios": others[0]["ratios"] if others else [],
@@ -94,21 +105,44 @@ def mean_ratio(rows: Sequence[dict[str, Any]]) -> float | None:
     return geometric_mean(ratios) if ratios else None
 
 
-def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
-    """Start the clusters, and run each job in turns."""
+def _in_mean(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [row for row in rows if row["in_mean"]]
+
+
+def _one_copy_bytes(arguments: argparse.Namespace, spread_bytes: int) -> int:
+    if arguments.profile == "vm":
+        return vm_profile.data_bytes(arguments.size)
+    return data_bytes(arguments.size, spread_bytes)
+
+
+def _testbeds(
+    arguments: argparse.Namespace, directory: Path
+) -> tuple[list[Testbed], list[dict[str, Any]]]:
+    """Return all systems, ours first, and a description of each other one."""
+    is_vm = arguments.profile == "vm"
+    kind = vm_profile.Site if is_vm else Testbed
     sizes = (arguments.size, arguments.spread)
-    testbeds = [Testbed(directory / "ours", *sizes, None, arguments.encrypted, arguments.nodes)]
+    testbeds = [kind(directory / "ours", *sizes, None, arguments.encrypted, arguments.nodes)]
     others: list[dict[str, Any]] = []
     if beside := _name_of_other(arguments):
-        testbeds.append(_other(arguments, directory))
+        testbeds.append(_other(kind, arguments, directory))
         others.append({"name": beside})
     if arguments.beside_ceph:
-        testbeds.append(peer := ceph.Ceph(directory / "ceph", *sizes, arguments.nodes))
-        others.append({"name": f"Ceph {peer.version()}", "unequal": ceph.UNEQUAL})
+        room = _one_copy_bytes(arguments, arguments.spread)
+        cache = vm_profile.CACHE_BYTES if is_vm else None
+        testbeds.append(peer := ceph.Ceph(directory / "ceph", *sizes, arguments.nodes, room, cache))
+        unequal = ceph.UNEQUAL_IN_QEMU if is_vm else ceph.UNEQUAL
+        others.append({"name": f"Ceph {peer.version()}", "unequal": unequal})
     if arguments.beside_file:
         testbeds.append(LocalFiles(directory / "files", *sizes))
         others.append({"name": "a local file"})
-    chosen = [one for one in (*WORKLOADS, *ON_REQUEST) if one.name in arguments.only]
+    return testbeds, others
+
+
+def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
+    """Start the clusters, and run each job in turns."""
+    testbeds, others = _testbeds(arguments, directory)
+    chosen = [one for one in JOBS[arguments.profile] if one.name in arguments.only]
     rows = []
     with ExitStack() as stack:
         for testbed in testbeds:
@@ -123,29 +157,33 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
             if ratios := _ratios_in_words(rows[-1:], others):
                 say(f"  {ratios}")
         peaks = [testbed.peak_mib() for testbed in testbeds]
-    settings = ("size", "spread", "encrypted", "nodes", "runtime")
+    in_mean = _in_mean(rows)
+    settings = ("profile", "size", "spread", "encrypted", "nodes", "runtime")
     return {
         "beside": others[0]["name"] if others else None,
         "others": [
-            other | {"geometric_mean": mean_ratio([row["others"][number] for row in rows])}
+            other | {"geometric_mean": mean_ratio([row["others"][number] for row in in_mean])}
             for number, other in enumerate(others)
         ],
         **{name: getattr(arguments, name) for name in settings},
         "jobs": rows,
-        "geometric_mean": mean_ratio(rows),
+        "geometric_mean": mean_ratio(in_mean),
         "peak_mib": peaks,
     }
 
 
 def _measure_job(
-    arguments: argparse.Namespace, workload: Workload, testbeds: Sequence[Testbed]
+    arguments: argparse.Namespace, workload: Workload | VmJob, testbeds: Sequence[Testbed]
 ) -> dict[str, Any]:
     """Tell each result as it comes, so that an interrupted benchmark is not in vain."""
 
     def once(testbed: Testbed, counts_calls: bool = False) -> Tally:
         tally = Tally(counts_calls)
-        job = run_pgbench if workload is PGBENCH else run_fio
-        job(workload, testbed, arguments.runtime, tally)
+        if isinstance(workload, VmJob):
+            vm_profile.run_job(workload, testbed, arguments.runtime, tally)
+        else:
+            job = run_pgbench if workload is PGBENCH else run_fio
+            job(workload, testbed, arguments.runtime, tally)
         return tally
 
     def timed(testbed: Testbed) -> Run:
@@ -165,8 +203,9 @@ def _measure_job(
         counts = [counted(one) if one.runs_python else NOT_COUNTED for one in testbeds]
         calls, idle = ([count[key] for count in counts] for key in ("calls", "idle_calls"))
         say(f"  {_cell(calls, ',.1f')} calls a request, {_cell(idle, ',.1f')} also when idle")
-    for testbed in testbeds:
-        testbed.detach_all()
+    if isinstance(workload, Workload):
+        for testbed in testbeds:
+            testbed.detach_all()
     return summary(workload, turns, counts)
 
 
@@ -191,8 +230,8 @@ def _name_of_other(arguments: argparse.Namespace) -> str | None:
     return "twins" if arguments.beside_twins else arguments.beside
 
 
-def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
-    testbed = Testbed(
+def _other(kind: type[Testbed], arguments: argparse.Namespace, directory: Path) -> Testbed:
+    testbed = kind(
         directory / "beside",
         arguments.size,
         arguments.beside_spread or arguments.spread,
@@ -208,9 +247,9 @@ def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
 def table(results: dict[str, Any]) -> str:
     """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     others = results["others"]
-    means = _ratios_in_words(results["jobs"], others)
+    has_ratios = any(row["ratios"] for row in results["jobs"])
     titles = ["job", *(title for _, title, _ in COLUMNS)]
-    titles += [f"× {other['name']} (lowest, highest)" for other in others if means]  # noqa: RUF001
+    titles += [f"× {other['name']} (lowest, highest)" for other in others if has_ratios]  # noqa: RUF001
     lines = [titles, ["---"] * len(titles)]
     for row in results["jobs"]:
         cells = [row["job"] + " ~" * row["disturbed"]]
@@ -225,8 +264,10 @@ def table(results: dict[str, Any]) -> str:
     text = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
     if others:
         text += f"\n\nCells: this version / {' / '.join(other['name'] for other in others)}."
-    if means:
-        text += f"\n\nGeometric mean of these jobs: {means}."
+    in_mean = _in_mean(results["jobs"])
+    if means := _ratios_in_words(in_mean, others):
+        which = "these" if in_mean == results["jobs"] else f"the first {len(in_mean)}"
+        text += f"\n\nGeometric mean of {which} jobs: {means}."
     daemon, mount = (
         " / ".join(f"{peaks[kind]:.0f}" for peaks in results["peak_mib"])
         for kind in ("daemon", "mount")
@@ -256,15 +297,15 @@ def build_parser() -> argparse.ArgumentParser:
     beside("--beside-plain", action="store_true", help="compare --encrypted with no encryption")
     add("--beside-ceph", action="store_true", help="compare with a throw-away Ceph from Debian")
     add("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
+    add("--profile", choices=JOBS, default="fio", help="which set of jobs (default fio)")
     add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")
     add(
         "--only",
         nargs="+",
-        choices=[*names, *(workload.name for workload in ON_REQUEST)],
-        default=names,
         metavar="JOB",
         help=f"of: {', '.join(names)}. Two more run only if they are named: reads, and pgbench,"
-        " which needs root and installs Debian's postgresql",
+        " which needs root and installs Debian's postgresql. With --profile vm: "
+        + ", ".join(job.name for job in vm_profile.JOBS),
     )
     add("--turns", type=turns, default="3", metavar="N", help="runs of each job (default 3)")
     add(
@@ -285,17 +326,35 @@ def build_parser() -> argparse.ArgumentParser:
     calls("--calls-only", action="store_true", help="count Python calls, and measure no rates")
     calls("--no-calls", action="store_true", help="leave out the run that counts Python calls")
     add("--nodes", type=nodes, default="3", metavar="N", help="for the three copies (default 3)")
-    add("--size", type=size, default="512M", help="of a full disk (default 512M)")
+    add("--size", type=size, help="of a full disk (default 512M; with --profile vm, 8G)")
     add("--spread", type=size, default="64G", help="of the large, thin disk (default 64G)")
     add("--directory", help="for the clusters' data (default: the temporary one)")
     add("--json", action="store_true", help="print JSON instead of a table")
     return parser
 
 
+def parse(
+    parser: argparse.ArgumentParser, words: Sequence[str] | None = None
+) -> argparse.Namespace:
+    """Parse a command line, and fill in the defaults that depend on the profile."""
+    arguments = parser.parse_args(words)
+    is_vm, jobs = arguments.profile == "vm", JOBS[arguments.profile]
+    arguments.size = arguments.size or (vm_profile.DISK_BYTES if is_vm else FIO_DISK_BYTES)
+    arguments.encrypted |= is_vm
+    arguments.only = arguments.only or [job.name for job in jobs if job not in ON_REQUEST]
+    names = [job.name for job in jobs]
+    for name in arguments.only:
+        if name not in names:
+            parser.error(f"--profile {arguments.profile} has no job {name}: try {', '.join(names)}")
+    if is_vm and arguments.beside_spread:
+        parser.error("--profile vm has no spread disk, so it cannot run with --beside-spread")
+    return arguments
+
+
 def main() -> int:
     """Entry point."""
     parser = build_parser()
-    arguments = parser.parse_args()
+    arguments = parse(parser)
     if arguments.beside_plain and not arguments.encrypted:
         parser.error("--beside-plain needs --encrypted")
     if arguments.beside_ceph and PGBENCH.name in arguments.only:
@@ -307,8 +366,8 @@ def main() -> int:
     spreads = [arguments.spread]
     if _name_of_other(arguments):
         spreads.append(arguments.beside_spread or arguments.spread)
-    needed = sum(3 * data_bytes(arguments.size, spread) for spread in spreads)
-    one_copy = data_bytes(arguments.size, arguments.spread)
+    needed = sum(3 * _one_copy_bytes(arguments, spread) for spread in spreads)
+    one_copy = _one_copy_bytes(arguments, arguments.spread)
     needed += one_copy if arguments.beside_file else 0
     needed += arguments.nodes * (one_copy + ceph.SPARE_BYTES) if arguments.beside_ceph else 0
     place = place_for(parser, arguments.directory, needed, "a smaller --size and --spread")

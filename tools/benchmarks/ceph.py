@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from benchmarks.fio_jobs import MIB
 from benchmarks.other_version import REPOSITORY
-from benchmarks.workloads import Testbed, data_bytes
+from benchmarks.workloads import Testbed
 from sheepctl.quickstart.processes import ManagedProcess, StartError
 
 PACKAGES = REPOSITORY / ".cache/ceph"
@@ -26,17 +26,29 @@ POOL = "rbd"
 SPARE_BYTES = 2 << 30
 """What an OSD needs besides the data."""
 PATIENCE_S = 120.0
-UNEQUAL = (
-    "fio calls Ceph's librbd directly, but reaches sheepfs through FUSE.",
-    "Processor time leaves out fio, and so Ceph's client. It includes the mount of sheepfs.",
+_ALWAYS_UNEQUAL = (
     'Ceph always reads over TCP. sheepfs reads the nodes\' files, except in the "not local" jobs.',
-    "sheepfs may acknowledge any write from its cache. librbd's cache is on only for"
-    ' "16 writes, then fsync", because it would absorb much of a short run without flushes.',
     "Each OSD has a preallocated file, not the raw drive that Ceph is designed for.",
     "Ceph is Debian's release, which may be old. It runs without a manager, authentication,"
     " encryption and debug logs, and is otherwise hardly tuned.",
     "All programs share this machine's processors and one drive. An OSD can use many cores,"
     " and a node of sheepfs about one, so few cores favour sheepfs.",
+)
+UNEQUAL = (
+    "fio calls Ceph's librbd directly, but reaches sheepfs through FUSE.",
+    "Processor time leaves out fio, and so Ceph's client. It includes the mount of sheepfs.",
+    "sheepfs may acknowledge any write from its cache. librbd's cache is on only for"
+    ' "16 writes, then fsync", because it would absorb much of a short run without flushes.',
+    *_ALWAYS_UNEQUAL,
+)
+UNEQUAL_IN_QEMU = (
+    "QEMU reaches Ceph through its rbd driver, and sheepfs through FUSE.",
+    "Only sheepfs encrypts between hosts. By default, Ceph does not.",
+    "Processor time leaves out QEMU, and so Ceph's client. It includes the mount of sheepfs.",
+    "sheepfs may acknowledge any write from its cache, while cache=none turns librbd's cache off."
+    " Each run includes a final flush.",
+    "An OSD's cache has about the size of a node's page cache. Its other memory is not limited.",
+    *_ALWAYS_UNEQUAL,
 )
 _QUIET = "ms osd optracker bluestore bluefs bdev rocksdb auth monc objecter rados rbd"
 _CONFIGURATION = """\
@@ -64,7 +76,7 @@ osd_pool_default_size = 3
 osd_pool_default_pg_autoscale_mode = off
 # The copies go to different OSDs, since there is only one host.
 osd_crush_chooseleaf_type = 0
-osd_memory_target = 2147483648
+{memory}
 bluestore_block_size = {osd_bytes}
 bluestore_block_preallocate_file = true
 # A virtual drive calls itself rotational.
@@ -82,12 +94,31 @@ def is_unpacked() -> bool:
 
 
 class Ceph(Testbed):
-    """Its disks are RBD images. A sparse file stands for each, with the same name and size."""
+    """Its disks are RBD images. A sparse file stands for each, with the same name and size.
+
+    Args:
+        data_bytes: how much one copy of all disks may take.
+        cache_bytes: of each OSD. Without it, an OSD sizes its cache to take 2 GiB in all.
+    """
 
     runs_python = False
 
-    def __init__(self, directory: Path, size_bytes: int, spread_bytes: int, osds: int = 3) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        size_bytes: int,
+        spread_bytes: int,
+        osds: int,
+        data_bytes: int,
+        cache_bytes: int | None = None,
+    ) -> None:
         super().__init__(directory, size_bytes, spread_bytes, node_count=osds)
+        self._osd_bytes = (data_bytes + SPARE_BYTES) // MIB * MIB
+        self._memory_settings = (
+            f"bluestore_cache_autotune = false\nbluestore_cache_size = {cache_bytes}"
+            if cache_bytes
+            else f"osd_memory_target = {2 << 30}"
+        )
         self._file = self.directory / "ceph.conf"
         self.fio_env = {"CEPH_CONF": str(self._file), "CEPH_ARGS": ""}
         self.env = self.fio_env | {
@@ -143,7 +174,8 @@ class Ceph(Testbed):
             directory=self.directory,
             libraries=LIBRARIES,
             quiet="\n".join(f"debug_{part} = 0/0" for part in _QUIET.split()),
-            osd_bytes=(data_bytes(self.size_bytes, self.spread_bytes) + SPARE_BYTES) // MIB * MIB,
+            osd_bytes=self._osd_bytes,
+            memory=self._memory_settings,
         )
         self._file.write_text(settings)
         first_map = str(self.directory / "monmap")
@@ -168,6 +200,10 @@ class Ceph(Testbed):
     def fio_disk(self, path: Path) -> str:
         return f"--rbdname={path.name}"
 
+    def blockdev(self, path: Path) -> str:
+        settings = str(self._file).replace(",", ",,")
+        return f"driver=rbd,pool={POOL},image={path.name},conf={settings}"
+
     def make(self, path: Path, size_bytes: int) -> Path:
         self._call("rbd", "create", path.name, f"--size={size_bytes}B")
         return super().make(path, size_bytes)
@@ -183,7 +219,7 @@ class Ceph(Testbed):
     def remote(self) -> Path:
         return self.full()
 
-    def _snapshot(self, path: Path) -> None:
+    def snapshot(self, path: Path) -> None:
         self._call("rbd", "snap", "create", f"{path.name}@t{next(self._numbers)}")
 
     def evict(self) -> None:

@@ -11,11 +11,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
+from typing import ClassVar
 
 from benchmarks import call_counter, postgres
 from benchmarks.fio_jobs import MIB, in_use
 from benchmarks.machine_counters import SECTOR, peak_mib, processor_s
 from benchmarks.own_directory import say
+from benchmarks.virtio_disk import VirtioDisk, virtio_disk
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import ManagedProcess
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -78,15 +80,20 @@ class Testbed(LocalCluster):
         self.fio_env: dict[str, str] = {}
         self._numbers = count()
         self._attached: set[Path] = set()
+        self._in_qemu: dict[Path, VirtioDisk] = {}
         self._holds = ExitStack()
 
     def enter(self, name: str) -> list[str]:
         if not name.startswith(("node", "mount")):
             return []
         patches = _WITHOUT_LOCAL_READS if name == "mount2" else ""
-        if self.secure:
+        if self.always_encrypts(name):
             patches += _ENCRYPTING
         return [sys.executable, "-c", call_counter.PRELUDE + patches + _THEN_RUN]
+
+    def always_encrypts(self, name: str) -> bool:
+        """Return whether a program encrypts as if it were alone on its host."""
+        return self.secure
 
     def start(self) -> None:
         super().start()
@@ -104,9 +111,23 @@ class Testbed(LocalCluster):
             self._holds.enter_context(in_use(path))
             self._attached.add(path)
 
+    def through_qemu(self, path: Path) -> VirtioDisk:
+        """Return a disk as a VM sees it. Its QEMU runs until the other mount is used."""
+        if any(other.parent != path.parent for other in self._in_qemu):
+            self.detach_all()
+        if path not in self._in_qemu:
+            qemu = virtio_disk(f"qemu-{path.stem}", self.run, self.blockdev(path), self.fio_env)
+            self._in_qemu[path] = self._holds.enter_context(qemu)
+        return self._in_qemu[path]
+
+    def blockdev(self, path: Path) -> str:
+        """Return the options by which QEMU reaches a disk."""
+        return f"driver=file,aio=threads,filename={str(path).replace(',', ',,')}"
+
     def detach_all(self) -> None:
         """Release the disks, and with them what the mounts keep for them."""
         self._attached.clear()
+        self._in_qemu.clear()
         self._holds.close()
 
     def wait_idle(self) -> None:
@@ -197,10 +218,11 @@ class Testbed(LocalCluster):
     def snapshotted(self) -> Path:
         """Return a full disk right after a snapshot."""
         path = self.full("snapshotted")
-        self._snapshot(path)
+        self.snapshot(path)
         return path
 
-    def _snapshot(self, path: Path) -> None:
+    def snapshot(self, path: Path) -> None:
+        """Take a snapshot of a disk."""
         self.sheepctl("vdi", "snapshot", path.name, "--tag", f"t{next(self._numbers)}")
 
     def overlaid(self) -> Path:
@@ -245,10 +267,13 @@ class LocalFiles(Testbed):
     def serving(self, disk: Path) -> list[ManagedProcess]:
         return []
 
+    def through_qemu(self, path: Path) -> VirtioDisk:
+        return super().through_qemu(self.near / path.name)
+
     def wait_idle(self) -> None:
         pass
 
-    def _snapshot(self, path: Path) -> None:
+    def snapshot(self, path: Path) -> None:
         pass
 
 
@@ -290,6 +315,7 @@ class Workload:
     is_first: bool = False
     is_after_snapshot: bool = False
     needs_cache: bool = False
+    is_in_mean: ClassVar[bool] = True
 
     @property
     def has_rounds(self) -> bool:

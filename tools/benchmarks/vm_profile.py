@@ -1,0 +1,215 @@
+"""The jobs of `tools/bench workloads --profile vm`: what a VM gets at a real site.
+
+All jobs go through QEMU to one full disk, which is far larger than the caches. QEMU keeps running
+from job to job, as that of a VM does.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from itertools import count
+from threading import Event
+
+from benchmarks.fio_jobs import MIB
+from benchmarks.memory_limits import limited_memory
+from benchmarks.own_directory import say
+from benchmarks.virtio_disk import Operation, VirtioDisk
+from benchmarks.workload_runs import WARM_UP, Tally
+from benchmarks.workloads import Testbed
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+
+DISK_BYTES = 8 << 30
+CACHE_BYTES = 256 * MIB
+"""What an OSD may cache, and roughly the page cache that is left to a node."""
+MEMORY_BYTES = 192 * MIB + CACHE_BYTES
+"""For each node and each mount. Linux charges the pages of local reads to the mount."""
+QUIET_PAUSE_S = 0.5
+
+
+class Site(Testbed):
+    """A cluster whose first node is on the host of the near mount. Memory is scarce."""
+
+    _limits: ExitStack | None = None
+
+    def address(self, name: str) -> str:
+        """Put the other nodes at a second address of loopback, which counts as another host."""
+        is_elsewhere = name.startswith("node") and name != "node1"
+        return f"127.0.0.{2 if is_elsewhere else 1}:{self.ports.get(name)}"
+
+    def is_listening(self, name: str) -> bool:
+        host, port = self.address(name).split(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
+
+    def always_encrypts(self, name: str) -> bool:
+        return self.secure and name not in ("node1", "mount")
+
+    def enter(self, name: str) -> list[str]:
+        words = super().enter(name)
+        if words and self._limits is not None:
+            return [*self._limits.enter_context(limited_memory(MEMORY_BYTES)), *words]
+        return words
+
+    def start(self) -> None:
+        self._limits = ExitStack()
+        super().start()
+
+    def destroy(self) -> None:
+        super().destroy()
+        if self._limits is not None:
+            self._limits.close()
+
+
+@dataclass(frozen=True, slots=True)
+class VmJob:
+    """One row.
+
+    Attributes:
+        name: what --only takes.
+        commits: each write is followed by a flush, and the two count as one request.
+        is_remote: no node is on the VM's host.
+        has_neighbour: a second VM reads two blocks a second.
+    """
+
+    name: str
+    title: str
+    operation: Operation
+    size_kib: int
+    depth: int
+    is_sequential: bool = False
+    commits: bool = False
+    is_remote: bool = False
+    has_neighbour: bool = False
+    is_after_snapshot: bool = False
+
+    @property
+    def is_in_mean(self) -> bool:
+        """Whether it is one of the twelve plain jobs, which make up the geometric mean."""
+        return not (self.has_neighbour or self.is_after_snapshot)
+
+
+_WRITES = VmJob("writes", "4 KiB writes, depth 32", Operation.WRITE, 4, 32)
+_STREAM = VmJob(
+    "stream", "sequential 1 MiB writes, depth 4", Operation.WRITE, 1024, 4, is_sequential=True
+)
+_READS = (
+    VmJob("reads-1", "4 KiB reads, depth 1", Operation.READ, 4, 1),
+    VmJob("reads", "4 KiB reads, depth 32", Operation.READ, 4, 32),
+    VmJob("reads-16k", "16 KiB reads, depth 32", Operation.READ, 16, 32),
+    VmJob("reads-64k", "64 KiB reads, depth 8", Operation.READ, 64, 8),
+)
+JOBS = (
+    VmJob("commits", "commit of 4 KiB", Operation.WRITE, 4, 1, commits=True),
+    _WRITES,
+    VmJob("writes-16k", "16 KiB writes, depth 32", Operation.WRITE, 16, 32),
+    _STREAM,
+    *_READS,
+    *(
+        replace(job, name=f"remote-{job.name}", title=f"{job.title}, not local", is_remote=True)
+        for job in _READS
+    ),
+    replace(
+        _STREAM,
+        name="stream-beside",
+        title=f"{_STREAM.title}, beside a nearly idle VM",
+        has_neighbour=True,
+    ),
+    # Last, because its snapshots stay.
+    replace(
+        _WRITES,
+        name="snapshot-writes",
+        title=f"{_WRITES.title}, after a snapshot",
+        is_after_snapshot=True,
+    ),
+)
+
+
+def data_bytes(size_bytes: int) -> int:
+    """Return about how much one copy of the disk and its snapshots takes."""
+    return size_bytes + size_bytes // 8
+
+
+def run_job(job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally) -> None:
+    """Warm up, and measure for `runtime_s` and a final flush."""
+    if not (testbed.near / "full.raw").exists():
+        say(f"  filling the disk in {testbed.directory}")
+        testbed.full()
+        testbed.wait_idle()
+    path = (testbed.far if job.is_remote else testbed.near) / "full.raw"
+    disk = testbed.through_qemu(path)
+    with _quiet_vm(testbed) if job.has_neighbour else nullcontext():
+        drive(disk, job, testbed.size_bytes, WARM_UP * runtime_s)
+        if job.is_after_snapshot:
+            testbed.snapshot(path)
+        with tally.watch(testbed, path):
+            began = time.monotonic()
+            latencies_ns = drive(disk, job, testbed.size_bytes, runtime_s)
+            tally.elapsed_s = time.monotonic() - began
+    tally.requests, tally.latencies["request"] = len(latencies_ns), Counter(latencies_ns)
+    testbed.wait_idle()
+
+
+def drive(disk: VirtioDisk, job: VmJob, disk_bytes: int, runtime_s: float) -> list[int]:
+    """Keep a job's requests in flight, then flush. Return the nanoseconds that each took."""
+    size = job.size_kib * 1024
+    offsets = _offsets(disk_bytes, size, job.is_sequential)
+    now = time.monotonic_ns()
+    end = now + round(1e9 * runtime_s)
+    began: dict[int, int] = {}
+    needs_flush: set[int] = set()
+    latencies_ns = []
+
+    def begin(slot: int) -> None:
+        began[slot] = now
+        disk.submit(slot, job.operation, next(offsets), size)
+        if job.commits:
+            needs_flush.add(slot)
+
+    for slot in range(job.depth):
+        begin(slot)
+    while began:
+        slots = disk.wait()
+        now = time.monotonic_ns()
+        for slot in slots:
+            if slot in needs_flush:
+                needs_flush.remove(slot)
+                disk.submit(slot, Operation.FLUSH)
+                continue
+            latencies_ns.append(now - began.pop(slot))
+            if now < end:
+                begin(slot)
+    disk.flush()
+    return latencies_ns
+
+
+def _offsets(disk_bytes: int, size: int, is_sequential: bool) -> Iterator[int]:
+    places = disk_bytes // size
+    for place in count(random.randrange(places)):
+        yield (place if is_sequential else random.getrandbits(48)) % places * size
+
+
+@contextmanager
+def _quiet_vm(testbed: Testbed) -> Iterator[None]:
+    disk, is_over = testbed.through_qemu(testbed.full("quiet", OBJECT_SIZE)), Event()
+
+    def read_now_and_then() -> None:
+        for offset in _offsets(OBJECT_SIZE, BLOCK_SIZE, is_sequential=False):
+            disk.submit(0, Operation.READ, offset, BLOCK_SIZE)
+            disk.wait()
+            if is_over.wait(QUIET_PAUSE_S):
+                return
+
+    with ThreadPoolExecutor(1) as thread:
+        reading = thread.submit(read_now_and_then)
+        try:
+            yield
+        finally:
+            is_over.set()
+        reading.result()
