@@ -57,7 +57,7 @@ typedef struct Batch {
     struct Batch *next;
     PyObject *ranges;
     Node node;
-    uint64_t epoch;
+    uint64_t epoch, number;
     size_t count;
     Row rows[];
 } Batch;
@@ -67,14 +67,17 @@ typedef struct {
     PyObject *wanted;
     int lock;
 } Open;
-/* Its batches form one list: those that have ended, that wait for the disk, and that are new. */
+typedef struct {
+    Batch *first, *last;
+} Queue;
+/* The mutex guards both queues. A batch that is in neither belongs to the thread that reads it. */
 typedef struct {
     PyObject_HEAD
     Open open;
     int bell, is_closed;
     pthread_mutex_t mutex;
     pthread_cond_t changed;
-    Batch *first, *waiting, *new, *last;
+    Queue new, ended;
 } Reader;
 
 static size_t page_size;
@@ -159,6 +162,7 @@ static Result locate(Node *node, const Row *row, Mode mode, Slot *slots) {
         } else if (number - BLOCKS < sizeof pages / sizeof *pages)
             memcpy(&pages[number - BLOCKS], placed + 2, sizeof *pages);
     }
+    Result located = GOOD;
     for (size_t start = row->first, stop; start < end; start = stop) {
         const Slot *named = &pages[start / PAGE_SLOTS];
         stop = Py_MIN(end, (start / PAGE_SLOTS + 1) * PAGE_SLOTS);
@@ -169,10 +173,11 @@ static Result locate(Node *node, const Row *row, Mode mode, Slot *slots) {
             if (lasts(node, &PAGES, &entry)) continue;
         }
         Result result = load(node, named, 1, mode, page);
-        if (result != GOOD) return result == COLD ? COLD_PAGE : DECLINED;
-        take(page, start, stop, is_own, slots);
+        if (result == DECLINED) return DECLINED;
+        if (result == GOOD) take(page, start, stop, is_own, slots);
+        else located = COLD_PAGE; /* Go on, so that a hint reaches all pages of the row. */
     }
-    return GOOD;
+    return located;
 }
 
 static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data) {
@@ -319,6 +324,19 @@ static PyObject *read_ranges(PyObject *Py_UNUSED(module), PyObject *args) {
     return cold;
 }
 
+static void push(Queue *queue, Batch *batch) {
+    batch->next = NULL;
+    if (queue->first) queue->last->next = batch;
+    else queue->first = batch;
+    queue->last = batch;
+}
+
+static Batch *pop(Queue *queue) {
+    Batch *batch = queue->first;
+    if (batch) queue->first = batch->next;
+    return batch;
+}
+
 static PyObject *reader_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
     PyObject *node;
     Reader *self = (Reader *)PyType_GenericAlloc(type, 0);
@@ -332,7 +350,8 @@ static PyObject *reader_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
 
 static void reader_dealloc(Reader *self) {
     PyTypeObject *type = Py_TYPE((PyObject *)self);
-    for (Batch *batch; (batch = self->first); drop(batch)) self->first = batch->next;
+    while (self->new.first) drop(pop(&self->new));
+    while (self->ended.first) drop(pop(&self->ended));
     release(&self->open);
     PyObject_Free(self);
     Py_DECREF(type);
@@ -340,38 +359,34 @@ static void reader_dealloc(Reader *self) {
 
 static PyObject *reader_start(Reader *self, PyObject *args) {
     PyObject *ranges;
-    unsigned long long epoch;
-    if (!PyArg_ParseTuple(args, "KO!:start", &epoch, &PyDict_Type, &ranges)) return NULL;
+    unsigned long long number, epoch;
+    if (!PyArg_ParseTuple(args, "KKO!:start", &number, &epoch, &PyDict_Type, &ranges)) return NULL;
     Batch *batch = begin(&self->open, epoch, ranges);
     if (!batch) return NULL;
+    batch->number = number;
     pthread_mutex_lock(&self->mutex);
-    *(self->first ? &self->last->next : &self->first) = batch;
-    self->last = batch;
-    if (!self->waiting) self->waiting = batch;
-    if (!self->new) self->new = batch;
+    push(&self->new, batch);
     pthread_mutex_unlock(&self->mutex);
     pthread_cond_signal(&self->changed);
     Py_RETURN_NONE;
 }
 
-/* Starts the disk for a new batch, or else waits for the oldest. Returns 0 once it is closed. */
+/* Reads the next batch. Returns 0 once the reader is closed and has none left. */
 static int step(Reader *self) {
     pthread_mutex_lock(&self->mutex);
-    while (!self->waiting && !self->is_closed) pthread_cond_wait(&self->changed, &self->mutex);
-    Batch *new = self->new, *oldest = self->waiting;
-    if (new) self->new = new->next;
+    while (!self->new.first && !self->is_closed) pthread_cond_wait(&self->changed, &self->mutex);
+    Batch *batch = pop(&self->new);
     pthread_mutex_unlock(&self->mutex);
-    if (new) advance(new, COLD, HINT, HINT);
-    else if (oldest) {
-        advance(oldest, COLD_PAGE, WAIT, HINT);
-        advance(oldest, COLD, WAIT, WAIT);
-        validate(oldest, self->open.lock);
-        pthread_mutex_lock(&self->mutex);
-        self->waiting = oldest->next;
-        pthread_mutex_unlock(&self->mutex);
-        eventfd_write(self->bell, 1);
-    }
-    return oldest != NULL;
+    if (!batch) return 0;
+    advance(batch, COLD, HINT, HINT);
+    advance(batch, COLD_PAGE, WAIT, HINT);
+    advance(batch, COLD, WAIT, WAIT);
+    validate(batch, self->open.lock);
+    pthread_mutex_lock(&self->mutex);
+    push(&self->ended, batch);
+    pthread_mutex_unlock(&self->mutex);
+    eventfd_write(self->bell, 1);
+    return 1;
 }
 
 static PyObject *reader_work(Reader *self, PyObject *Py_UNUSED(none)) {
@@ -383,21 +398,21 @@ static PyObject *reader_work(Reader *self, PyObject *Py_UNUSED(none)) {
 
 static PyObject *reader_collect(Reader *self, PyObject *Py_UNUSED(none)) {
     pthread_mutex_lock(&self->mutex);
-    Batch *batch = self->first == self->waiting ? NULL : self->first;
-    if (batch) self->first = batch->next;
+    Batch *batch = pop(&self->ended);
     pthread_mutex_unlock(&self->mutex);
     if (!batch) Py_RETURN_NONE;
     PyObject *served = PyDict_New();
     if (served && end(&self->open, batch, served, NULL) < 0) Py_CLEAR(served);
+    unsigned long long number = batch->number;
     drop(batch);
-    return served;
+    return served ? Py_BuildValue("KN", number, served) : NULL;
 }
 
 static PyObject *reader_close(Reader *self, PyObject *Py_UNUSED(none)) {
     pthread_mutex_lock(&self->mutex);
     self->is_closed = 1;
     pthread_mutex_unlock(&self->mutex);
-    pthread_cond_signal(&self->changed);
+    pthread_cond_broadcast(&self->changed);
     Py_RETURN_NONE;
 }
 

@@ -41,6 +41,8 @@ Ranges: TypeAlias = dict[int, tuple[int, int, int]]
 """Any key -> object, offset and length."""
 Served: TypeAlias = dict[int, Buffer]
 _CACHED, _HINT, _WAIT = range(3)
+_COLD_PAGE, _COLD, _GOOD = range(3)
+"""How far a range has got: it lacks a page of slots, it lacks data, or it has been read."""
 _PAGE = mmap.PAGESIZE
 # PyDLL keeps the interpreter's lock: the call never waits, and is made for every read.
 _mincore = ctypes.PyDLL(None).mincore
@@ -85,10 +87,6 @@ class _DeclinedError(Exception):
     """Only the node can tell."""
 
 
-class _ColdError(Exception):
-    """The disk is needed."""
-
-
 class _Batch:
     def __init__(self, node: Node, epoch: int, ranges: Ranges) -> None:
         if node.words.nbytes != layout.SIZE:
@@ -100,31 +98,44 @@ class _Batch:
             if 0 < length <= OBJECT_SIZE - offset
             and (entry := _find(node.words, layout.RECORDS, oid))
         }
-        self._found: dict[int, Buffer | None] = {}
+        self._stages = dict.fromkeys(self._shown, _COLD)
+        self._data: Served = {}
 
-    def read(self, mode: int) -> None:
-        node, words = self._node, self._node.words
-        found: dict[int, Buffer | None] = {}
-        for key, (_, _, record) in self._shown.items():
+    def advance(self, stage: int, for_pages: int, for_data: int) -> None:
+        """Go on with the ranges that have got as far as `stage`."""
+        for key in [key for key, reached in self._stages.items() if reached == stage]:
             try:
-                found[key] = _read(node, record, *self._ranges[key][1:], mode)
-            except _ColdError:
-                found[key] = None
+                self._stages[key] = self._read(key, for_pages, for_data)
             except (_DeclinedError, OSError):
-                pass
-        if found and mode != _HINT and _is_locked(node.lock) and words[layout.EPOCH] == self._epoch:
-            for key, data in found.items():
-                word, position, _ = self._shown[key]
-                if words[word] == position >= words[layout.RECORDS.oldest]:
-                    self._found[key] = data
+                del self._stages[key]
+
+    def _read(self, key: int, for_pages: int, for_data: int) -> int:
+        _, offset, length = self._ranges[key]
+        first, skip = divmod(offset, BLOCK_SIZE)
+        end = -(-(offset + length) // BLOCK_SIZE)
+        if (slots := _locate(self._node, self._shown[key][2], first, end, for_pages)) is None:
+            return _COLD_PAGE
+        if (data := _read_blocks(self._node, slots, for_data)) is None:
+            return _COLD
+        self._data[key] = memoryview(data)[skip : skip + length]
+        return _GOOD
+
+    def validate(self) -> None:
+        """Decline the ranges that may have changed while they were read."""
+        words = self._node.words
+        if not (self._stages and _is_locked(self._node.lock)) or words[layout.EPOCH] != self._epoch:
+            self._stages.clear()
+        for key, (word, position, _) in self._shown.items():
+            if not words[word] == position >= words[layout.RECORDS.oldest]:
+                self._stages.pop(key, None)
 
     def deliver(self, served: Served) -> Ranges:
         cold = {}
-        for key, data in self._found.items():
-            if data is None:
-                cold[key] = self._ranges[key]
+        for key, stage in self._stages.items():
+            if stage == _GOOD:
+                served[key] = self._data[key]
             else:
-                served[key] = data
+                cold[key] = self._ranges[key]
             del self._ranges[key]
         return cold
 
@@ -132,12 +143,13 @@ class _Batch:
 def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, /) -> Ranges:
     """Move ranges to `served`, or to the result if they need a `Reader`. The rest stay."""
     batch = _Batch(node, epoch, ranges)
-    batch.read(_CACHED)
+    batch.advance(_COLD, _CACHED, _CACHED)
+    batch.validate()
     return batch.deliver(served)
 
 
 class Reader:
-    """Waits for one node's disk in a thread which, if compiled, never takes the GIL.
+    """Waits for one node's disk in threads which, if compiled, never take the GIL.
 
     Args:
         bell: an eventfd, to which each batch that ends adds 1.
@@ -145,42 +157,38 @@ class Reader:
 
     def __init__(self, node: Node, bell: int, /) -> None:
         self._node, self._bell = node, bell
-        self._new: SimpleQueue[_Batch | None] = SimpleQueue()
-        self._ended: deque[_Batch] = deque()
+        self._new: SimpleQueue[tuple[int, _Batch] | None] = SimpleQueue()
+        self._ended: deque[tuple[int, _Batch]] = deque()
 
-    def start(self, epoch: int, ranges: Ranges, /) -> None:
+    def start(self, number: int, epoch: int, ranges: Ranges, /) -> None:
         """Begin a batch. Only `collect` may change `ranges`."""
-        self._new.put(_Batch(self._node, epoch, ranges))
+        self._new.put((number, _Batch(self._node, epoch, ranges)))
 
     def work(self) -> None:
-        """Be that thread: start the disk for all new batches, and then wait for the oldest."""
-        waiting: deque[_Batch] = deque()
-        while True:
-            if waiting and self._new.empty():
-                self._end(waiting.popleft())
-            elif new := self._new.get():
-                new.read(_HINT)
-                waiting.append(new)
-            else:
-                break
-        for batch in waiting:
-            self._end(batch)
+        """Be one of those threads, which reads one batch at a time.
 
-    def _end(self, batch: _Batch) -> None:
-        batch.read(_WAIT)
-        self._ended.append(batch)
-        os.eventfd_write(self._bell, 1)
+        The drive gets all pages of a batch at once, and then all its data.
+        """
+        for number, batch in iter(self._new.get, None):
+            batch.advance(_COLD, _HINT, _HINT)
+            batch.advance(_COLD_PAGE, _WAIT, _HINT)
+            batch.advance(_COLD, _WAIT, _WAIT)
+            batch.validate()
+            self._ended.append((number, batch))
+            os.eventfd_write(self._bell, 1)
+        self._new.put(None)  # This ends the next thread.
 
-    def collect(self) -> Served | None:
-        """If the oldest batch has ended, take what was read out of its ranges, and return that."""
+    def collect(self) -> tuple[int, Served] | None:
+        """If a batch has ended, return its number and its data, whose keys leave its ranges."""
         if not self._ended:
             return None
+        number, batch = self._ended.popleft()
         served: Served = {}
-        self._ended.popleft().deliver(served)
-        return served
+        batch.deliver(served)
+        return number, served
 
     def close(self) -> None:
-        """Let `work` return when all batches have ended."""
+        """Let each call of `work` return when no batch is left for it."""
         self._new.put(None)
 
 
@@ -208,19 +216,27 @@ def _find(words: memoryview, shelf: layout.Shelf, key: int) -> tuple[int, int, b
     return (word, position, content) if words[word] == position >= words[oldest] else None
 
 
-def _read(node: Node, record: bytes, offset: int, length: int, mode: int) -> Buffer:
-    first, skip = divmod(offset, BLOCK_SIZE)
-    slots = _locate(node, record, first, -(-(offset + length) // BLOCK_SIZE), mode)
+def _read_blocks(node: Node, slots: list[tuple[int, int]], mode: int) -> Buffer | None:
+    """Return the data of slots; None if that needs the disk."""
     addresses, checksums = zip(*slots, strict=True)
     is_apart = map((1).__ne__, map(sub, addresses[1:], addresses))
-    parts = [
-        _load(node, addresses[start], list(checksums[start:end]), mode)
-        for start, end in pairwise((0, *compress(count(1), is_apart), len(slots)))
-    ]
-    return memoryview(parts[0] if len(parts) == 1 else b"".join(parts))[skip : skip + length]
+    parts, is_cold = [], False
+    for start, end in pairwise((0, *compress(count(1), is_apart), len(slots))):
+        if part := _load(node, addresses[start], list(checksums[start:end]), mode):
+            parts.append(part)
+        elif mode == _HINT:
+            is_cold = True
+        else:
+            return None
+    if is_cold:
+        return None
+    return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-def _locate(node: Node, record: bytes, start: int, end: int, mode: int) -> list[tuple[int, int]]:
+def _locate(
+    node: Node, record: bytes, start: int, end: int, mode: int
+) -> list[tuple[int, int]] | None:
+    """Return the slots of the blocks [start, end); None if that needs the disk."""
     has = layout.positions_in(len(record)).unpack_from(record)
     own = set(filter(range(start, end).__contains__, has))
     slots: list[tuple[int, int]] = []
@@ -232,18 +248,21 @@ def _locate(node: Node, record: bytes, start: int, end: int, mode: int) -> list[
             continue
         address, checksum = SLOT.unpack_from(record, has.index(position) * PLACED_SIZE + 2)
         entry = _find(node.words, layout.PAGES, address)
-        page: Buffer = entry[2] if entry else b""
-        if len(page) != BLOCK_SIZE:
-            page = _load(node, address, [checksum], mode)
+        is_shown = entry and len(entry[2]) == BLOCK_SIZE
+        page = entry[2] if entry and is_shown else _load(node, address, [checksum], mode)
+        if page is None:
+            continue  # Go on, so that a hint reaches all pages of the range.
         at = (blocks.start - first) * SLOT.size
         slots += SLOT.iter_unpack(page[at : at + len(blocks) * SLOT.size])
+    if len(slots) < end - start:
+        return None
     for block in own:
         slots[block - start] = SLOT.unpack_from(record, has.index(block) * PLACED_SIZE + 2)
     return slots
 
 
-def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer:
-    """Return blocks or a page with consecutive addresses."""
+def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer | None:
+    """Return blocks or a page with consecutive addresses; None if that needs the disk."""
     memory, span, blocks = node.words.cast("B"), node.words[layout.SPAN], len(checksums)
     if not address and checksums == [0]:
         return bytes(BLOCK_SIZE)
@@ -268,7 +287,7 @@ def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer:
         with suppress(OSError):
             data = read_cached(fd, mapped, offset, size)
     if data is None:
-        raise _ColdError
+        return None
     if len(data) != size or block_digests(memoryview(data)) != checksums:
         raise _DeclinedError
     return data

@@ -5,6 +5,7 @@ Always holds:
   So the mount keeps no table, and its writes need not pass here.
 - The event loop reads only from the page cache. Files are opened and closed, and the disk is waited
   for, in threads of that node alone. A late read is given back, for another member.
+- Each batch that waits for the disk has its own thread, so it never waits for another batch.
 - Files are open only as long as their node can be reached, so its disk can be unmounted.
 """
 
@@ -22,7 +23,7 @@ from functools import partial
 from operator import attrgetter
 from threading import Thread
 from time import monotonic
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
 from sheepfs import kernels, poller, syscalls
@@ -33,11 +34,14 @@ from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.replication.cached_file import CachedFile
+from sheepfs.scheduler import REQUEST_COST
 
 log = logging.getLogger(__name__)
 
 DEPTH = 64
 """While so many reads wait for a node's disk, further ones go to the node."""
+MOST_BYTES = 8 << 20
+"""The same for their bytes, so that a hard disk can read them within `PATIENCE_S`."""
 PATIENCE_S = 0.5
 """A read is given back after one to two times this."""
 SAMPLE_S = 0.1
@@ -57,6 +61,14 @@ _queue_length = attrgetter("waiting")
 _open_files: set[CachedFile] = set()
 
 
+class _Batch(NamedTuple):
+    """Reads that wait for a disk. Those that were served leave `ranges` when the batch ends."""
+
+    ranges: Ranges
+    answer: Answer
+    size_bytes: int
+
+
 class LocalNode:
     """One run of a node. Raises OSError, or one of the errors of malformed data."""
 
@@ -71,18 +83,20 @@ class LocalNode:
         self.overdue = 0
         """Batches that were given back, and still wait for the disk: the node is left alone."""
         self.unreported = 0
-        """Reads from its disk that the node has not been told of."""
+        """Reads from its disk that the node has not been told of. The node charges each as a read
+        of one block, so a larger read counts as several."""
         self._directory = link.directory
         self._files: list[CachedFile] = []
         self._opener: Thread | None = None
         self._open_at = self._sample_at = 0.0
         self._poller = poller.current()
-        self._reader: Thread | None = None
+        self._readers: list[Thread] = []
         self.waiting = 0
         """Reads that wait for its disk."""
+        self._waiting_bytes = 0
         self._queue = _Reader(self.open, self._bell)
-        self._batches: dict[int, tuple[Ranges, Answer]] = {}
-        self._started = self._ended = 0
+        self._batches: dict[int, _Batch] = {}
+        self._started = 0
         self._is_watched = self._is_closed = False
 
     def open_wanted(self) -> None:
@@ -111,36 +125,52 @@ class LocalNode:
 
     def start(self, epoch: int, cold: Ranges, answer: Answer) -> Ranges:
         """Read from the disk; return the ranges that are left to the node."""
-        if self._poller and not self._reader:
-            self._reader = _start(self._queue.work)
-            if self._reader:
-                self._poller.watch(self._bell, self._collect)
-        if not (self._poller and self._reader) or self.waiting >= DEPTH:
+        is_full = self.waiting >= DEPTH or self._waiting_bytes >= MOST_BYTES
+        if is_full or not (self._poller and self._find_thread(self._poller)):
             return cold
         left = {}
         if (now := monotonic()) > self._sample_at:
             self._sample_at = now + SAMPLE_S
             left = dict([cold.popitem()])
         if cold:
-            self.unreported += len(cold)
+            size_bytes = sum([length for _, _, length in cold.values()])
+            cost = len(cold) * REQUEST_COST + size_bytes
+            self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
             self.waiting += len(cold)
+            self._waiting_bytes += size_bytes
             self._started += 1
-            self._batches[self._started] = cold, answer
-            self._queue.start(epoch, cold)
+            self._batches[self._started] = _Batch(cold, answer, size_bytes)
+            self._queue.start(self._started, epoch, cold)
             if not self._is_watched:
                 self._watch(self._poller, 0)
         return left
 
+    def _find_thread(self, loop: poller.Poller) -> bool:
+        """Return whether a thread is free for another batch; start one if necessary."""
+        if len(self._readers) > len(self._batches):
+            return True
+        if not (thread := _start(self._queue.work)):
+            return False
+        if not self._readers:
+            loop.watch(self._bell, self._collect)
+        self._readers.append(thread)
+        return True
+
     def _collect(self) -> None:
         for _ in range(0 if self._is_closed else os.eventfd_read(self._bell)):
-            served = self._queue.collect() or {}
-            self._ended += 1
-            if batch := self._batches.pop(self._ended, None):
-                left, answer = batch
-                self.waiting -= len(served) + len(left)
-                answer(served, left)
+            ended = self._queue.collect()
+            assert ended, "the bell rings only after a batch has ended"
+            number, served = ended
+            if number in self._batches:
+                self._answer(number, served)
             else:
                 self.overdue -= 1
+
+    def _answer(self, number: int, served: Served) -> None:
+        left, answer, size_bytes = self._batches.pop(number)
+        self.waiting -= len(served) + len(left)
+        self._waiting_bytes -= size_bytes
+        answer(served, left)
 
     def _watch(self, loop: poller.Poller, last_due: int) -> None:
         self._give_back(last_due)
@@ -150,16 +180,14 @@ class LocalNode:
 
     def _give_back(self, last: int) -> None:
         for number in [each for each in self._batches if each <= last]:
-            ranges, answer = self._batches.pop(number)
-            self.waiting -= len(ranges)
             self.overdue += 1
-            answer({}, ranges)
+            self._answer(number, {})
 
     def close(self) -> None:
         """Give all reads back, and close everything once no thread uses it."""
 
         def close() -> None:
-            for thread in filter(None, (self._opener, self._reader)):
+            for thread in filter(None, (self._opener, *self._readers)):
                 thread.join()
             _open_files.difference_update(self._files)
             for file in self._files:
@@ -168,7 +196,7 @@ class LocalNode:
             os.close(self._bell)
 
         self._is_closed = True
-        if self._poller and self._reader:
+        if self._poller and self._readers:
             self._poller.unwatch(self._bell)
         self._queue.close()
         _start(close)

@@ -4,7 +4,9 @@ import fcntl
 import os
 import random
 import threading
+from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from replication.page_cache import bytes_from_disk, evict
@@ -12,12 +14,14 @@ from xxhash import xxh3_64_intdigest
 
 from fakes.drive import Drive, Spot, answer
 from fakes.small_store import SMALL_STORE
-from sheepfs import kernels
+from fakes.waiting import BLOCKED_S, wait_until
+from sheepfs import kernels, poller
 from sheepfs.core import segment_view as layout
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
 from sheepfs.core.withheld import withheld_sum
 from sheepfs.kernels import local_blocks
+from sheepfs.replication import local_segments
 from sheepfs.replication.local_segments import LocalNode
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import NOTHING, Block, Delete, Patch, Write
@@ -47,13 +51,13 @@ class Rig:
         if not wait:
             return self.module.read_ranges(node, epoch, ranges, served)
         reader = self.module.Reader(node, self.node._bell)
-        reader.start(epoch, ranges)
+        reader.start(1, epoch, ranges)
         meanwhile()
         assert reader.collect() is None
         reader.close()
         reader.work()
         assert os.eventfd_read(self.node._bell) == 1
-        served |= reader.collect()
+        served |= reader.collect()[1]
         return {}
 
     def apply(self, row):
@@ -157,21 +161,69 @@ def test_a_change_during_a_read_voids_it(rig, change):
     assert (len(ranges), len(served)) == (4, 0)
 
 
-def test_batches_end_in_their_order_while_more_are_started(rig):
+def test_each_batch_ends_once_while_more_are_started(rig):
     blocks = [bytes([n + 1]) * BLOCK for n in range(200)]
     rig.show(data=b"".join(blocks))
     assert rig.read(length=OBJECT_SIZE)
     evict(rig.path / "segments/0")
     reader, found = rig.module.Reader(rig.node.open, rig.node._bell), []
-    (thread := threading.Thread(target=reader.work)).start()
+    threads = [threading.Thread(target=reader.work) for _ in range(4)]
+    for thread in threads:
+        thread.start()
     for n in range(2000):
-        reader.start(EPOCH, {n: (OID, n % 200 * BLOCK, BLOCK), -1: (OTHER, 0, 1)})
+        reader.start(n, EPOCH, {n: (OID, n % 200 * BLOCK, BLOCK), -1: (OTHER, 0, 1)})
         found += iter(reader.collect, None)
     reader.close()
-    thread.join()
-    assert [*found, *iter(reader.collect, None)] == [{n: blocks[n % 200]} for n in range(2000)]
+    for thread in threads:
+        thread.join()
+    found += iter(reader.collect, None)
+    assert sorted(found) == [(n, {n: blocks[n % 200]}) for n in range(2000)]
     assert os.eventfd_read(rig.node._bell) == 2000
-    reader.start(EPOCH, {0: (OID, 0, BLOCK)})  # It goes with the reader.
+    reader.start(0, EPOCH, {0: (OID, 0, BLOCK)})  # It goes with the reader.
+
+
+@pytest.mark.parametrize("rig", ["twin"], indirect=True)
+def test_the_drive_gets_all_pages_at_once_and_then_all_data(rig, monkeypatch):
+    rig.show(data=(b"a" * 99 * BLOCK + bytes(BLOCK)) * 6)
+    assert rig.read(length=OBJECT_SIZE)
+    calls = Mock(wraps=os, POSIX_FADV_WILLNEED=os.POSIX_FADV_WILLNEED)
+    monkeypatch.setattr(local_blocks, "os", calls)
+    assert rig.read(offset=290 * BLOCK, length=60 * BLOCK)  # It has two pages, and two runs.
+    hint, wait = "posix_fadvise", "pread"
+    assert [name for name, *_ in calls.mock_calls[:6]] == [hint, hint, wait, wait, hint, hint]
+
+
+@pytest.mark.parametrize("rig", ["twin"], indirect=True)
+def test_a_small_read_passes_large_ones_which_count_by_their_size(rig, monkeypatch):
+    rig.show(data=b"a" * OBJECT_SIZE)
+    gets_on, answered = threading.Event(), []
+
+    def pread(fd, size, offset):
+        assert size == BLOCK or gets_on.wait(BLOCKED_S)
+        return os.pread(fd, size, offset)
+
+    def start(node, key, length):
+        return node.start(EPOCH, {key: (OID, 0, length)}, lambda data, _: answered.extend(data))
+
+    async def main():
+        with closing(LocalNode(SimpleNamespace(view=rig.view.address, directory=rig.path))) as node:
+            node._sample_at = float("inf")
+            node._open_files([0, 1])
+            assert not start(node, 1, OBJECT_SIZE)
+            assert not start(node, 2, BLOCK)
+            await wait_until(lambda: answered == [2])
+            assert node.unreported == 342 + 1
+            assert not start(node, 3, OBJECT_SIZE)
+            assert start(node, 4, BLOCK), "the queue is full"
+            gets_on.set()
+            await wait_until(lambda: sorted(answered) == [1, 2, 3])
+            assert not start(node, 4, BLOCK)
+            assert len(node._readers) == 2
+
+    monkeypatch.setattr(local_blocks, "os", SimpleNamespace(**vars(os) | {"pread": pread}))
+    monkeypatch.setattr(local_segments, "_Reader", local_blocks.Reader)
+    monkeypatch.setattr(local_segments, "PATIENCE_S", BLOCKED_S)
+    poller.run(main)
 
 
 def test_only_a_running_node_of_the_same_epoch_is_read(rig):
