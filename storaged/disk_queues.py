@@ -16,13 +16,14 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import itemgetter
+from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
 from storaged.client import Client, check_number, dispatch
-from storaged.store.fast_path import Edge, Edges, LoadedEdges
+from storaged.store.fast_path import Range, RecentMisses
 
 REMOVAL_COST = 128 << 10
 """Of a PUNCH or a DELETE: it carries no data, but may free a thousand blocks."""
@@ -38,8 +39,20 @@ _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
 _VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
 _range_of = itemgetter(*map(Header._fields.index, ("oid", "offset", "span")))
 _Answer = Callable[[SheepError | None], None]
-LoadEdges = Callable[[Sequence[Edge], Callable[[], None]], LoadedEdges]
-"""See `EdgeReads.load`."""
+
+
+class Preload(NamedTuple):
+    """The reads that a frame of writes waits for."""
+
+    held_bytes: int
+    start: Callable[[Callable[[], None]], None]
+    """Begins the reads, and calls its argument when they have ended."""
+    apply: Callable[[Callable[[], None]], None]
+    """Calls the function that applies the frame, with the results at hand."""
+
+
+PlanPreload = Callable[[Sequence[Range]], Preload | None]
+"""See `Preloader.for_writes`."""
 
 
 class Sharing:
@@ -49,9 +62,8 @@ class Sharing:
         self.scheduler = scheduler
         self.write_delay_s: Callable[[int, int], float] = lambda writes, size_bytes: 0.0
         """Returns how long a disk pauses after so many writes, for the drive to catch up."""
-        self.edges: Edges | None = None
-        self.load_edges: LoadEdges
-        """Needed only with `edges`."""
+        self.write_misses = RecentMisses()
+        self.plan_preload: PlanPreload = lambda writes: None
 
     def end_when_stored(self, turn: Turn) -> None:
         """End the turn of changes when their data is durable: flushes wait behind it until then."""
@@ -114,15 +126,13 @@ class DiskQueues:
             return
         disk = self._disks.get(vdi) or self._add_disk(vdi)
         lane = disk.changes if writes else disk.reads
-        if op == _WRITES and (edges := self._sharing.edges) and edges.batches_to_load:
-            edges.batches_to_load -= 1
-            if _WRITE in self._client.handlers and (to_load := _edges_of(payload, writes)):
-                self._wait(disk, lane, cost, writes, header, payload, to_load)
-                return
-        if lane.admit(cost):
+        preload = None
+        if writes and self._sharing.write_misses.batches_to_load:
+            preload = self._plan_preload(header, payload, writes)
+        if not preload and lane.admit(cost):
             self._carry_out(lane, cost, writes, header, payload)
         else:
-            self._wait(disk, lane, cost, writes, header, payload)
+            self._wait(disk, lane, cost, writes, header, payload, preload)
 
     def read_turn(self, vdi: int, reads: int, size_bytes: int) -> Turn:
         """Count reads that have to wait for the drive, until the caller ends the turn."""
@@ -139,6 +149,16 @@ class DiskQueues:
         if scheduler.is_contended and (disk := self._disks.get(vdi)):
             return scheduler.pause_for_flush(disk.changes.party, answer)
         return answer
+
+    def _plan_preload(self, header: Header, payload: memoryview, writes: int) -> Preload | None:
+        if header.op in _REMOVALS or _WRITE not in self._client.handlers:
+            return None
+        self._sharing.write_misses.batches_to_load -= 1
+        ranges = [_range_of(header)]
+        if header.op == _WRITES:
+            ranges = list(map(_range_of, HEADER.iter_unpack(payload[: writes * HEADER_SIZE])))
+        # A large write is in no batch, and would have to be copied in order to wait here.
+        return self._sharing.plan_preload([each for each in ranges if each[2] < _LARGE_BYTES])
 
     def _keep_order(self, header: Header, payload: memoryview) -> None:
         """A request that costs nothing waits only for the changes that it may depend on."""
@@ -163,16 +183,13 @@ class DiskQueues:
 
     def _wait(
         self, disk: _Disk, lane: Lane, cost: int, writes: int, header: Header, payload: memoryview,
-        to_load: Sequence[Edge] = (),
+        preload: Preload | None = None,
     ) -> None:  # fmt: skip
-        """Queue a request. A batch also waits until the edges of its misaligned writes are read.
-
-        Otherwise each of those writes would leave the batch, to wait for the drive on its own.
-        """
-        client, edges = self._client, self._sharing.edges if to_load else None
+        """Queue a request. With a `preload`, it also waits until those reads have ended."""
+        client = self._client
         kept, received_ns = memoryview(bytes(payload)), client.received_ns
         held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
-        held_bytes += BLOCK_SIZE * len(to_load)
+        held_bytes += preload.held_bytes if preload else 0
         oids = _objects(header, kept, writes) if lane is disk.changes else set()
         disk.waiting_objects.update(oids)
 
@@ -187,8 +204,8 @@ class DiskQueues:
             newest, client.last_request = client.last_request, header.request
             try:
                 work = partial(self._carry_out, lane, cost, writes, header, kept)
-                if edges:
-                    work = partial(edges.apply_with, loaded, work)
+                if preload:
+                    work = partial(preload.apply, work)
                 client.connection.handle_late(received_ns, work)
             except ProtocolError as error:
                 self._on_garbage(str(error))
@@ -196,8 +213,8 @@ class DiskQueues:
 
         client.hold(held_bytes)
         lane.wait(cost, start)
-        if edges:
-            loaded = self._sharing.load_edges(to_load, lane.defer(start))
+        if preload:
+            preload.start(lane.defer(start))
 
     def _add_disk(self, vdi: int) -> _Disk:
         scheduler = self._sharing.scheduler
@@ -210,16 +227,6 @@ class DiskQueues:
             self._prune_at = max(_LEAST_KEPT, 2 * len(self._disks))
         disk = self._disks[vdi] = _Disk(scheduler, vdi)
         return disk
-
-
-def _edges_of(payload: memoryview, writes: int) -> list[Edge]:
-    """Return the blocks that the writes of a batch cover only in part."""
-    return [
-        (oid, at // BLOCK_SIZE)
-        for oid, offset, span in map(_range_of, HEADER.iter_unpack(payload[: writes * HEADER_SIZE]))
-        for at in (offset, offset + span)
-        if at % BLOCK_SIZE and at < OBJECT_SIZE
-    ]
 
 
 def _objects(header: Header, payload: memoryview, writes: int) -> set[int]:

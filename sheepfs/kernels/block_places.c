@@ -10,6 +10,7 @@ enum { BLOCK = 4096, BLOCKS = 1024, MAX_READS = 64, READS_ROW = 16 };
 /* As in storaged/store/segments/: keys.py, tree.py and record.py. */
 enum { KEY = 25, LENGTH = 4, HEAD = 29, HEAD_LENGTHS = 24, SLOT = 24, PLACED = 26, PAGE_SLOTS = 170 };
 
+typedef enum { INNER, LEAF, SLOTS, KINDS } Kind;
 typedef struct {
     uint64_t address, checksum;
 } Slot;
@@ -24,7 +25,7 @@ typedef struct {
     size_t size;
 } Bytes;
 typedef struct {
-    PyObject *serving, *pages, *load, *unwritten, *segments, *changes, *frozen;
+    PyObject *serving, *pages, *load, *decoders[KINDS], *unwritten, *segments, *changes, *frozen;
     uint64_t span, root[3];
 } Store;
 
@@ -39,12 +40,12 @@ static Bytes bytes_of(PyObject *object) {
 }
 
 /* Returns a new reference, because loading another page may evict this one. */
-static PyObject *get_page(const Store *store, Slot named, int may_load) {
+static PyObject *get_page(const Store *store, Slot named, Kind kind) {
     PyObject *key = named.address ? tuple_of(2, (uint64_t[]){named.address, named.checksum}) : NULL;
     if (!key) return NULL;
     PyObject *page = Py_XNewRef(PyDict_GetItemWithError(store->pages, key));
-    if (!page && may_load && !PyErr_Occurred())
-        page = PyObject_CallFunctionObjArgs(store->load, key, NULL);
+    if (!page && !PyErr_Occurred())
+        page = PyObject_CallFunctionObjArgs(store->load, store->decoders[kind], key, NULL);
     Py_DECREF(key);
     return page;
 }
@@ -89,7 +90,7 @@ static Slot slot_in(const Store *store, Bytes record, size_t block) {
         if (position == block) return slot_at(record.at + at + 2);
         if (!named && position == BLOCKS + block / PAGE_SLOTS) named = record.at + at + 2;
     }
-    PyObject *page = named ? get_page(store, slot_at(named), 1) : NULL;
+    PyObject *page = named ? get_page(store, slot_at(named), SLOTS) : NULL;
     Bytes slots = bytes_of(page);
     at = block % PAGE_SLOTS * SLOT;
     Slot found = at + SLOT <= slots.size ? slot_at(slots.at + at) : NOTHING;
@@ -108,11 +109,11 @@ static Slot look_up(const Store *store, uint64_t oid, size_t block) {
     if (changed || PyErr_Occurred()) return slot_in(store, bytes_of(changed), block);
     Slot named = {store->root[0], store->root[1]};
     for (uint64_t level = store->root[2]; level && named.address; level--) {
-        PyObject *node = get_page(store, named, 0);
+        PyObject *node = get_page(store, named, INNER);
         named = child_of(node, key);
         Py_XDECREF(node);
     }
-    PyObject *leaf = PyErr_Occurred() ? NULL : get_page(store, named, 1);
+    PyObject *leaf = PyErr_Occurred() ? NULL : get_page(store, named, LEAF);
     Slot found = slot_in(store, value_in(bytes_of(leaf), key), block);
     Py_XDECREF(leaf);
     return found;
@@ -135,8 +136,9 @@ static Place place_of(const Store *store, const char *row) {
 static PyObject *find_places(PyObject *Py_UNUSED(module), PyObject *args) {
     PyObject *given, *root;
     Store store;
-    if (!PyArg_ParseTuple(args, "O(OOOOk)OOOS:find_places", &store.serving, &store.pages,
-                          &store.load, &store.unwritten, &store.segments, &store.span,
+    if (!PyArg_ParseTuple(args, "O(OO(OOO)OOk)OOOS:find_places", &store.serving, &store.pages,
+                          &store.load, &store.decoders[INNER], &store.decoders[LEAF],
+                          &store.decoders[SLOTS], &store.unwritten, &store.segments, &store.span,
                           &store.changes, &store.frozen, &root, &given) ||
         to_numbers(root, 3, store.root) < 0)
         return NULL;

@@ -23,6 +23,7 @@ from sheepfs.kernels.block_writes import HEAD
 
 SKIPPED = ROW.pack(-1, 0, 0)
 _KEY_SIZE = 25
+_INNER, _LEAF, _SLOTS = range(3)
 _CHILD = struct.Struct("<QQ")
 
 
@@ -31,8 +32,10 @@ class Tables(NamedTuple):
 
     pages: dict[tuple[int, int], Any]
     """The cached pages, by address and checksum. Inner nodes of the index are decoded."""
-    load: Callable[[tuple[int, int]], bytes | None]
-    """Returns another page, unless that needs the drive."""
+    load: Callable[[Any, tuple[int, int]], object]
+    """Returns another page, given its decoder; None if that needs the drive."""
+    decoders: tuple[object, object, object]
+    """Those of inner nodes, of leaves, and of pages of slots. They are only passed to `load`."""
     unwritten: dict[int, bytes]
     """Has the addresses whose content is not in its file yet."""
     segments: dict[int, list[int]]
@@ -72,19 +75,25 @@ def find_places(
     return b"".join(places), skipped
 
 
-def _page(tables: Tables, reference: tuple[int, int]) -> bytes:
-    page = reference[0] and (tables.pages.get(reference) or tables.load(reference))
+def _get(tables: Tables, kind: int, reference: tuple[int, int]) -> object:
+    if not reference[0]:
+        return None
+    return tables.pages.get(reference) or tables.load(tables.decoders[kind], reference)
+
+
+def _page(tables: Tables, kind: int, reference: tuple[int, int]) -> bytes:
+    page = _get(tables, kind, reference)
     return page if isinstance(page, bytes) else b""
 
 
 def _from_tree(tables: Tables, root: tuple[int, ...], key: bytes) -> bytes:
     reference = root[0], root[1]
     for _ in range(root[2]):
-        if not isinstance(node := tables.pages.get(reference), tuple):
+        if not isinstance(node := _get(tables, _INNER, reference), tuple):
             return b""
         reference = _CHILD.unpack(node[1][bisect_right(node[0], key, 1) - 1])
     # A leaf is a count of strings, their lengths, the keys, and then the values.
-    leaf = _page(tables, reference)
+    leaf = _page(tables, _LEAF, reference)
     count = struct.unpack_from("<I", leaf)[0] // 2
     keys = 4 + 8 * count
     values = keys + _KEY_SIZE * count
@@ -105,5 +114,5 @@ def _slot(tables: Tables, record: bytes, block: int) -> tuple[int, int]:
         return SLOT.unpack_from(slots, has.index(block) * PLACED_SIZE + 2)
     if (position := BLOCKS_PER_OBJECT + block // PAGE_SLOTS) not in has:
         return 0, 0
-    page = _page(tables, SLOT.unpack_from(slots, has.index(position) * PLACED_SIZE + 2))
+    page = _page(tables, _SLOTS, SLOT.unpack_from(slots, has.index(position) * PLACED_SIZE + 2))
     return SLOT.unpack_from(page, block % PAGE_SLOTS * SLOT.size)

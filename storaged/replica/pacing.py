@@ -18,7 +18,7 @@ import trio
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler, Turn
-from storaged.disk_queues import LoadEdges, Sharing
+from storaged.disk_queues import PlanPreload, Sharing
 from storaged.replica.pace import Bandwidth
 from storaged.store.fast_path import FastPath
 from storaged.store.workers import LONE_SLICE_S, Chore
@@ -79,11 +79,11 @@ TERMS: dict[Work | Chore, Terms] = {
 class Pacer(Sharing):
     """Gives one node's background work its turns. It is also the store's `Pacing`."""
 
-    def __init__(self, scheduler: Scheduler, store: FastPath, load_edges: LoadEdges) -> None:
+    def __init__(self, scheduler: Scheduler, store: FastPath, plan_preload: PlanPreload) -> None:
         super().__init__(scheduler)
         self.now = scheduler.now
         self.write_delay_s = store.write_delay_s
-        self.edges, self.load_edges = store.edges, load_edges
+        self.write_misses, self.plan_preload = store.write_misses, plan_preload
         self._store = store
         self._gave_way_at = -inf
         """When a disk that gives way last wrote much at once."""

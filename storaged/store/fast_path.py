@@ -18,6 +18,8 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import Directory
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.segments.cache import Missing as Missing
+from storaged.store.segments.cache import RecentMisses as RecentMisses
 from storaged.store.segments.edges import Edge as Edge
 from storaged.store.segments.edges import Edges as Edges
 from storaged.store.segments.edges import LoadedEdges as LoadedEdges
@@ -71,6 +73,10 @@ class FastPath:
         many were applied."""
         self.edges: Edges = segments.now.edges
         """Takes the blocks that a batch of writes covers only in part, if they were read ahead."""
+        self.cold_pages = segments.cold_pages
+        """Names the pages that a batch of writes lacks, and takes them once they are read."""
+        self.write_misses = segments.write_misses
+        """Says whether it pays to read pages and edges ahead of the next writes."""
         self.has_room: Callable[[], bool] = partial(getattr, self._space, "has_room")
         """Return whether a mount may acknowledge a write before this node has it."""
         self.write_delay_s = segments.write_delay_s

@@ -91,4 +91,5 @@ def test_pages_may_hold_anything(store):
             for _ in range(rng.choice([0, 1, 20])):
                 page[rng.randrange(rng.choice([300, len(page)]))] = rng.randrange(256)
             damaged[key] = bytes(page[: rng.choice([None, None, 3, rng.randrange(BLOCK_SIZE)])])
-        find(store, some_blocks(rng), store._tables._replace(pages=inner, load=damaged.get))
+        tables = store._tables._replace(pages=inner, load=lambda _, key, has=damaged: has.get(key))
+        find(store, some_blocks(rng), tables)

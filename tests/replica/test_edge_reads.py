@@ -18,7 +18,6 @@ from replica.cold_reads import make_cold, put_in_place
 from sheepfs import poller
 from sheepfs.core.geometry import data_object
 from sheepfs.kernels.block_reads import MOST_ROWS, read_blocks
-from storaged.replica.edge_reads import EdgeReads
 
 pytestmark = slow
 OID = data_object(LAYER, 0)
@@ -32,7 +31,7 @@ async def written(path):
         await mount.flush()
         await put_in_place(node := cluster.nodes[1])
         await node.store.table(OID)  # This loads the index.
-        yield node, EdgeReads(node.replica.local, cluster.nursery)
+        yield node, node.replica.preloader._edge_reads
 
 
 def is_pinned(node):
@@ -47,7 +46,7 @@ def test_good_edges_are_loaded_and_all_others_left_out(tmp_path, run):
             evict(node.path / Drive(node.path).spots(OID, 1)[0].path)
             hole, missing = (OID, 900), (OID + 1, 0)
             for _ in ("uncached", "cached"):
-                loaded = reads.load([hole, missing, *BLOCKS], done := Mock())
+                reads.load([hole, missing, *BLOCKS], loaded := {}, done := Mock())
                 await wait_until(lambda: not is_pinned(node))
                 done.assert_called_once()
                 assert loaded == {edge: data for edge, data in BLOCKS.items() if edge[1] != 5}
@@ -60,16 +59,16 @@ async def test_a_batch_waits_for_its_part_in_the_ring_and_the_one_without_room(
 ):
     async with written(tmp_path) as (node, reads):
         make_cold(node, monkeypatch)
-        reads._ring = ring = Mock(start=Mock(side_effect=[0, None]), collect=list)
-        loaded = reads.load(list(BLOCKS), done := Mock())
-        await wait_until(lambda: loaded)
+        reads._loader._ring = ring = Mock(start=Mock(side_effect=[0, None]), collect=list)
+        reads.load(list(BLOCKS), loaded := {}, done := Mock())
+        places, data, key = ring.start.call_args_list[0].args
+        await wait_until(lambda: key.batch.blocks)
         assert not done.called
         assert is_pinned(node)
         assert node.replica.local.disk.is_busy  # So that a hung drive is noticed (I12).
 
-        places, data, key = ring.start.call_args_list[0].args
         good = read_blocks(lambda fd, block, at: os.preadv(fd, [block], at), places, data)
-        reads._collect(Mock(collect=lambda: [(key, good)]))
+        reads._loader._collect(Mock(collect=Mock(side_effect=[[(key, good)], []])))
         done.assert_called_once()
         assert loaded == BLOCKS
         await wait_until(lambda: not (is_pinned(node) or node.replica.local.disk.is_busy))

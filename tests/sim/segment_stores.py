@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
 from storaged.replica.edge_reads import EdgeReads
+from storaged.replica.preloading import Preloader
 from storaged.store.segments import draft, relocation, startup
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.checkpoints import Checkpoints
@@ -39,6 +40,7 @@ _EVENTS = {
     "staged writes": (Staging, "take"),
     "misaligned writes": (Edges, "widened"),
     "loads of edges": (EdgeReads, "load"),
+    "loads of pages": (Preloader, "load_pages"),
     "checkpoints": (Checkpoints, "_checkpoint"),
     "moves": (relocation, "plan"),
     "replayed appends": (startup, "_redo"),

@@ -81,7 +81,10 @@ class Admission:
         try:
             if count := plain_writes.plan(draft := Draft(state), rows, self.edges):
                 self._journal.accept(draft)
-        except (ColdError, BacklogError, SheepError):
+        except ColdError:
+            state.write_misses.note()
+            return 0
+        except (BacklogError, SheepError):
             return 0
         return count
 

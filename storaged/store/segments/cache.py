@@ -26,10 +26,30 @@ _Result = TypeVar("_Result")
 Reference: TypeAlias = tuple[int, int]
 """An address, and the checksum of what is there."""
 Loaded: TypeAlias = dict[Reference, bytes | None]
+Decode: TypeAlias = Callable[[bytes | None], Any] | None
+"""Turns a page of the index into the form in which it is cached. Pages of slots have None."""
+Missing: TypeAlias = dict[Reference, Decode]
+_BATCHES_AFTER_MISS = 32
 
 
 class ColdError(Exception):
-    """The drive must be read first. The argument is a `Reference`."""
+    """The drive must be read first. The arguments are a `Reference` and its `Decode`."""
+
+
+class RecentMisses:
+    """Whether writes have lately had to wait for a page or an edge.
+
+    Attributes:
+        batches_to_load: how many more batches should look ahead for those; the caller counts it
+            down. It is 0 while all is in memory, so that writes then pay nothing.
+    """
+
+    def __init__(self) -> None:
+        self.batches_to_load = 0
+
+    def note(self) -> None:
+        """Have the next batches look ahead, because a write has needed the drive."""
+        self.batches_to_load = _BATCHES_AFTER_MISS
 
 
 class Cache:
@@ -47,7 +67,7 @@ class Cache:
         self._tasks = tasks
         self._size = size
 
-    def get(self, reference: Reference, decode: Callable[[bytes | None], Any] | None = None) -> Any:
+    def get(self, reference: Reference, decode: Decode = None) -> Any:
         """Return a verified page (None if lost), through `decode`; or a block, unverified."""
         if found := self.unwritten.get(reference[0]) or self.pages.get(reference):
             return found
@@ -56,23 +76,33 @@ class Cache:
         else:
             data = self._files.read_cached(reference[0], 1)
             if not data or xxh3_64_intdigest(data) != reference[1]:
-                raise ColdError(reference)
+                raise ColdError(reference, decode)
         if data is None and decode and not self._files.is_read_only:
             # Only the index is decoded. No peer can repair it, and a start may not have read it.
             raise self._files.health.fail(LostNodeError(), "segment store")
-        found = decode(data) if decode else data
         if data and reference[0] >= TABLES:
-            self.pages[reference] = found
-            if len(self.pages) > self._size:
-                self.pages.popitem(last=False)
+            return self.keep(reference, data, decode)
+        return decode(data) if decode else data
+
+    def keep(self, reference: Reference, page: bytes, decode: Decode) -> Any:
+        """Add a verified page, and return it in its cached form."""
+        found = self.pages[reference] = decode(page) if decode else page
+        if len(self.pages) > self._size:
+            self.pages.popitem(last=False)
         return found
 
-    def get_if_cached(self, reference: Reference) -> Any:
-        """Like `get`, but return None if that needs the drive."""
+    def get_if_cached(self, decode: Decode, reference: Reference) -> Any:
+        """Like `get`, but return None if that needs the drive, or fails."""
         try:
-            return self.get(reference)
-        except ColdError:
+            return self.get(reference, decode)
+        except (ColdError, SheepError):
             return None
+
+    def get_or_note(self, missing: Missing, decode: Decode, reference: Reference) -> Any:
+        """Return a page that needs no system call. Otherwise add it to `missing`."""
+        if not (found := self.unwritten.get(reference[0]) or self.pages.get(reference)):
+            missing[reference] = decode
+        return found
 
     def each(
         self,

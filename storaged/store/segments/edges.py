@@ -21,29 +21,21 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_writes
 from storaged.store.format import ZERO_BLOCK
-from storaged.store.segments.cache import ColdError
 from storaged.store.segments.state import State
 
 Edge: TypeAlias = tuple[int, int]
 """An object, and the number of a block in it."""
 LoadedEdges: TypeAlias = dict[Edge, Buffer]
 """Blocks that were read ahead. A write may have changed them since."""
-_BATCHES_AFTER_MISS = 8
 _locate = kernels.pick(block_writes.locate)
 
 
 class Edges:
-    """The edges of the writes to one store.
-
-    Attributes:
-        batches_to_load: how many more batches should load their edges; the caller counts it
-            down. It is 0 unless an edge was uncached lately, so that other writes pay nothing.
-    """
+    """The edges of the writes to one store."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._pages = state.cache.unwritten, state.cache.pages, state.cache.get
-        self.batches_to_load = 0
         self._at_hand: LoadedEdges = {}
 
     def widened(
@@ -74,21 +66,13 @@ class Edges:
         address, checksum = slot
         if not address:
             return None if checksum else ZERO_BLOCK
-        try:
-            data: Buffer = (
-                drafted.get(address)
-                or cache.unwritten.get(address)
-                or self._at_hand.get((name, number))
-                or cache.get(slot)
-            )
-        except ColdError:
-            self.note_miss()
-            raise
+        data: Buffer = (
+            drafted.get(address)
+            or cache.unwritten.get(address)
+            or self._at_hand.get((name, number))
+            or cache.get(slot)
+        )
         return data if xxh3_64_intdigest(data) == checksum else None
-
-    def note_miss(self) -> None:
-        """Have the next batches load their edges, because one was not in the page cache."""
-        self.batches_to_load = _BATCHES_AFTER_MISS
 
     def apply_with(self, loaded: LoadedEdges, apply: Callable[[], None]) -> None:
         """Call the function that applies a batch, with its loaded edges at hand."""

@@ -83,7 +83,9 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
             if slots > most:
                 overfull[key] = name
             count += 1
-    except (ColdError, CorruptError):
+    except ColdError:
+        state.write_misses.note()
+    except CorruptError:
         pass  # The row meets it again when it is planned alone.
     if gaps or draft.taken:
         _count_new_blocks(draft, gaps)

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.geometry import format_oid
 from storaged.store.packed import PackedBlocks
-from storaged.store.segments.cache import Cache
+from storaged.store.segments.cache import Cache, RecentMisses
 from storaged.store.segments.files import TABLES, Files
 from storaged.store.segments.index import Index
 from storaged.store.segments.keys import record_key
@@ -42,6 +42,7 @@ class State:
         self.sizes = sizes
         self.clock = clock
         self.cache = Cache(files, tasks, sizes.cache)
+        self.write_misses = RecentMisses()
         self.index = Index(self.cache, manifest.root)
         self.data = Space(files, sizes, 0, manifest.segments)
         self.tables = Space(files, sizes, TABLES, manifest.tables)

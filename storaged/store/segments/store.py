@@ -28,7 +28,9 @@ from storaged.store.rows import HIDDEN, SHELF, Contents, Extract, Row, Stat, Tab
 from storaged.store.segments import bulk_reads, listing, lost_segments, reading, startup
 from storaged.store.segments.admission import Admission
 from storaged.store.segments.audit import Audit
+from storaged.store.segments.cache import Decode, Missing, Reference
 from storaged.store.segments.checkpoints import Checkpoints
+from storaged.store.segments.cold_pages import ColdPages
 from storaged.store.segments.defragmenter import Defragmenter
 from storaged.store.segments.files import TABLES, Files, refuse_loss
 from storaged.store.segments.journal import Journal
@@ -42,7 +44,7 @@ from storaged.store.segments.state import OnAccept, State
 from storaged.store.segments.summaries import Walk
 from storaged.store.segments.sweeper import Sweeper
 from storaged.store.segments.tasks import Reply, Task, Tasks
-from storaged.store.segments.tree import check_all
+from storaged.store.segments.tree import check_all, decode_node, unless_lost
 from storaged.store.segments.view import View
 from storaged.store.segments.watermark import Watermark
 from storaged.store.workers import Chore, Inline, Pacing, Unpaced, Workers
@@ -52,6 +54,7 @@ OBJECTS = range(SHELF)
 QUARANTINE = range(SHELF, HIDDEN)
 TICK_S = 0.1
 _CHECKPOINT_TICKS = 50
+_DECODERS = decode_node, unless_lost, None
 _find_places = kernels.pick(block_places.find_places)
 
 
@@ -87,10 +90,7 @@ class StoreReader:
         manifest = manifests.load()
         sizes, files.span = Sizes(*manifest[:3], *sizes[3:]), manifest.segment
         self._state = State(files, tasks, sizes, manifest, nonce, clock)
-        cache = self._state.cache
-        self._tables = block_places.Tables(
-            cache.pages, cache.get_if_cached, cache.unwritten, files.segments, files.span
-        )
+        self._tables = self._tables_with(self._state.cache.get_if_cached)
         self._run, self.packed = tasks.run, self._state.packed
         is_gone = not files.is_read_only and "log" not in files.disk.listdir("")
         return manifests, Ring(files, sizes.log, manifest.nonce, is_gone), manifest.tail
@@ -119,13 +119,25 @@ class StoreReader:
         return reading.locate(self._state, wanted)
 
     def place_finder(
-        self, serving: Container[tuple[int, int]]
+        self, serving: Container[tuple[int, int]], missing: Missing | None = None
     ) -> Callable[[bytes], tuple[bytes, int]]:
-        """Return `block_places.find_places` for these groups. It is valid within this step only."""
-        index = self._state.index
+        """Return `block_places.find_places` for these groups. It is valid within this step only.
+
+        Args:
+            missing: gets the pages that the cache lacks. Without it, the page cache is asked.
+        """
+        index, tables = self._state.index, self._tables
         if self._state.files.health.failed:
             serving = ()
-        return partial(_find_places, serving, self._tables, index.changes, index.frozen, index.root)
+        if missing is not None:
+            tables = self._tables_with(partial(self._state.cache.get_or_note, missing))
+        return partial(_find_places, serving, tables, index.changes, index.frozen, index.root)
+
+    def _tables_with(self, load: Callable[[Decode, Reference], object]) -> block_places.Tables:
+        cache, files = self._state.cache, self._state.files
+        return block_places.Tables(
+            cache.pages, load, _DECODERS, cache.unwritten, files.segments, files.span
+        )
 
     def pin(self) -> Callable[[], None]:
         """Keep all blocks in their places until the result is called (S5)."""
@@ -270,6 +282,8 @@ class SegmentStore(StoreReader):
         self.commit, self.append = self._journal.commit, self._journal.append
         self.write_delay_s = self._journal.write_delay_s
         self.now = self._admission
+        self.cold_pages = ColdPages(state)
+        self.write_misses = state.write_misses
 
     def open_view(self) -> View:
         """Return what lets mounts on this host read the files. Raises OSError."""
