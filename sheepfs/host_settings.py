@@ -25,6 +25,7 @@ UNIT_VARIABLE = "SHEEPFS_UNIT"
 """Each of our units sets this variable to its own name."""
 LEAST_PREALLOCATE_MIB = 64
 """A quarter of it is a node's log, and half of the log must hold a whole object."""
+LEAST_INDEX_CACHE_MIB = 32
 
 
 class Setting(NamedTuple):
@@ -49,6 +50,9 @@ SETTINGS = {
     "SHEEPFS_NETWORK": Setting("the storage network of this host's nodes, such as 10.1.0.0/24"),
     "SHEEPFS_PREALLOCATE_MIB": Setting(
         f"the most space that an empty node takes; at least {LEAST_PREALLOCATE_MIB}"
+    ),
+    "SHEEPFS_INDEX_CACHE_MIB": Setting(
+        f"the most memory in which a node caches its index; at least {LEAST_INDEX_CACHE_MIB}"
     ),
     "SHEEPFS_KERNELS": Setting("`0` replaces the compiled C modules with slower Python code"),
     "STORAGED_OPTIONS": _options("sheepfs-storaged"),
@@ -137,11 +141,17 @@ def _note_unknown(found: SettingsFile, name: str, problem: str) -> None:
 
 def preallocation_bytes(value: str) -> int:
     """Parse the value of SHEEPFS_PREALLOCATE_MIB. Raises UsageError."""
-    if not value.isdecimal() or int(value) < LEAST_PREALLOCATE_MIB:
-        raise UsageError(
-            f"SHEEPFS_PREALLOCATE_MIB must be a number, at least {LEAST_PREALLOCATE_MIB},"
-            f" not {value!r}"
-        )
+    return _parse_mib("SHEEPFS_PREALLOCATE_MIB", value, LEAST_PREALLOCATE_MIB)
+
+
+def index_cache_bytes(value: str) -> int:
+    """Parse the value of SHEEPFS_INDEX_CACHE_MIB. Raises UsageError."""
+    return _parse_mib("SHEEPFS_INDEX_CACHE_MIB", value, LEAST_INDEX_CACHE_MIB)
+
+
+def _parse_mib(name: str, value: str, least: int) -> int:
+    if not value.isdecimal() or int(value) < least:
+        raise UsageError(f"{name} must be a number, at least {least}, not {value!r}")
     return int(value) << 20
 
 

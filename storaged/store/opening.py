@@ -80,6 +80,7 @@ def _open_segments(
 ) -> SegmentStore:
     disk, reserve_blocks = directory.disk, directory.space.reserve_bytes // BLOCK_SIZE
     sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve_blocks)
+    log.info("the cache of the index may take up to %d MiB", sizes.most_cache * BLOCK_SIZE >> 20)
     if not directory.superblock.has_segments:
         directory.initialize(partial(create, disk, sizes))
     with reading_the_store(directory.health):

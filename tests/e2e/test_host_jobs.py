@@ -31,6 +31,7 @@ TRIED = {
     "SHEEPFS_NETWORK": ("10.0.0.0/24", "sheepctl node list | grep 10.0.0.1:7000"),
     # Without the limit, the log of a drive of this size would have 19 MiB.
     "SHEEPFS_PREALLOCATE_MIB": ("64", "find /var/lib/sheepfs/disk2/log -size -18M | grep log"),
+    "SHEEPFS_INDEX_CACHE_MIB": ("48", "journalctl -u '*@disk2*' | grep 'up to 48 MiB'"),
     "SHEEPFS_KERNELS": ("0", "journalctl -u '*@disk2*' | grep kernels: | grep -v ' compiled'"),
     "STORAGED_OPTIONS": ("--metrics 127.0.0.1:9700", "ss -ltn | grep :9700"),
     "MOUNT_OPTIONS": ("--metrics 127.0.0.1:9800", "ss -ltn | grep :9800"),

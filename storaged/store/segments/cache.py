@@ -65,7 +65,7 @@ class Cache:
         """What was loaded for the running task, which sets this after each wait."""
         self._files = files
         self._tasks = tasks
-        self._size = size
+        self.size = size
 
     def get(self, reference: Reference, decode: Decode = None) -> Any:
         """Return a verified page (None if lost), through `decode`; or a block, unverified."""
@@ -87,8 +87,10 @@ class Cache:
     def keep(self, reference: Reference, page: bytes, decode: Decode) -> Any:
         """Add a verified page, and return it in its cached form."""
         found = self.pages[reference] = decode(page) if decode else page
-        if len(self.pages) > self._size:
+        if (excess := len(self.pages) - self.size) > 0:
             self.pages.popitem(last=False)
+            if excess > 1:  # `size` was lowered. Shrinking all at once would stall the loop (I16).
+                self.pages.popitem(last=False)
         return found
 
     def get_if_cached(self, decode: Decode, reference: Reference) -> Any:

@@ -55,6 +55,7 @@ class Checkpoint:
     def adopt(self, root: Root) -> None:
         """Let lookups use what was written."""
         self._state.index.advance(root)
+        self._state.fit_cache()
         self._state.tables.pool += self._pool
         for address in self._pages:
             self._state.cache.unwritten.pop(address, None)

@@ -63,6 +63,13 @@ class State:
         """The family that the sweeper looks at."""
         self.newcomers: set[int] = set()
         """The records in it that may have come to name more addresses since it began."""
+        self.fit_cache()
+
+    def fit_cache(self) -> None:
+        """Let the cache hold all pages that are in use, as far as the node's memory allows."""
+        in_use = sum([bitmap.used for bitmap in self.tables.bitmaps])
+        # Replaced pages stay in the cache until they are its oldest, so they need room too.
+        self.cache.size = max(self.sizes.cache, min(in_use + in_use // 2, self.sizes.most_cache))
 
     def record(self, name: int) -> Record:
         """Return an object's record. Raises ObjectNotFoundError, and as `Index` does."""

@@ -17,7 +17,13 @@ from sheepfs.core.addresses import etcd_addresses
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.racks import check_rack
-from sheepfs.host_settings import SETTINGS, preallocation_bytes, read_file, split_options
+from sheepfs.host_settings import (
+    SETTINGS,
+    index_cache_bytes,
+    preallocation_bytes,
+    read_file,
+    split_options,
+)
 from sheepfs.storage_network import check_network
 
 _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi")
@@ -92,6 +98,7 @@ _CHECKS: dict[str, Callable[[str], object]] = {
     "SHEEPFS_IDENTITY": _check_directory,
     "SHEEPFS_RACK": check_rack,
     "SHEEPFS_PREALLOCATE_MIB": preallocation_bytes,
+    "SHEEPFS_INDEX_CACHE_MIB": index_cache_bytes,
     "SHEEPFS_NETWORK": check_network,
     "SHEEPFS_KERNELS": _check_switch,
     # Not `_check_directory`: looking at a mount that no process serves would hang.
