@@ -50,8 +50,12 @@ class Cold:
         """How many pages of slots each round has loaded."""
         return [[*call.args[0].values()].count(None) for call in self.loads.call_args_list]
 
-    async def read(self, names=NAMES):
-        rows = [READS_ROW.pack(name, 3, pg_of(name, PG_COUNT), 0) for name in names]
+    async def read(self, names=NAMES, blocks=(0,)):
+        rows = [
+            READS_ROW.pack(name, 3, pg_of(name, PG_COUNT), n * BLOCK_SIZE)
+            for name in names
+            for n in blocks
+        ]
         _, data = await self.holder.link.call(Op.READS, b"".join(rows), epoch=1, vdi=1, token=2)
         return data
 
@@ -124,6 +128,16 @@ async def test_a_damaged_page_comes_from_its_second_copy(tmp_path, monkeypatch):
         assert await cold.read(NAMES[:1]) == block(7)
         assert not any(await cold.write())
         assert (cold.slot_pages, cold.lone_loads.call_count) == ([0, 0, 1, 3], 2)
+
+
+async def test_without_a_ring_consecutive_rows_are_fetched_as_one_range(tmp_path, monkeypatch):
+    async with cold_node(tmp_path, monkeypatch) as cold:
+        name, fast = NAMES[0], cold.node.store.fast
+        await cold.store([Write(name, 0, b"".join(map(block, range(1, 9))), 1, 2, 0)])
+        fast.fetch, blocks = Mock(wraps=fast.fetch), (5, 1, 2, 3)
+        assert await cold.read([name], blocks) == b"".join([block(n + 1) for n in blocks])
+        ranges = [(name, 5 * BLOCK_SIZE, BLOCK_SIZE), (name, BLOCK_SIZE, 3 * BLOCK_SIZE)]
+        assert fast.fetch.call_args.args[0] == ranges
 
 
 async def test_a_cache_that_keeps_nothing_causes_no_loop(tmp_path, monkeypatch):
