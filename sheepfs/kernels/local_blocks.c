@@ -20,6 +20,7 @@
 #define BLOCK 4096
 #define BLOCKS 1024
 #define MOST_WANTED 16
+#define MOST_RUNS 32
 
 /* As in sheepfs/core/segment_view.py. */
 enum { EPOCH, SPAN, WAYS = 4, ENTRY = 16, SLOT = 24, PLACED = 26, PAGE_SLOTS = 170 };
@@ -180,10 +181,18 @@ static Result locate(Node *node, const Row *row, Mode mode, Slot *slots) {
     return located;
 }
 
+static size_t count_runs(const Slot *slots, size_t count) {
+    size_t runs = 0;
+    for (size_t i = 0; i < count; i++)
+        runs += slots[i].address && (!i || slots[i].address != slots[i - 1].address + 1);
+    return runs;
+}
+
 static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data) {
     Slot table[BLOCKS], *slots = table + row->first;
     Result result = locate(node, row, for_pages, table);
     if (result != GOOD) return result;
+    if (for_data == HINT && count_runs(slots, row->count) > MOST_RUNS) return DECLINED;
     for (size_t at = 0, count; at < row->count; at += count) {
         uint64_t address = slots[at].address;
         count = 1;

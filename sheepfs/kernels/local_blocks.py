@@ -40,6 +40,9 @@ from sheepfs.core.wire import Buffer
 Ranges: TypeAlias = dict[int, tuple[int, int, int]]
 """Any key -> object, offset and length."""
 Served: TypeAlias = dict[int, Buffer]
+MOST_RUNS = 32
+"""An uncached range that needs more requests to the drive is left to the node. The node spreads
+those requests over time, and learns that the object is worth defragmenting."""
 _CACHED, _HINT, _WAIT = range(3)
 _COLD_PAGE, _COLD, _GOOD = range(3)
 """How far a range has got: it lacks a page of slots, it lacks data, or it has been read."""
@@ -220,8 +223,11 @@ def _read_blocks(node: Node, slots: list[tuple[int, int]], mode: int) -> Buffer 
     """Return the data of slots; None if that needs the disk."""
     addresses, checksums = zip(*slots, strict=True)
     is_apart = map((1).__ne__, map(sub, addresses[1:], addresses))
+    starts = [0, *compress(count(1), is_apart)]
+    if mode == _HINT and len([at for at in starts if addresses[at]]) > MOST_RUNS:
+        raise _DeclinedError
     parts, is_cold = [], False
-    for start, end in pairwise((0, *compress(count(1), is_apart), len(slots))):
+    for start, end in pairwise((*starts, len(slots))):
         if part := _load(node, addresses[start], list(checksums[start:end]), mode):
             parts.append(part)
         elif mode == _HINT:

@@ -91,6 +91,8 @@ class FastPath:
         """Start one write to the log for all commits that were told not to start their own."""
         self.place_finder = segments.place_finder
         """Return what finds the usual blocks of READS; `locate` sees to the rows that it skips."""
+        self.breaks_in = segments.breaks_in
+        """Return how many more requests than one the drive needs to read a range."""
         self.pin = segments.pin
         """Keep the blocks that `locate` has just found in place, until the result is called."""
         self.awaits_reads = segments.awaits_reads

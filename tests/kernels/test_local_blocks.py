@@ -226,6 +226,16 @@ def test_a_small_read_passes_large_ones_which_count_by_their_size(rig, monkeypat
     poller.run(main)
 
 
+def test_a_scattered_range_is_left_to_the_node_unless_it_is_cached(rig):
+    most = local_blocks.MOST_RUNS * BLOCK
+    for offset in range(most, -1, -BLOCK):
+        rig.write(OID, offset, b"a" * BLOCK)
+    rig.show()
+    assert rig.read(offset=BLOCK, length=2 * most) == b"a" * most + bytes(most)
+    assert rig.read(length=most + 1) is None
+    assert rig.read(length=most + 1, wait=False) == b"a" * (most + 1)
+
+
 def test_only_a_running_node_of_the_same_epoch_is_read(rig):
     rig.show(data=crafted(1))
     assert [rig.read(epoch=EPOCH + n) for n in (-1, 0, 1)] == [None, crafted(1), None]

@@ -137,7 +137,7 @@ class Cache:
         return result
 
     def _load(self, missing: Collection[Reference]) -> Loaded:
-        self._files.prefetch([[address, address + 1] for address, _ in missing])
+        self._files.prefetch_at_once([[address, address + 1] for address, _ in missing])
         files = self._files
         return {
             each: files.load(*each) if each[0] >= TABLES else files.read(each[0], 1)

@@ -9,7 +9,9 @@ Always holds:
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 
 from xxhash import xxh3_64_intdigest
@@ -35,6 +37,8 @@ from storaged.store.extent_map import Extent
 TABLES = 1 << 48
 PIECE = 256
 """Room goes back to the file system in aligned runs of so many blocks."""
+MOST_RUNS = 32
+"""Scattered reads together have at most so many requests at the drive: 0.2 s of a hard disk."""
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
@@ -76,6 +80,7 @@ class Files:
         """Nothing is synced or mended on the way."""
         self.disk = disk
         self._prefetch = prefetcher(disk)
+        self._scattered = threading.Lock()
         self.is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
@@ -149,7 +154,26 @@ class Files:
         """Read consecutive blocks, unverified."""
         return self.read_file(self.segments[address // self.span][0], address % self.span, count)
 
-    def prefetch(self, runs: Iterable[list[int]]) -> None:
+    def prefetch(self, runs: Sequence[list[int]]) -> None:
+        """Start to read extents of data. If they are many, read them now, a few at a time.
+
+        An object may lie in a thousand extents, and each commit would queue behind all of them.
+        """
+        if len(runs) <= MOST_RUNS:
+            self.prefetch_at_once(runs)
+            return
+        for first in range(0, len(runs), MOST_RUNS):
+            with self._scattered:
+                self.prefetch_at_once(some := runs[first : first + MOST_RUNS])
+                for _, end in some:
+                    self._wait_for(end - 1)
+
+    def _wait_for(self, address: int) -> None:
+        number, block = divmod(address, self.span)
+        with suppress(OSError):  # The read that needs this block meets the error again.
+            self.disk.pread(self.segments[number][0], BLOCK_SIZE, block * BLOCK_SIZE)
+
+    def prefetch_at_once(self, runs: Iterable[list[int]]) -> None:
         """Start to read extents, so that the drive works on all of them at once."""
         for start, end in runs:
             fd = self.segments[start // self.span][0]

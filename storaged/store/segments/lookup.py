@@ -5,6 +5,7 @@ Always holds: these agree with `Record.slot` and `Record.table`, and never wait 
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
@@ -66,6 +67,15 @@ def run(state: State, name: int, start: int, end: int) -> bytearray:
         at, to = has.index(block) * PLACED_SIZE + 2, (block - start) * _SIZE
         table[to : to + _SIZE] = slots[at : at + _SIZE]
     return table
+
+
+def breaks_in(state: State, name: int, offset: int, length: int) -> int:
+    """Return the `breaks` of a valid range of bytes; 0 if that fails or needs the drive."""
+    try:
+        slots = run(state, name, offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE))
+    except (ColdError, SheepError):
+        return 0
+    return breaks(array("Q", slots)[::3])
 
 
 def breaks(addresses: Sequence[int]) -> int:

@@ -25,7 +25,7 @@ from sheepfs.kernels import block_places
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, disk_error, make_directory
 from storaged.store.rows import HIDDEN, SHELF, Contents, Extract, Row, Stat, Table, Usage
-from storaged.store.segments import bulk_reads, listing, lost_segments, reading, startup
+from storaged.store.segments import bulk_reads, listing, lookup, lost_segments, reading, startup
 from storaged.store.segments.admission import Admission
 from storaged.store.segments.audit import Audit
 from storaged.store.segments.cache import Decode, Missing, Reference
@@ -282,6 +282,7 @@ class SegmentStore(StoreReader):
         self.commit, self.append = self._journal.commit, self._journal.append
         self.write_delay_s = self._journal.write_delay_s
         self.now = self._admission
+        self.breaks_in = partial(lookup.breaks_in, state)
         self.cold_pages = ColdPages(state)
         self.write_misses = state.write_misses
 

@@ -101,7 +101,7 @@ class Walk:
         return children[: bisect_right(keys, _END, 1)], end
 
     def _learn(self, leaves: list[bytes], known: dict[bytes, bytes]) -> None:
-        self._files.prefetch(sorted([at, at + 1] for at, _ in map(CHILD.unpack, leaves)))
+        self._files.prefetch_at_once(sorted([at, at + 1] for at, _ in map(CHILD.unpack, leaves)))
         for leaf in leaves:
             known[leaf] = self._summarize(*self._node(leaf))
             self.leaves_read += 1

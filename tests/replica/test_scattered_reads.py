@@ -1,0 +1,62 @@
+"""A read of a scattered object keeps the drive's queue short, and pays for its requests."""
+
+import os
+
+import trio
+from segments.rig import block, oid
+
+from e2e.soak import slow
+from fakes.static_cluster import PG_COUNT
+from replica.cold_reads import make_cold, put_in_place
+from replica.test_segment_changes import holder_of, row
+from sheepfs.core.geometry import BLOCK_SIZE, pg_of
+from sheepfs.core.wire import Op
+from sheepfs.scheduler import REQUEST_COST
+from storaged.store.segments.files import MOST_RUNS
+
+NAMES = [oid(2, index) for index in range(2)]
+BLOCKS = 3 * MOST_RUNS
+
+
+def watch_queue(node, monkeypatch):
+    """Return a list that gets the length of the drive's queue after each hint."""
+    queue, lengths = set(), []
+
+    def hint(fd, length, offset):
+        queue.add((fd, offset))
+        lengths.append(len(queue))
+
+    def pread(fd, length, offset):
+        queue.discard((fd, offset))
+        return os.pread(fd, length, offset)
+
+    make_cold(node, monkeypatch)
+    monkeypatch.setattr(node.store._segments._state.files, "_prefetch", hint)
+    monkeypatch.setattr(node.directory.disk, "pread", pread)
+    return lengths
+
+
+@slow
+async def test_scattered_reads_share_a_short_queue_and_pay_for_each_run(tmp_path, monkeypatch):
+    async def read(name):
+        place = {"oid": name, "pool": 3, "pg": pg_of(name, PG_COUNT), "span": BLOCKS * BLOCK_SIZE}
+        _, data = await holder.link.call(Op.READ, b"", epoch=1, vdi=1, token=2, **place)
+        assert data == b"".join([block(n + 1) for n in range(BLOCKS)])
+
+    async with holder_of(tmp_path) as holder:
+        for n in range(BLOCKS):
+            holder.write(*[row(name, n, offset=n * BLOCK_SIZE) for name in NAMES])
+        assert not any(await holder.answers())
+        await put_in_place(holder.node)
+        for name in NAMES:
+            await holder.node.store.table(name)  # This loads the index.
+        lengths = watch_queue(holder.node, monkeypatch)
+        scheduler = holder.node.replica.pacer.scheduler
+        scheduler.rank = lambda party, now: scheduler.active.setdefault(party)  # No use fades.
+        before = sum(party.used for party in scheduler.active)
+        async with trio.open_nursery() as nursery:
+            for name in NAMES:
+                nursery.start_soon(read, name)
+        assert max(lengths) == MOST_RUNS
+        used = sum(party.used for party in scheduler.active) - before
+        assert round(used) >= len(NAMES) * BLOCKS * (REQUEST_COST + BLOCK_SIZE)
