@@ -41,16 +41,24 @@ from storaged.store.tables import BLOCKS, packed_among, sums_of
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 
 
-async def digests(store: Store, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
+async def digests(
+    store: Store, oid: int, trusted: Mapping[int, Place] | None = None, *, verify: bool = True
+) -> bytes:
     """Return the checksums of what the drive really has; zeros for an absent object.
 
     With a peer's packed blocks as `trusted`, a block in any other pack counts as unreadable.
+    Without `verify`, no data is read, so a bad block has the checksum that it should have.
     """
     try:
-        read = await store.contents(oid, lambda _: BLOCKS)
+        read = await store.contents(oid, lambda _: BLOCKS if verify else ())
     except ObjectNotFoundError:
         return EMPTY_TABLE
-    return _ALL.pack(*_real_sums(read, trusted))
+    sums = _real_sums(read) if verify else _indexed_sums(read.table)
+    if trusted is not None:
+        for n, pack in packed_among(read.table, compress(BLOCKS, sums)).items():
+            is_same = n in trusted and trusted[n].base == pack
+            sums[n] = trusted[n].checksum if is_same else UNKNOWN_SUM
+    return _ALL.pack(*sums)
 
 
 async def difference(
@@ -166,17 +174,22 @@ def _differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
     ]
 
 
-def _real_sums(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[int]:
+def _real_sums(read: Contents) -> list[int]:
     """Return the real checksums of a whole object; `UNKNOWN_SUM` for what is damaged."""
     sums = list(read.table.checksums)
     packs = packed_among(read.table, BLOCKS)
     for n in compress(BLOCKS, read.table.checksums):
-        if n not in packs:
-            if read.found.get(n, 0) != sums[n]:
-                sums[n] = UNKNOWN_SUM
-        elif trusted is not None:
-            is_same = n in trusted and trusted[n].base == packs[n]
-            sums[n] = trusted[n].checksum if is_same else UNKNOWN_SUM
+        if n not in packs and read.found.get(n, 0) != sums[n]:
+            sums[n] = UNKNOWN_SUM
+    return sums
+
+
+def _indexed_sums(table: Table) -> list[int]:
+    """Like `_real_sums`, but find only the damage that the index shows: blocks without data."""
+    sums = list(table.checksums)
+    unstored = {n for n in compress(BLOCKS, sums) if not table.addresses[n]}
+    for n in unstored.difference(packed_among(table, unstored)):
+        sums[n] = UNKNOWN_SUM
     return sums
 
 

@@ -231,23 +231,31 @@ class Transfer:
         self._changed = local.gate.group_of(oid).changed
         self._first: Layout | None = None
         """The peer's layout, if `begin` has counted on it for an absent object."""
+        self._is_unverified = False
+        """Whether `begin` took the local copy's checksums from the index."""
 
     async def _layout(self) -> Layout:
         flags = FLAG_PACKS | FLAG_ORIGINS
         _, body = await self._peers.ask(self.link, Op.LAYOUT, self.oid, flags=flags)
         return Layout.decode(body)
 
-    async def begin(self) -> None:
-        """Read the checksums of the local copy, or of what relatives and packs have of it."""
+    async def begin(self, trusts_index: Callable[[int], bool] = lambda name: False) -> None:
+        """Read the checksums of the local copy, or of what relatives and packs have of it.
+
+        `trusts_index` tells of a local object whether its data need not be read and verified.
+        """
         if self._store.get(self.oid) is None:
-            digests, self._first = await self._rebaser.at_hand(self.oid, self._layout)
+            digests, self._first = await self._rebaser.at_hand(self.oid, self._layout, trusts_index)
             self._builder = PatchBuilder(digests)
             return
         packed: dict[int, Place] = {}
         if self._store.packs_of(self.oid):
             with suppress(ObjectNotFoundError, CorruptError):  # PULL tells, too.
                 packed = (await self._layout()).packed()
-        digests = await comparison.digests(self._local.store, self.oid, packed)
+        self._is_unverified = trusts_index(self.oid)
+        digests = await comparison.digests(
+            self._store, self.oid, packed, verify=not self._is_unverified
+        )
         self._builder = PatchBuilder(digests)
 
     async def ask(self, flags: int = 0, **part: int) -> tuple[Header, int]:
@@ -296,6 +304,9 @@ class Transfer:
         patch = self._builder.patch(header.version, header.span)
         written = await self._rebaser.shared_patch(oid, patch, self._layout, self._first)
         own = self._store.get(oid)
+        if self._is_unverified and own is not None and own.damaged:
+            # The patch would mark the copy as good without having replaced its bad blocks.
+            raise RecoveringError(f"{describe_oid(oid)} was found damaged meanwhile")
         is_good = own is not None and local.is_in_sync(oid)
         if not exact:
             # Never go back: the peer has yet to get a write that this node acknowledged.

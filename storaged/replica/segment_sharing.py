@@ -60,8 +60,13 @@ class SegmentSharing:
 
     # -- resync -----------------------------------------------------------------------------
 
-    async def at_hand(self, oid: int, layout: AskLayout) -> tuple[bytes, Layout | None]:
-        """Return the checksums of what an absent object need not pull, and the layout it used."""
+    async def at_hand(
+        self, oid: int, layout: AskLayout, trusts_index: Callable[[int], bool] = lambda name: False
+    ) -> tuple[bytes, Layout | None]:
+        """Return the checksums of what an absent object need not pull, and the layout it used.
+
+        `trusts_index` tells of a relative whether its data need not be read and verified.
+        """
         if (first := await _if_any(oid, layout)) is None or first.is_own:
             return EMPTY_TABLE, first
         packed, layers = first.in_packs(), first.layers()
@@ -72,8 +77,12 @@ class SegmentSharing:
         with self._store.keep_addresses():
             held = (await self._store.relatives(oid, sought)).held if sought else {}
             for holder, slots in held.items():
-                for n, found in (await patching.intact_held(self._store, holder, slots)).items():
-                    sums[n] = found
+                if trusts_index(holder):
+                    intact = {n: checksum for n, (_, checksum, _) in slots.items()}
+                else:
+                    intact = await patching.intact_held(self._store, holder, slots)
+                for n, checksum in intact.items():
+                    sums[n] = checksum
         return _ALL.pack(*sums), first
 
     async def shared_patch(
