@@ -113,7 +113,7 @@ async def move_map(
     async with _between_changes(held):
         vdi_map = held.map
         await vdi_map.load_all()
-        pages = {n: format_pages(page) for n, page in vdi_map.pages.items() if any(page)}
+        pages = {n: format_pages(page) for n, page in vdi_map.filled_pages() if any(page)}
         moved = VdiMap(layer, 0, held.objects)
         await store_pages(held.replicator, moved, pages)
         # Anything not saved yet, such as the size, is saved by the next flush.

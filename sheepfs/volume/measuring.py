@@ -92,7 +92,7 @@ class UsedSpace:
         named: set[int] = set()
         wanted: set[int] = set()
         asked, turn = 0, Turn()
-        for number, page in list(vdi_map.pages.items()):
+        for number, page in vdi_map.filled_pages():
             if any(page):
                 pages[number], blocks[number] = page[:], self._known(number, page)
                 named.update(page)

@@ -30,6 +30,9 @@ from sheepfs.turns import Turn
 PAGES_PER_LOAD = 16
 """Pages read at once: 64 KiB, the map of 32 GiB."""
 _ENTRIES_PER_LOAD = PAGES_PER_LOAD * MAP_ENTRIES_PER_BLOCK
+_HOLES = parse_pages(EMPTY_PAGE)
+"""Stands for every page that was loaded empty, in all maps, so it must never change. A map object
+has 4 MiB of pages, and most of them lie beyond its disk's end."""
 
 
 class VdiMap:
@@ -92,7 +95,7 @@ class VdiMap:
                 if map_index not in touched:
                     index = (map_index + 1) * MAP_ENTRIES_PER_OBJECT
                     continue
-            elif any(page[entry:]):
+            elif page is not _HOLES and any(page[entry:]):
                 found = next(i for i in range(entry, MAP_ENTRIES_PER_BLOCK) if page[i])
                 return min(number * MAP_ENTRIES_PER_BLOCK + found, end)
             index = (number + 1) * MAP_ENTRIES_PER_BLOCK
@@ -171,7 +174,8 @@ class VdiMap:
         for i in range(PAGES_PER_LOAD):
             # A page that was loaded meanwhile may have changes already.
             if base + i not in pages:
-                pages[base + i] = parse_pages(data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE])
+                stored = data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+                pages[base + i] = _HOLES if stored == EMPTY_PAGE else parse_pages(stored)
 
     @property
     def stored_objects(self) -> list[int]:
@@ -189,7 +193,7 @@ class VdiMap:
         base = map_index * PAGES_PER_OBJECT
         for page in range(PAGES_PER_OBJECT):
             if not filled >> page & 1 and base + page not in pages:
-                pages[base + page] = parse_pages(EMPTY_PAGE)
+                pages[base + page] = _HOLES
 
     async def load_all(self, objects: int = MAX_OBJECTS) -> None:
         """Load all pages that are stored.
@@ -210,9 +214,13 @@ class VdiMap:
                 if number not in self.pages:
                     await self.load(number * MAP_ENTRIES_PER_BLOCK)
 
+    def filled_pages(self) -> list[tuple[int, array[int]]]:
+        """Return (number, page) in order, without the pages that are empty since their loading."""
+        return sorted(item for item in self.pages.items() if item[1] is not _HOLES)
+
     def named(self) -> Iterator[tuple[int, int]]:
         """Yield (index, layer) of all objects that the loaded pages name, in order."""
-        for number, page in sorted(self.pages.items()):
+        for number, page in self.filled_pages():
             if any(page):
                 yield from owned(page, number * MAP_ENTRIES_PER_BLOCK)
 
@@ -284,6 +292,8 @@ class VdiMap:
 
     def _set(self, index: int, layer: int) -> None:
         number, entry = divmod(index, MAP_ENTRIES_PER_BLOCK)
+        if self.pages[number] is _HOLES:
+            self.pages[number] = _HOLES[:]
         self.pages[number][entry] = layer
 
     @property

@@ -225,3 +225,16 @@ async def test_seek_takes_an_object_that_is_being_made_for_a_hole() -> None:
     assert data_object(LAYER, 0)
     assert await seek(vdi_map, extents, OBJECT_SIZE, 0, data=True) is None
     assert await seek(vdi_map, extents, OBJECT_SIZE, 9, data=False) == 9
+
+
+async def test_empty_pages_share_their_memory_until_they_change() -> None:
+    cluster = Cluster()
+    cluster.store({0: struct.pack("<Q", LAYER).ljust(BLOCK_SIZE, b"\0")})
+    changed, other = maps = [VdiMap(LAYER, cluster.existing, cluster) for _ in range(2)]
+    await other.load(0)
+    for each in maps:
+        await each.load_all()
+    assert len({id(page) for each in maps for page in each.pages.values()}) == 3
+    changed.replace(600, LAYER)
+    assert list(changed.named()) == [(0, LAYER), (600, LAYER)]
+    assert other.get(600) == changed.get(600 + MAP_ENTRIES_PER_BLOCK) == 0
