@@ -35,6 +35,7 @@ from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.identity.files import refuse_byte_order_mark
 from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
+from sheepfs.metadata.etcd_gets import MergedGets
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_ranges import Pages, end_of, key_value, read_history
@@ -139,6 +140,7 @@ class Etcd:
         self._calls = trio.CapacityLimiter(16)
         self._leases = trio.CapacityLimiter(8)
         self._watches = trio.CapacityLimiter(math.inf)
+        self._gets = MergedGets(self._get_one, lambda keys: self.read(keys, (), 0))
         self._outcomes = Outcomes(self, self._send, _role(identity), deadline_s)
 
     async def __aenter__(self) -> Self:
@@ -170,7 +172,12 @@ class Etcd:
 
     async def get(self, key: str) -> KeyValue | None:
         """Read one key, linearizably (see Store)."""
+        # A read is repeated if its merged call fails, and must not take twice the deadline then.
+        with trio.move_on_after(self.deadline_s + 1):
+            return await self._gets.get(key)
+        raise self._unreachable(f"no answer in {self.deadline_s:g} s")
 
+    async def _get_one(self, key: str) -> KeyValue | None:
         def call(member: Member, client: Any, timeout_s: float) -> KeyValue | None:
             reply = member.read(client, etcdrpc.RangeRequest(key=encode_key(key)), timeout_s)
             return key_value(reply.kvs[0]) if reply.kvs else None

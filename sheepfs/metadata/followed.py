@@ -44,23 +44,34 @@ class Followed(Generic[_T]):
         self._is_sorted = True
         self._asked_at = float("-inf")
         self._turn = trio.Lock()
+        self._calls = 0
+        self._fresh_for = 0
+        """The calls up to this number were made before the cache's last update began."""
 
     async def all(self) -> list[_T]:
         """Return all that can be read, by key."""
+        call = self._calls = self._calls + 1
         async with self._turn:
             now = trio.current_time()
             is_seldom, self._asked_at = now > self._asked_at + KEPT_S, now
             if is_seldom:
-                self._items, self._is_cached = {}, False
+                self._items, self._is_cached, self._fresh_for = {}, False, 0
                 return await self._records.read_all(self._prefix, self._parse)
-            if not (self._is_cached and (await self._replay() or await self._scan())):
-                self._items, self._is_cached = {}, False
-                await in_turns(self._take, await self._feed.begin(self._prefix))
-                self._is_cached = self._is_sorted = True
+            if call > self._fresh_for:
+                await self._update()
             if not self._is_sorted:
                 order = sorted(self._items, key=lambda key: key.encode(errors="surrogateescape"))
                 self._items, self._is_sorted = {key: self._items[key] for key in order}, True
             return [item for item in self._items.values() if item is not None]
+
+    async def _update(self) -> None:
+        """Bring the cache up to date, also for all calls that are waiting for their turn."""
+        calls, self._fresh_for = self._calls, 0
+        if not (self._is_cached and (await self._replay() or await self._scan())):
+            self._items, self._is_cached = {}, False
+            await in_turns(self._take, await self._feed.begin(self._prefix))
+            self._is_cached = self._is_sorted = True
+        self._fresh_for = calls
 
     async def _replay(self) -> bool:
         """Catch up through etcd's history, if that is possible and pays."""
