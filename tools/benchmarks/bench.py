@@ -38,6 +38,7 @@ SUBCOMMANDS = (
     "scale",
     "neighbours",
     "copying",
+    "restarts",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -50,7 +51,8 @@ EPILOG = (
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
     " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes,"
     " `tools/bench neighbours` a quiet disk beside a busy one, `tools/bench copying` the"
-    " processor time of rebuilds and packing: see their --help."
+    " processor time of rebuilds and packing, `tools/bench restarts` the pause of many disks when"
+    " their mount restarts: see their --help."
 )
 
 
