@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -33,12 +34,13 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.majority import majority
-from sheepfs.core.wire import Header, Op, prepare
+from sheepfs.core.wire import STAT_ID, STAT_ROW, Header, Op, prepare
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite, Replicas
 from sheepfs.replication.stalls import why_silent
 from sheepfs.replication.unflushed import ALL_LAYERS, Unflushed
+from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
 
@@ -111,6 +113,35 @@ class Resyncer:
             raise FencedError(str(outcome[0]))
         if outcome[0]:
             raise CorruptError(f"{describe_oid(state.oid)}: no replica can serve it")
+
+    async def find_equal(self, oids: Sequence[int]) -> set[int]:
+        """Return the objects whose replicas are equal, with one request to each member.
+
+        It repairs nothing and tries only once. The caller opens the other objects, which also
+        reports any error.
+
+        Args:
+            oids: 1 to `MOST_STAT_IDS` objects of one group.
+        """
+        router, cluster_map = self._router, self._router.map
+        pool, pg = place = cluster_map.place(oids[0])
+        oids = [oid for oid in oids if cluster_map.place(oid) == place]  # It may have been split.
+        group = cluster_map.pools[pool][pg]
+        links = [link for node in group.sync if (link := router.link(node))]
+        if len(links) < len(group.sync) or not cluster_map.writable(pool, pg):
+            return set()
+        ask = partial(self._call_stat, oid=oids[0], ids=b"".join(map(STAT_ID.pack, oids)))
+        try:
+            bodies = {bytes(body) for _, (_, body) in await gather(ask, links)}
+        except SheepError as error:
+            log.debug("group %d of pool %d is not compared at once: %s", pg, pool, error)
+            return set()
+        # A node of an earlier release ignores the ids, and sends no rows.
+        has_rows = set(map(len, bodies)) == {len(oids) * STAT_ROW.size}
+        if not has_rows or router.map.pools[pool][pg] != group:
+            return set()
+        rows = [set(zip(oids, STAT_ROW.iter_unpack(body), strict=True)) for body in bodies]
+        return {oid for oid, (version, _) in set.intersection(*rows) if version}
 
     def open_soon(self, state: ObjectState) -> None:
         """Open in a task; the object's queued writes proceed once it is open."""
@@ -292,12 +323,7 @@ class Resyncer:
         refused: list[SheepError],
     ) -> None:
         try:
-            if self._must_flush(link.node):
-                with suppress(NoSpaceError):  # A full node must serve reads (I14).
-                    await self._flush(link)
-            header, _ = await link.call(
-                Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._fields(state.oid)
-            )
+            header, _ = await self._call_stat(link, state.oid)
             found[link.node] = (header.version, header.span)
         except (ObjectNotFoundError, CorruptError):
             found[link.node] = None
@@ -306,6 +332,13 @@ class Resyncer:
             log.debug("stat of %s at node %d: %s", describe_oid(state.oid), link.node, error)
         except SheepError as error:
             refused.append(error)
+
+    async def _call_stat(self, link: Link, oid: int, ids: bytes = b"") -> tuple[Header, bytes]:
+        """Ask a member for versions, after a flush if one is due. Raises as `Link.call`."""
+        if self._must_flush(link.node):
+            with suppress(NoSpaceError):  # A full node must serve reads (I14).
+                await self._flush(link)
+        return await link.call(Op.STAT, ids, timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
 
     def _must_flush(self, node: int) -> bool:
         return self.flushes_first and self._flushed.get(node) != self._repairs[node]

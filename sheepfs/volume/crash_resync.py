@@ -12,15 +12,19 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK, data_object
-from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, owned
+from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK, data_object, index_of, layer_of
+from sheepfs.core.map_page import PAGES_PER_OBJECT, owned
+from sheepfs.core.wire import MOST_STAT_IDS
+from sheepfs.replication.object_writes import Group
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
+from sheepfs.turns import Turn
 from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
@@ -118,7 +122,7 @@ class CrashResync:
 
 
 async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
-    """Open every object that the map names; return whether all replicas are equal now.
+    """Compare every object that the map names; return whether all replicas are equal now.
 
     Objects created meanwhile are equal from the start.
 
@@ -126,26 +130,65 @@ async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
     """
     good = True
 
-    async def open_one(oid: int) -> None:
+    async def resync_batch(oids: Sequence[int]) -> None:
         nonlocal good
-        good = await _open(replicator, oid) and good
+        good = not replicator.fenced and await _resync_batch(vdi_map, replicator, oids) and good
 
     for map_index in vdi_map.stored_objects:
-        for number in range(map_index * PAGES_PER_OBJECT, (map_index + 1) * PAGES_PER_OBJECT):
-            base = number * MAP_ENTRIES_PER_BLOCK
-            try:
-                if number not in vdi_map.pages:
-                    await vdi_map.load(base)
-            except SheepError as error:
-                log.error("disk %d: page %d of the map: %s", replicator.vdi, number, error)
-                good = False
-            # There is none if another map has just taken the place of this one.
-            page = vdi_map.pages.get(number, array("Q"))
-            if page.tobytes() != EMPTY_PAGE:
-                oids = [data_object(layer, index) for index, layer in owned(page, base)]
-                await for_each(open_one, oids, min(PARALLEL_OPENS, len(oids)))
-            if replicator.fenced:
-                return False
+        numbers = range(map_index * PAGES_PER_OBJECT, (map_index + 1) * PAGES_PER_OBJECT)
+        good = await _load(vdi_map, replicator, numbers) and good
+        batches = await _batches(vdi_map, replicator, numbers)
+        await for_each(resync_batch, batches, min(PARALLEL_OPENS, len(batches)))
+        if replicator.fenced:
+            return False
+    return good
+
+
+async def _load(vdi_map: VdiMap, replicator: Replicator, numbers: range) -> bool:
+    """Load as many of these pages as can be read; return whether that is all of them."""
+    good = True
+    for number in numbers:
+        try:
+            if number not in vdi_map.pages:
+                await vdi_map.load(number * MAP_ENTRIES_PER_BLOCK)
+        except SheepError as error:
+            log.error("disk %d: page %d of the map: %s", replicator.vdi, number, error)
+            good = False
+        if replicator.fenced:
+            return False
+    return good
+
+
+async def _batches(vdi_map: VdiMap, replicator: Replicator, numbers: range) -> list[array[int]]:
+    """Return the ids of the objects that these pages name, in batches of one group each."""
+    groups: dict[Group, array[int]] = defaultdict(lambda: array("Q"))
+    turn = Turn()
+    for number, page in vdi_map.filled_pages():
+        if number in numbers:
+            for index, layer in owned(page, number * MAP_ENTRIES_PER_BLOCK):
+                oid = data_object(layer, index)
+                groups[replicator.router.map.place(oid)].append(oid)
+            await turn.give_way()
+    return [
+        oids[start : start + MOST_STAT_IDS]
+        for oids in groups.values()
+        for start in range(0, len(oids), MOST_STAT_IDS)
+    ]
+
+
+async def _resync_batch(vdi_map: VdiMap, replicator: Replicator, oids: Sequence[int]) -> bool:
+    """Make the replicas of some objects of one group equal; return whether that succeeded."""
+    equal = await replicator.resyncer.find_equal(oids)
+    good = True
+    for oid in oids:
+        # An object's state may know more, for example that a joining member has another copy.
+        if oid in equal and oid not in replicator.objects:
+            continue
+        if replicator.fenced:
+            return False
+        # Otherwise a program has discarded or replaced the object meanwhile.
+        if vdi_map.get(index_of(oid)) in (None, layer_of(oid)):
+            good = await _open(replicator, oid) and good
     return good
 
 

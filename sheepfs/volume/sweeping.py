@@ -8,16 +8,14 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
-from sheepfs.core.errors import (
-    ObjectNotFoundError,
-    ProtocolError,
-    SheepError,
-    UnreachableError,
-)
+from sheepfs.core.errors import ObjectNotFoundError, ProtocolError, SheepError
 from sheepfs.core.geometry import index_of, is_map_object, layer_of, pool_of_layer
-from sheepfs.net.object_lists import list_objects
+from sheepfs.core.wire import USAGE
+from sheepfs.net.router import Router
+from sheepfs.replication.inventory import usage_of
 from sheepfs.replication.replicator import SEQUENCE_BITS, Replicator
 from sheepfs.tasks import for_each
 from sheepfs.volume.vdimap import VdiMap
@@ -40,26 +38,13 @@ async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> d
     """
     if replicator.router.map.restore:
         return {}  # The record may lack a part of the map.
-    found: dict[int, int] = {}
-    pools, splits = replicator.router.map.pools, replicator.router.map.splits
-    groups = [
-        (wanted, pool_of_layer(wanted), pg)
-        for wanted in {layer, vdi_map.layer}
-        for pg in range(len(pools[pool_of_layer(wanted)]))
-    ]
-
-    async def list_group(place: tuple[int, int, int]) -> None:
-        found.update(await _list(replicator, *place))
-
-    await for_each(list_group, groups, PARALLEL_LISTS)
-    if replicator.router.map.splits != splits:
-        return await find_orphans(replicator, vdi_map, layer)
 
     def is_orphan(oid: int, version: int) -> bool:
         return version >> SEQUENCE_BITS < replicator.generation and not _is_named(
             vdi_map, oid, layer
         )
 
+    found = await _list(replicator.router, {layer, vdi_map.layer}, is_orphan)
     orphans: dict[int, int] = {}
 
     async def confirm(oid: int) -> None:
@@ -72,7 +57,7 @@ async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> d
             if is_orphan(oid, state.version):
                 orphans[oid] = state.version
 
-    await for_each(confirm, [each[0] for each in found.items() if is_orphan(*each)], PARALLEL_OPENS)
+    await for_each(confirm, found, min(PARALLEL_OPENS, len(found)))
     return orphans
 
 
@@ -82,32 +67,37 @@ def _is_named(vdi_map: VdiMap, oid: int, layer: int) -> bool:
     return layer_of(oid) != layer or vdi_map.names(oid)
 
 
-async def _list(replicator: Replicator, layer: int, pool: int, pg: int) -> dict[int, int]:
-    """List a layer's objects of one group, as (id, version), at all its sync members.
+async def _list(
+    router: Router, layers: set[int], is_wanted: Callable[[int, int], bool]
+) -> dict[int, int]:
+    """Return id -> version of the wanted objects of some layers, from all their sync members.
 
-    What the former holder was about to make may be on one of them alone.
+    What the former holder was about to make may be on one of them alone. Each node lists all its
+    groups at once, because a request for each group would take a nearly empty disk thousands.
 
     Raises:
-        SheepError: none of them answers (the last one's reason).
+        SheepError: no member of some group answers.
     """
+    cluster_map = router.map
+    pools = set(map(pool_of_layer, layers))
+    member_sets = {group.sync for pool in pools for group in cluster_map.pools[pool]}
     found: dict[int, int] = {}
-    told = 0
-    problem: SheepError = UnreachableError(f"no member of group {pg} of pool {pool} can be asked")
-    for node in replicator.router.map.pools[pool][pg].sync:
-        link = replicator.router.link(node)
-        if link is None:
-            continue
+    problems: dict[int, SheepError] = {}
+
+    async def ask(node: int) -> None:
         try:
-            epoch = replicator.router.map.epoch
-            objects = await list_objects(link, pool, pg, epoch, layer=layer)
+            async for records in usage_of(router, node, layers):
+                for oid, version, _, _ in USAGE.iter_unpack(records):
+                    if is_wanted(oid, version) and node in cluster_map.group(oid).sync:
+                        found[oid] = max(version, found.get(oid, 0))
         except ProtocolError:
             raise
         except SheepError as error:
-            problem = error
-            continue
-        told += 1
-        for one in objects:
-            found[one.oid] = max(one.version, found.get(one.oid, 0))
-    if not told:
-        raise problem
+            problems[node] = error
+
+    nodes = sorted(set[int]().union(*member_sets))
+    await for_each(ask, nodes, min(PARALLEL_LISTS, len(nodes)))
+    for members in filter(None, member_sets):
+        if problems.keys() >= set(members):
+            raise problems[members[0]]
     return found

@@ -19,6 +19,9 @@ from sheepfs.core.wire import (
     FLAG_PACKS,
     FLAG_SALVAGE,
     FLAG_YIELD,
+    MOST_STAT_IDS,
+    STAT_ID,
+    STAT_ROW,
     Buffer,
     Header,
     Op,
@@ -86,7 +89,22 @@ class Comparing:
         if header.flags:
             self._requests.answer(client, header, self._stat_with_digest, hold=True)
         else:
-            client.reply(header, version=entry.version, span=entry.lineage)
+            body = self._versions(payload) if payload else b""
+            client.reply(header, body, version=entry.version, span=entry.lineage)
+
+    def _versions(self, ids: Buffer) -> bytes:
+        """Return a row for each id. It is zero for an absent object, and for a held one.
+
+        A held object may be about to change, and only a STAT of its own waits for that.
+        """
+        if len(ids) % STAT_ID.size or len(ids) > MOST_STAT_IDS * STAT_ID.size:
+            raise Refusal(Status.BAD_REQUEST, f"a STAT carries up to {MOST_STAT_IDS} object ids")
+        rows = []
+        for (oid,) in STAT_ID.iter_unpack(ids):
+            entry = None if self._requests.is_held(oid) else self._store.get(oid)
+            stamps = (entry.version, entry.lineage) if entry else (0, 0)
+            rows.append(STAT_ROW.pack(*stamps))
+        return b"".join(rows)
 
     async def _stat_in_time(self, client: Client, header: Header) -> None:
         """Wait, with a timeout, for a change that the peer has and that is still in flight."""

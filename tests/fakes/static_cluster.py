@@ -6,6 +6,7 @@ No etcd and no leader: a test says what the next map is, as the leader would.
 from __future__ import annotations
 
 import dataclasses
+import struct
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -20,9 +21,9 @@ from fakes.store_probe import Probe
 from fakes.stores import open_store
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import MAX_SERIAL
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, MAX_SERIAL
 from sheepfs.core.map_delta import record_delta
-from sheepfs.core.wire import MapRequest, Op
+from sheepfs.core.wire import USAGE, MapRequest, Op
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
 from storaged.map_serving import answer_map_request
@@ -119,6 +120,7 @@ class StaticNode:
                 handlers = {op: self.replica.handle for op in self.replica.handlers}
                 handlers[Op.MAP] = self._answer_map
                 handlers[Op.PEER] = PeerAnswers(self.replica).handle
+                handlers[Op.USAGE] = self._answer_usage
                 self.server = Server(
                     self.cluster.uuid,
                     {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},
@@ -142,6 +144,16 @@ class StaticNode:
             client.reply(header)
         else:
             answer_map_request(client, header, self.replica.gate.map)
+
+    def _answer_usage(self, client, header, payload) -> None:
+        """Call each object full, as mounts estimate it, so that no test depends on a count."""
+        layers = {layer for (layer,) in struct.iter_unpack("<Q", payload)}
+        rows = [
+            USAGE.pack(oid, self.replica.local.version(oid), BLOCKS_PER_OBJECT, BLOCKS_PER_OBJECT)
+            for oids in self.store.ids(header.oid or -1, layers or None)
+            for oid in oids
+        ]
+        client.reply(header, b"".join(rows))
 
     def take(self, cluster_map: ClusterMap) -> None:
         """See a new map."""
