@@ -85,6 +85,27 @@ def test_the_ring_agrees_with_its_twin(fd: int, seed: int) -> None:
         out.clear()  # Only a buffer that was released can be resized.
 
 
+def test_each_block_of_a_run_is_judged_alone(fd: int) -> None:
+    """The run has a damaged block and a skipped one, and passes the end of the file."""
+    offsets = range(140 * BLOCK_SIZE, 204 * BLOCK_SIZE, BLOCK_SIZE)
+    rows = [ROW.pack(fd, at, xxh3_64_intdigest(CONTENT[at : at + BLOCK_SIZE])) for at in offsets]
+    rows[3], rows[40] = ROW.pack(fd, offsets[3], 1), ROW.pack(-1, offsets[40], 0)
+    ring, out = new_ring(), bytearray(MOST_ROWS * BLOCK_SIZE)
+    ring.start(b"".join(rows), out, "run")
+    wait_for(ring, ended := dict(ring.collect()), 1)
+    assert ended == {"run": 2**60 - 1 - 2**3 - 2**40}
+
+
+def test_adjacent_blocks_take_one_place_in_the_ring() -> None:
+    ring, (source, sink) = new_ring(), os.pipe()
+    rows = b"".join(ROW.pack(source, n * BLOCK_SIZE, 0) for n in range(16))
+    out = bytearray(16 * BLOCK_SIZE)
+    assert [ring.start(rows, out, key) for key in range(32)] == [0] * 32
+    os.close(sink)
+    wait_for(ring, {}, 32)
+    os.close(source)
+
+
 @pytest.mark.parametrize(("size", "blocks"), [(15, 0), (17, 1), (16, 0), (16, 2), (65 * 16, 65)])
 def test_rows_that_do_not_fit_the_buffer_are_refused(size: int, blocks: int) -> None:
     rows, out = bytes(size), bytearray(blocks * BLOCK_SIZE)
