@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Buffer
@@ -20,6 +20,13 @@ Runs in the event loop's thread; it never waits and never raises.
 """
 ReadDone = Callable[[int, Sequence[Buffer]], None]
 """Called once with (errno or 0, buffers that concatenate to the bytes read)."""
+Reads = dict[int, tuple[int, int]]
+"""A batch of reads: any key -> offset and length."""
+ReadsDone = Callable[[dict[int, Buffer], Collection[int]], None]
+"""Called with the data of some reads of a batch, and the keys of others that the batch gives back.
+
+The calls name each key once. The data is valid only during the call.
+"""
 Done = Callable[[int], None]
 """Called once with errno or 0."""
 ManyDone = Callable[[int, int, int], None]
@@ -73,6 +80,9 @@ class Throttle(Protocol):
     def set(self, iops: int, bandwidth: int) -> None:
         """Allow so many requests and bytes per second from now on; 0: unlimited."""
 
+    def admit(self, size_bytes: int) -> bool:
+        """Count a read or write that may begin now, or return False if it has to wait."""
+
     def begin(self, size_bytes: int, start: Callable[[], None]) -> None:
         """Call `start` when a read or write of so many bytes may begin, which may be now."""
 
@@ -103,8 +113,17 @@ class OpenVolume(Protocol):
     def read(self, offset: int, length: int, done: ReadDone) -> None:
         """Read; buffers are only valid during the callback."""
 
+    def read_many(self, reads: Reads, answer: ReadsDone) -> None:
+        """Begin a batch. It gives back the reads that must wait or may fail, which need `read`."""
+
+    def lease_reads(self) -> tuple[Any, Any] | None:
+        """Return the `MapLease` and `ObjectLease` for one run of the read lane, or refuse."""
+
     def write(self, offset: int, data: bytes, done: Done) -> None:
         """Write; acknowledged when every current member of the PGs accepted it (I7)."""
+
+    def write_many(self, offsets: Sequence[int], data: Sequence[Buffer], done: ManyDone) -> None:
+        """Like `write`, for several in their order."""
 
     def flush(self, done: Done) -> None:
         """Make every write completed before this call durable on every member (I1)."""

@@ -4,7 +4,7 @@
 #include <linux/fuse.h>
 #include <sys/uio.h>
 
-enum { BURST = 32 };
+enum { BURST = 32, LARGE = 32 << 10, REQUEST_COST = 8 << 10 };
 enum { FH, FD, BEGAN_NS, LEFT, ITS_READS, CALLBACK };
 enum { FIRST_ID, FIRST_PLACE, POOL, CAPACITY };
 /* As in sheepfs/core/geometry.py. */
@@ -13,22 +13,24 @@ enum { OBJECT = 4 << 20, PAGE_ENTRIES = 512 };
 
 typedef struct {
     uint64_t fh;
+    int is_large;
     PyObject *lease; /* NULL if it was refused. It keeps the other objects alive. */
     int64_t room, until_ns;
     uint64_t size, stream_end, token;
-    uint32_t epoch, vdi;
+    uint32_t epoch, vdi, flags;
+    PyObject *admit;
     PyObject *pages, *creating, *unstored, *ends, *states, *equal, *pools, *sources, *find_sources;
     uint64_t layer, of_layer[CAPACITY + 1], group_count; /* Of its latest read. */
 } Disk;
 typedef struct {
-    uint64_t unique, offset;
+    uint64_t unique, offset, size, rows;
 } Read;
 typedef struct {
     Disk *disk;
     PyObject *link; /* Only compared. */
     Stream *stream;
-    size_t count;
-    Row rows[BURST];
+    size_t row_count, read_count;
+    Row rows[MAX_READS];
     Read reads[BURST];
 } Frame;
 typedef struct {
@@ -44,19 +46,21 @@ typedef struct {
 static PyObject *append_name, *replicas_name, *early_name, *fd_name, *describe_layer;
 
 /* Returns an open file's disk if Python leases it; else NULL, perhaps with an exception. */
-static Disk *disk_of(Mount *mount, uint64_t fh) {
+static Disk *disk_of(Mount *mount, uint64_t fh, int is_large) {
     Disk *disk = mount->disks;
     for (; disk < mount->disks + mount->disk_count; disk++)
-        if (disk->fh == fh) return disk->lease ? disk : NULL;
+        if (disk->fh == fh && disk->is_large == is_large) return disk->lease ? disk : NULL;
     if (mount->disk_count == MOST_LEASES) return NULL;
     mount->disk_count++;
-    *disk = (Disk){.fh = fh};
-    PyObject *lease = PyObject_CallMethod(mount->run.side, "lease_disk", "k", fh);
+    *disk = (Disk){.fh = fh, .is_large = is_large};
+    PyObject *lease = PyObject_CallMethod(mount->run.side, "lease_disk", "ki", fh, is_large);
     if (lease && lease != Py_None &&
-        PyArg_ParseTuple(lease, "l(lkOOOkO)(IIkOOOOO)", &disk->room, &disk->until_ns, &disk->size,
+        PyArg_ParseTuple(lease, "lO(lkOOOkO)(IIkOOOOOI)", &disk->room, &disk->admit,
+                         &disk->until_ns, &disk->size,
                          &disk->pages, &disk->creating, &disk->unstored, &disk->stream_end,
                          &disk->ends, &disk->epoch, &disk->vdi, &disk->token, &disk->states,
-                         &disk->equal, &disk->pools, &disk->sources, &disk->find_sources)) {
+                         &disk->equal, &disk->pools, &disk->sources, &disk->find_sources,
+                         &disk->flags)) {
         disk->lease = lease;
         return disk;
     }
@@ -93,9 +97,9 @@ static int use_layer(Disk *disk, uint64_t layer) {
     return PyErr_Occurred() ? -1 : 1;
 }
 
-static int find_row(Disk *disk, uint64_t offset, Row *row) {
+static int find_row(Disk *disk, uint64_t offset, size_t blocks, Row *row) {
     uint64_t index = offset / OBJECT, layer;
-    if (offset / BLOCK >= disk->size / BLOCK || now_ns() > disk->until_ns) return 0;
+    if (offset / BLOCK + blocks > disk->size / BLOCK || now_ns() > disk->until_ns) return 0;
     PyObject *page = get_by_number(disk->pages, index / PAGE_ENTRIES);
     if (!page || contains(disk->creating, index) || contains(disk->unstored, index) ||
         offset == disk->stream_end || contains(disk->ends, offset))
@@ -113,22 +117,42 @@ static int find_row(Disk *disk, uint64_t offset, Row *row) {
     return is_on_all_members(disk, row->oid);
 }
 
-/* Returns the frame to one of `links` that a read joins; or NULL, perhaps with an exception. */
-static Frame *frame_for(Mount *mount, Disk *disk, PyObject *links, uint64_t index) {
+/* Returns the frame to one of `links` that a read joins; or NULL, perhaps with an exception.
+ * A new frame counts only once `add_read` has filled it. */
+static Frame *frame_for(Mount *mount, Disk *disk, PyObject *links, uint64_t index, size_t blocks) {
     Py_ssize_t count = PyTuple_Size(links);
     if (count <= 0) return NULL;
     Frame *frame = mount->frames;
     for (; frame < mount->frames + mount->frame_count; frame++)
         for (Py_ssize_t i = 0; frame->disk == disk && i < count; i++)
-            if (PyTuple_GetItem(links, i) == frame->link) return frame;
+            if (PyTuple_GetItem(links, i) == frame->link && frame->row_count + blocks <= MAX_READS)
+                return frame;
     uint64_t fd;
     frame->link = PyTuple_GetItem(links, (Py_ssize_t)((index + disk->vdi) % (uint64_t)count));
     if (take_number(PyObject_GetAttr(frame->link, fd_name), &fd) < 0) return NULL;
     if (!(frame->stream = stream_of(&mount->run, (int)fd, frame->link))) return NULL;
     frame->disk = disk;
-    frame->count = 0;
-    mount->frame_count++;
+    frame->row_count = frame->read_count = 0;
     return frame;
+}
+
+static int is_admitted(const Disk *disk, uint64_t size) {
+    if (disk->admit == Py_None) return 1;
+    PyObject *result = PyObject_CallFunction(disk->admit, "k", size);
+    int status = result ? PyObject_IsTrue(result) : -1;
+    Py_XDECREF(result);
+    return status;
+}
+
+/* `row` is that of the read's first block. */
+static void add_read(Mount *mount, Frame *frame, Read read, Row row) {
+    if (!frame->read_count) mount->frame_count++;
+    read.rows = mask_of(read.size / BLOCK) << frame->row_count;
+    frame->reads[frame->read_count++] = read;
+    for (size_t i = 0; i < read.size / BLOCK; i++, row.offset += BLOCK)
+        frame->rows[frame->row_count++] = row;
+    frame->disk->room -= REQUEST_COST + (int64_t)read.size;
+    mount->taken++;
 }
 
 static int take_read(Mount *mount, size_t length) {
@@ -138,23 +162,22 @@ static int take_read(Mount *mount, size_t length) {
     } request;
     if (length < sizeof request || length > (size_t)mount->buffer.len) return 0;
     memcpy(&request, mount->buffer.buf, sizeof request);
-    uint64_t offset = request.read.offset;
-    if (request.header.opcode != FUSE_READ || request.read.size != BLOCK || offset % BLOCK) return 0;
+    uint64_t offset = request.read.offset, size = request.read.size, blocks = size / BLOCK;
+    if (request.header.opcode != FUSE_READ || (offset | size) % BLOCK) return 0;
+    if (!blocks || blocks > MAX_READS || offset % OBJECT + size > OBJECT) return 0;
     Row row = {0};
-    Disk *disk = disk_of(mount, request.read.fh);
-    if (!disk || disk->room <= 0 || find_row(disk, offset, &row) < 1) return missing();
+    Disk *disk = disk_of(mount, request.read.fh, size > LARGE);
+    if (!disk || disk->room <= 0 || find_row(disk, offset, blocks, &row) < 1) return missing();
     PyObject *group = tuple_of(2, (uint64_t[]){row.pool, row.pg});
     PyObject *links = group ? Py_XNewRef(PyDict_GetItemWithError(disk->sources, group)) : NULL;
     if (!links && !PyErr_Occurred()) links = PyObject_CallObject(disk->find_sources, group);
-    Frame *frame = links ? frame_for(mount, disk, links, offset / OBJECT) : NULL;
+    Frame *frame = links ? frame_for(mount, disk, links, offset / OBJECT, blocks) : NULL;
     Py_XDECREF(group);
     Py_XDECREF(links);
-    if (!frame) return missing();
-    frame->rows[frame->count] = row;
-    frame->reads[frame->count++] = (Read){request.header.unique, offset};
-    disk->room--;
-    mount->taken++;
-    PyObject *end = PyLong_FromUnsignedLong(offset + BLOCK);
+    /* The limits come last, because they count the read. */
+    if (!frame || is_admitted(disk, size) < 1) return missing();
+    add_read(mount, frame, (Read){request.header.unique, offset, size, 0}, row);
+    PyObject *end = PyLong_FromUnsignedLong(offset + size);
     int status = end ? succeeded(PyObject_CallMethodObjArgs(disk->ends, append_name, end, NULL)) : -1;
     Py_XDECREF(end);
     return status;
@@ -166,11 +189,12 @@ static int send_reads(Mount *mount, Frame *frame, int64_t began_ns) {
     if (take_number(PyIter_Next(mount->numbers), &number) < 0) return -1;
     Header header = {.op = READS, .epoch = disk->epoch, .vdi = disk->vdi, .token = disk->token};
     header.request = (uint32_t)number;
-    if (send_frame(&mount->run, frame->stream, &header, frame->rows, frame->count * sizeof(Row)) < 0)
+    header.flags = (uint8_t)disk->flags;
+    if (send_frame(&mount->run, frame->stream, &header, frame->rows, frame->row_count * sizeof(Row)) < 0)
         return -1;
     PyObject *flight = Py_BuildValue("[kilky#O]", disk->fh, frame->stream->fd, began_ns,
-                                     mask_of(frame->count), frame->reads,
-                                     frame->count * sizeof(Read), Py_None);
+                                     mask_of(frame->row_count), frame->reads,
+                                     frame->read_count * sizeof(Read), Py_None);
     return put_by_number(mount->flights, number, flight) < 0 ? -1 : 1;
 }
 
@@ -204,18 +228,31 @@ static int take_burst(Mount *mount) {
     return mount->frame_count && !mount->left_bytes;
 }
 
-static int answer_kernel(Mount *mount, PyObject *reads, uint64_t served, const char *block) {
+/* Copies the reads of a flight that a reply serves, and returns how many they are.
+ * Returns 0 if it has only a part of some read, and -1 with an exception. */
+static int served_reads(PyObject *packed, uint64_t served, Read reads[BURST]) {
     char *bytes;
     Py_ssize_t size;
-    if (PyBytes_AsStringAndSize(reads, &bytes, &size) < 0) return -1;
-    for (size_t i = 0; i < (size_t)size / sizeof(Read); i++, served >>= 1) {
-        if (!(served & 1)) continue;
-        uint64_t unique = load_number(bytes + i * sizeof(Read), 8);
-        struct fuse_out_header reply = {.len = sizeof reply + BLOCK, .unique = unique};
-        struct iovec parts[] = {{&reply, sizeof reply}, {(char *)block, BLOCK}};
+    if (PyBytes_AsStringAndSize(packed, &bytes, &size) < 0) return -1;
+    int count = 0;
+    for (size_t i = 0; i < (size_t)size / sizeof(Read) && i < BURST; i++) {
+        memcpy(&reads[count], bytes + i * sizeof(Read), sizeof(Read));
+        if (!(reads[count].rows & served)) continue;
+        if (reads[count].rows & ~served) return 0;
+        count++;
+    }
+    return count;
+}
+
+static int answer_kernel(Mount *mount, const Read *reads, int count, const char *data) {
+    for (const Read *read = reads; read < reads + count; read++) {
+        struct fuse_out_header reply = {.unique = read->unique};
+        reply.len = (uint32_t)(sizeof reply + read->size);
+        struct iovec parts[] = {{&reply, sizeof reply}, {(char *)data, read->size}};
         mount->answered += writev(mount->device, parts, 2) > 0;
-        block += BLOCK;
-        if (mount->forget != Py_None && succeeded(PyObject_CallFunction(mount->forget, "k", unique)) < 0)
+        data += read->size;
+        if (mount->forget != Py_None &&
+            succeeded(PyObject_CallFunction(mount->forget, "k", read->unique)) < 0)
             return -1;
     }
     return 1;
@@ -223,9 +260,10 @@ static int answer_kernel(Mount *mount, PyObject *reads, uint64_t served, const c
 
 static int take_reply(Run *run, Stream *stream, const Header *header, const char *frame) {
     Mount *mount = (Mount *)run;
-    uint64_t served = header->version, count = (uint64_t)__builtin_popcountll(served), its[LEFT + 1];
+    uint64_t served = header->version, its[LEFT + 1];
+    uint64_t size = (uint64_t)__builtin_popcountll(served) * BLOCK;
     if (header->op != (READS | REPLY) || header->status || header->prev || !served ||
-        header->length != sizeof *header + count * BLOCK)
+        header->length != sizeof *header + size)
         return 0;
     PyObject *flight = get_by_number(mount->flights, header->request);
     if (!flight) return missing();
@@ -235,15 +273,17 @@ static int take_reply(Run *run, Stream *stream, const Header *header, const char
     PyObject *callback = get_by_number(stream->owner, header->request);
     if (PyErr_Occurred() || (callback ? callback : Py_None) != PyList_GetItem(flight, CALLBACK))
         return missing();
-    Disk *disk = disk_of(mount, its[FH]);
+    Read reads[BURST];
+    PyObject *packed = PyList_GetItem(flight, ITS_READS);
+    int count = served_reads(packed, served, reads);
+    Disk *disk = count > 0 ? disk_of(mount, its[FH], reads[0].size > LARGE) : NULL;
     if (!disk) return missing();
-    if (answer_kernel(mount, PyList_GetItem(flight, ITS_READS), served, frame + sizeof *header) < 0)
-        return -1;
-    disk->room += (int64_t)count;
-    uint64_t done[] = {disk->fh, count, (uint64_t)now_ns() - its[BEGAN_NS]};
-    if (append_new(mount->done, tuple_of(3, done)) < 0) return -1;
+    if (answer_kernel(mount, reads, count, frame + sizeof *header) < 0) return -1;
+    disk->room += count * REQUEST_COST + (int64_t)size;
+    uint64_t done[] = {disk->fh, (uint64_t)count, size, (uint64_t)now_ns() - its[BEGAN_NS]};
+    if (append_new(mount->done, tuple_of(4, done)) < 0) return -1;
     if (served != its[LEFT]) return set_number(flight, LEFT, its[LEFT] ^ served);
-    mount->is_lone = served == 1 && PyDict_Size(mount->flights) == 1;
+    mount->is_lone = PyBytes_Size(packed) == sizeof(Read) && PyDict_Size(mount->flights) == 1;
     PyObject *number = PyLong_FromUnsignedLong(header->request);
     int status = number && PyDict_DelItem(mount->flights, number) == 0 ? 1 : -1;
     Py_XDECREF(number);

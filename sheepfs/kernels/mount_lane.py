@@ -1,9 +1,10 @@
 """The mount's side of the read lane: from /dev/fuse to READS, and back. The twin of mount_lane.c.
 
 Always holds:
-- A read is taken only if it is one whole block, its disk's lease has not expired, and all members
-  have that block as the program last wrote it. The first other request ends the run.
-- A reply is taken only if it has blocks that were asked for on its connection, and nothing else.
+- A read is taken only if it is whole blocks of one object that fit a frame, its disk's lease has
+  not expired, its limits admit it, and all members have those blocks as they were last written.
+  The first other request ends the run.
+- A reply is taken only if it has whole reads that were sent on its connection, and nothing else.
 Source: linux/fuse.h, docs/internals/read-lane.md.
 """
 
@@ -34,11 +35,14 @@ from sheepfs.core.wire import HEADER_SIZE, MAX_READS, READS_ROW, REPLY, Header, 
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
 
 BURST = 32
-READ = struct.Struct("=QQ")
-"""The kernel's number of a request, and its offset in the disk."""
+LARGE = 32 << 10
+REQUEST_COST = 8 << 10
+"""As in sheepfs.mount.lanes and sheepfs.scheduler, which a kernel may not import."""
+READ = struct.Struct("=QQQQ")
+"""The kernel's number of a request, its offset in the disk, its size, and the mask of its rows."""
 FH, FD, BEGAN_NS, LEFT, READS, CALLBACK = range(6)
 """The items of a *flight*, which is a list for each frame that awaits replies. `LEFT` is the mask
-of its unanswered `READS`. `CALLBACK` is None, or what Python has entered as pending for it."""
+of its unanswered rows. `CALLBACK` is None, or what Python has entered as pending for it."""
 _FUSE_READ = 15
 _REQUEST = struct.Struct("=4xIQ24xQQI20x")
 _REPLY = struct.Struct("=I4xQ")
@@ -73,13 +77,25 @@ class ObjectLease(NamedTuple):
     """The links of each (pool, group). A link has an `fd`."""
     find_sources: Callable[[int, int], tuple[Any, ...]]
     """Is asked for the groups that are missing there."""
+    flags: int = 0
+
+
+class FileLease(NamedTuple):
+    """How the small reads of an open file may be done, or its large ones."""
+
+    room: int
+    """The cost that they may add to what is in flight. The last read may exceed it."""
+    admit: Callable[[int], bool] | None
+    """If the disk has limits: counts a read of so many bytes, or refuses it."""
+    map: MapLease
+    objects: ObjectLease
 
 
 class Side(Streams, Protocol):
     """The Python code of a mount that decides what a run may do."""
 
-    def lease_disk(self, fh: int, /) -> tuple[int, MapLease, ObjectLease] | None:
-        """Return how many more reads an open file may have in flight, and how to do them."""
+    def lease_disk(self, fh: int, is_large: bool, /) -> FileLease | None:
+        """Return None if Python must serve these reads of an open file."""
 
 
 class Shared(NamedTuple):
@@ -94,8 +110,8 @@ class Shared(NamedTuple):
     numbers: Iterator[int]
     flights: dict[int, list[Any]]
     """By the numbers of their frames."""
-    done: list[tuple[int, int, int]]
-    """Gets the file handle, the number of reads and their nanoseconds, for each reply of a node."""
+    done: list[tuple[int, int, int, int]]
+    """Gets the file handle, the number of reads, their bytes and nanoseconds, for each reply."""
 
 
 @lru_cache(maxsize=4096)
@@ -106,6 +122,11 @@ def describe_layer(layer: int) -> tuple[int, int, int, int]:
     """
     first = data_object(layer, 0)
     return first, place_of(first), pool_of(first), capacity_of(layer)
+
+
+def are_large(reads: bytes) -> bool:
+    """Return whether a flight's `READS` are large. Large and small ones never share a frame."""
+    return bool(READ.unpack_from(reads)[2] > LARGE)
 
 
 def serve(
@@ -122,16 +143,17 @@ def serve(
 
 
 class _Disk:
-    def __init__(self, fh: int, room: int, vdi_map: MapLease, objects: ObjectLease) -> None:
-        self.fh, self.room, self.map, self.objects = fh, room, vdi_map, objects
+    def __init__(self, fh: int, lease: FileLease) -> None:
+        self.fh = fh
+        self.room, self.admit, self.map, self.objects = lease
 
-    def object_at(self, offset: int) -> int:
-        """Return the id of the object that a block may be read from, or 0."""
+    def object_at(self, offset: int, length: int) -> int:
+        """Return the id of the object that a range may be read from, or 0."""
         until_ns, size, pages, creating, unstored, stream_end, ends = self.map
         index = offset // OBJECT_SIZE
         page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
         if (
-            page is None or offset + BLOCK_SIZE > size or monotonic_ns() > until_ns
+            page is None or offset + length > size or monotonic_ns() > until_ns
             or index in creating or index in unstored or offset == stream_end or offset in ends
             or not (layer := page[index % MAP_ENTRIES_PER_BLOCK]) or offset >= capacity_of(layer)
         ):  # fmt: skip
@@ -153,9 +175,9 @@ class _Mount:
         self.run = Run(side)
         self.taken = self.answered = self.left_bytes = 0
         self._side, self._shared = side, shared
-        self._disks: dict[int, _Disk | None] = {}
+        self._disks: dict[tuple[int, bool], _Disk | None] = {}
         self._is_lone = False
-        """The last reply ended the only read in flight. Its program probably reads one block at a
+        """The last reply ended the only read in flight. Its program probably sends one read at a
         time, so the next read is sent without first asking the device for more."""
 
     def serve(self, fd: int) -> bool:
@@ -164,11 +186,11 @@ class _Mount:
         stream = self.run.stream(fd) if self._shared.flights else None
         return stream is not None and stream.receive(MAX_READS * BLOCK_SIZE, self._take_reply)
 
-    def _disk(self, fh: int) -> _Disk | None:
-        if fh not in self._disks and len(self._disks) < MOST_LEASES:
-            lease = self._side.lease_disk(fh)
-            self._disks[fh] = None if lease is None else _Disk(fh, *lease)
-        return self._disks.get(fh)
+    def _disk(self, fh: int, is_large: bool) -> _Disk | None:
+        if (fh, is_large) not in self._disks and len(self._disks) < MOST_LEASES:
+            lease = self._side.lease_disk(fh, is_large)
+            self._disks[fh, is_large] = None if lease is None else _Disk(fh, lease)
+        return self._disks.get((fh, is_large))
 
     def _take_burst(self) -> bool:
         device, buffer, receive, _, numbers, flights, _ = self._shared
@@ -185,7 +207,8 @@ class _Mount:
                 break
         for disk, _, stream, rows, reads in frames:
             number, left, (epoch, vdi, token) = next(numbers), 2 ** len(rows) - 1, disk.objects[:3]
-            stream.send(Op.READS, number, b"".join(rows), epoch=epoch, vdi=vdi, token=token)
+            fields = {"epoch": epoch, "vdi": vdi, "token": token, "flags": disk.objects.flags}
+            stream.send(Op.READS, number, b"".join(rows), **fields)
             flights[number] = [disk.fh, stream.fd, began_ns, left, b"".join(reads), None]
         return bool(frames) and not self.left_bytes
 
@@ -193,28 +216,43 @@ class _Mount:
         if length < _REQUEST.size:
             return False
         op, unique, fh, offset, size = _REQUEST.unpack_from(self._shared.buffer)
-        if op != _FUSE_READ or size != BLOCK_SIZE or offset % BLOCK_SIZE:
+        index, within = divmod(offset, OBJECT_SIZE)
+        most = min(MAX_READS * BLOCK_SIZE, OBJECT_SIZE - within)
+        if op != _FUSE_READ or (offset | size) % BLOCK_SIZE or not 0 < size <= most:
             return False
-        if not (disk := self._disk(fh)) or disk.room <= 0 or not (oid := disk.object_at(offset)):
+        disk = self._disk(fh, size > LARGE)
+        if not disk or disk.room <= 0 or not (oid := disk.object_at(offset, size)):
             return False
         objects, pool = disk.objects, pool_of(oid)
         if not (groups := objects.pools.get(pool)):
             return False
         group = pool, pg_of(oid, len(groups))
         links = objects.sources[group] if group in objects.sources else objects.find_sources(*group)
-        # A frame costs as much as ten rows, so a read joins one if it can.
-        frame = next((each for each in frames if each.disk is disk and each.link in links), None)
-        if frame is None:
-            link = links[(offset // OBJECT_SIZE + objects.vdi) % len(links)] if links else None
-            if link is None or not (stream := self.run.stream(link.fd, link)):
-                return False
-            frames.append(frame := _Frame(disk, link, stream, [], []))
-        frame.rows.append(READS_ROW.pack(oid, *group, offset % OBJECT_SIZE))
-        frame.reads.append(READ.pack(unique, offset))
-        disk.map.ends.append(offset + BLOCK_SIZE)
-        disk.room -= 1
+        frame = self._frame_for(frames, disk, links, index, size // BLOCK_SIZE)
+        # The limits come last, because they count the read.
+        if frame is None or (disk.admit and not disk.admit(size)):
+            return False
+        if not (first := len(frame.rows)):
+            frames.append(frame)
+        for start in range(within, within + size, BLOCK_SIZE):
+            frame.rows.append(READS_ROW.pack(oid, *group, start))
+        frame.reads.append(READ.pack(unique, offset, size, 2 ** len(frame.rows) - 2**first))
+        disk.map.ends.append(offset + size)
+        disk.room -= REQUEST_COST + size
         self.taken += 1
         return True
+
+    def _frame_for(
+        self, frames: list[_Frame], disk: _Disk, links: tuple[Any, ...], index: int, blocks: int
+    ) -> _Frame | None:
+        """A frame costs as much as ten rows, so a read joins one of `frames` if it can."""
+        for frame in frames:
+            if frame.disk is disk and frame.link in links and len(frame.rows) + blocks <= MAX_READS:
+                return frame
+        link = links[(index + disk.objects.vdi) % len(links)] if links else None
+        if link is None or not (stream := self.run.stream(link.fd, link)):
+            return None
+        return _Frame(disk, link, stream, [], [])
 
     def _take_reply(self, stream: Stream, header: Header, frame: bytes) -> bool:
         shared, served, count = self._shared, header.version, header.version.bit_count()
@@ -225,23 +263,29 @@ class _Mount:
             or flight is None or flight[FD] != stream.fd or served & ~flight[LEFT]
             # Python replaces the callback of a request whose latency it samples.
             or stream.owner.get(header.request) is not flight[CALLBACK]
-            or not (disk := self._disk(flight[FH]))
         ):  # fmt: skip
             return False
-        at = HEADER_SIZE
-        for i, (unique, _) in enumerate(READ.iter_unpack(flight[READS])):
-            if served >> i & 1:
-                with suppress(OSError):  # The request was interrupted, or the mount is gone.
-                    reply = _REPLY.pack(_REPLY.size + BLOCK_SIZE, unique)
-                    os.write(shared.device, reply + frame[at : at + BLOCK_SIZE])
-                    self.answered += 1
-                if shared.forget:
-                    shared.forget(unique)
-                at += BLOCK_SIZE
-        disk.room += count
-        shared.done.append((disk.fh, count, monotonic_ns() - flight[BEGAN_NS]))
+        reads = [read for read in READ.iter_unpack(flight[READS]) if read[3] & served]
+        is_partial = any(rows & ~served for *_, rows in reads)
+        if is_partial or not (disk := self._disk(flight[FH], are_large(flight[READS]))):
+            return False
+        self._answer_kernel(reads, frame)
+        size = count * BLOCK_SIZE
+        disk.room += len(reads) * REQUEST_COST + size
+        shared.done.append((disk.fh, len(reads), size, monotonic_ns() - flight[BEGAN_NS]))
         flight[LEFT] ^= served
         if not flight[LEFT]:
             del shared.flights[header.request]
-            self._is_lone = served == 1 and not shared.flights
+            self._is_lone = len(flight[READS]) == READ.size and not shared.flights
         return True
+
+    def _answer_kernel(self, reads: list[tuple[int, ...]], frame: bytes) -> None:
+        shared, at = self._shared, HEADER_SIZE
+        for unique, _, size, _ in reads:
+            with suppress(OSError):  # The request was interrupted, or the mount is gone.
+                reply = _REPLY.pack(_REPLY.size + size, unique)
+                os.write(shared.device, reply + frame[at : at + size])
+                self.answered += 1
+            if shared.forget:
+                shared.forget(unique)
+            at += size

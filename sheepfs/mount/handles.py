@@ -146,6 +146,11 @@ class Handle:
         self.writable = writable
         self.may_change = False
 
+    @property
+    def awaits_resume(self) -> bool:
+        """Whether its reads must wait until it is clear if another host has taken the disk."""
+        return not self.node.attached and self.writable and self.node.holder.hold.resumes
+
 
 def code_of(error: Exception, what: str) -> int:
     """Return the errno for an error and log it; an unexpected error gets a traceback."""

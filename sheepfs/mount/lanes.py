@@ -5,7 +5,7 @@ from __future__ import annotations
 from sheepfs.scheduler import Lane, Party, Scheduler
 
 LARGE = 32 << 10
-"""Reads and writes of more bytes are never batched, and have lanes of their own."""
+"""Reads and writes of more bytes have lanes of their own. Such writes are never batched."""
 
 
 class Lanes:
@@ -25,3 +25,7 @@ class Lanes:
         self.writes = Lane(scheduler, party)
         self.large_writes = Lane(scheduler, party)
         self.discards = Lane(scheduler, party)
+
+    def for_reads(self, is_large: bool) -> Lane:
+        """Return the queue of large reads, or that of small ones."""
+        return self.large_reads if is_large else self.reads

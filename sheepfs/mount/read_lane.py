@@ -13,20 +13,18 @@ from collections.abc import Callable
 from functools import partial
 
 from sheepfs import kernels
-from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Header
 from sheepfs.kernels import mount_lane
 from sheepfs.kernels.lane import Events, StreamLease
-from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, READ, MapLease, ObjectLease
+from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, READ, READS, FileLease
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import Link
 from sheepfs.poller import Poller
-from sheepfs.replication.read_batches import Burst
+from sheepfs.replication.read_batches import ReadsFrame
 from sheepfs.scheduler import REQUEST_COST, Turn
 
-_COST = REQUEST_COST + BLOCK_SIZE
 _serve = kernels.pick(mount_lane.serve)
 
 
@@ -53,20 +51,19 @@ class ReadLane:
         self._on_run = on_run
         self._links: dict[int, Link] = {}
         """Those that the lane has sent on, by descriptor."""
-        self._adopted: dict[int, tuple[Link, Turn]] = {}
+        self._adopted: dict[int, tuple[Link, Handle, Turn]] = {}
         """The flights that have outlasted a run."""
         self.switch = LaneSwitch(poller, self._run, self._links.clear)
 
-    def lease_disk(self, fh: int) -> tuple[int, MapLease, ObjectLease] | None:
+    def lease_disk(self, fh: int, is_large: bool) -> FileLease | None:
         """See `mount_lane.Side`."""
         handle = self._files.get(fh)
-        if handle is None or not handle.node.attached or handle.node.volume.throttle is not None:
+        if handle is None or handle.awaits_resume:
             return None
-        room = handle.node.lanes.reads.room()
-        lease_reads = getattr(handle.node.volume, "lease_reads", None)
-        if room is None or lease_reads is None or not (lease := lease_reads()):
+        volume, room = handle.node.volume, handle.node.lanes.for_reads(is_large).room()
+        if room is None or not (lease := volume.lease_reads()):
             return None
-        return room // _COST, lease[0], lease[1]
+        return FileLease(room, volume.throttle.admit if volume.throttle else None, *lease)
 
     def lease_stream(self, fd: int, link: Link | None) -> StreamLease | None:
         """See `lane.Streams`."""
@@ -94,31 +91,37 @@ class ReadLane:
         """Count the reads that a run has answered, and adopt the flights that it has left."""
         flights, adopted = self._shared.flights, self._adopted
         for number in [each for each in adopted if each not in flights]:
-            link, turn = adopted.pop(number)
+            link, _, turn = adopted.pop(number)
             del link.pending[number]
             turn.end()
         for number, flight in flights.items():
             if number not in adopted:
-                link, lane = self._links[flight[FD]], self._files[flight[FH]].node.lanes.reads
+                link, handle = self._links[flight[FD]], self._files[flight[FH]]
                 link.pending[number] = flight[CALLBACK] = partial(self._take_over, number)
-                adopted[number] = link, Turn(lane, flight[LEFT].bit_count() * _COST)
-        counts: dict[int, int] = {}
-        for fh, count, took_ns in self._shared.done:
-            self._files[fh].node.traffic.read.add_many(count, took_ns, count * BLOCK_SIZE)
-            counts[fh] = counts.get(fh, 0) + count
-        for fh, count in counts.items():
-            self._files[fh].node.lanes.reads.charge(count * _COST)
+                lane = handle.node.lanes.for_reads(mount_lane.are_large(flight[READS]))
+                adopted[number] = link, handle, Turn(lane, _cost(flight[READS], flight[LEFT]))
+        costs: dict[int, int] = {}
+        for fh, count, size, took_ns in self._shared.done:
+            self._files[fh].node.traffic.read.add_many(count, took_ns, size)
+            costs[fh] = costs.get(fh, 0) + count * REQUEST_COST + size
+        for fh, cost in costs.items():
+            self._files[fh].node.lanes.reads.charge(cost)
         self._shared.done.clear()
 
     def _take_over(
         self, number: int, link: Link, header: Header | None, payload: memoryview | None
     ) -> None:
         """Finish a flight in Python: its reply has come this way, or its link is lost."""
-        fh, _, began_ns, left, packed, _ = self._shared.flights.pop(number)
-        _, turn = self._adopted.pop(number)
-        cost = left.bit_count() * _COST
+        _, _, began_ns, left, packed, _ = self._shared.flights.pop(number)
+        _, handle, turn = self._adopted.pop(number)
+        cost = _cost(packed, left)
         turn.end(max(turn.cost - cost, 0))
         turn.lane.charge(cost)
-        reads = {unique: (offset, BLOCK_SIZE) for unique, offset in READ.iter_unpack(packed)}
-        answer = partial(self._requests.answer_reads, fh, reads, began_ns, turn, _COST)
-        Burst(dict.fromkeys(reads, b""), answer).resume(number, left)(link, header, payload)
+        reads = {unique: (offset, size) for unique, offset, size, _ in READ.iter_unpack(packed)}
+        answer = partial(self._requests.answer_reads, handle, reads, began_ns, turn)
+        ReadsFrame.sent_by_lane(number, reads, left, answer).take_reply(link, header, payload)
+
+
+def _cost(reads: bytes, left: int) -> int:
+    """Return the cost of a flight's unanswered reads."""
+    return sum([REQUEST_COST + size for _, _, size, rows in READ.iter_unpack(reads) if rows & left])

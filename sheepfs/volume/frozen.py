@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import trio
 
-from sheepfs.core.backend import Attributes, Done, ReadDone
+from sheepfs.core.backend import Attributes, Done, ManyDone, ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import ReadOnlyError
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.traffic import Traffic
+from sheepfs.core.wire import Buffer
+from sheepfs.kernels.mount_lane import MapLease, ObjectLease
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.attributes import shown_space
 from sheepfs.volume.holes import seek
 from sheepfs.volume.reading import MapReader
 from sheepfs.volume.vdimap import VdiMap
+
+_LEASE_S = 3600.0
+"""A snapshot never changes, so this only has to outlast a run of the read lane."""
 
 
 class FrozenVolume:
@@ -35,7 +40,7 @@ class FrozenVolume:
         self.handles = 0
         self.traffic = Traffic()
         self.on_idle: Callable[[FrozenVolume], None] = lambda volume: None
-        objects = ObjectReader(router, record.vdi)
+        objects = ObjectReader(router, record.vdi, reads_files=True)
         vdi_map = VdiMap(record.map, record.maps, objects)
         self._reads = MapReader(name, nursery, vdi_map, objects)
         self._looked_at = 0, b""
@@ -71,9 +76,21 @@ class FrozenVolume:
         else:
             self._reads.read(offset, length, done)
 
+    def read_many(self, reads: Reads, answer: ReadsDone) -> None:
+        """See `OpenVolume`."""
+        self._reads.read_many(reads, self.record.size, (), answer)
+
+    def lease_reads(self) -> tuple[MapLease, ObjectLease] | None:
+        """See `OpenVolume`."""
+        return self._reads.lease(trio.current_time() + _LEASE_S, self.record.size, ())
+
     def write(self, offset: int, data: bytes, done: Done) -> None:
         """Refuse with EROFS."""
         done(ReadOnlyError.errno)
+
+    def write_many(self, offsets: Sequence[int], data: Sequence[Buffer], done: ManyDone) -> None:
+        """Refuse with EROFS."""
+        done(0, len(offsets), ReadOnlyError.errno)
 
     def flush(self, done: Done) -> None:
         """Nothing is ever unflushed."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container
 from functools import partial
 from time import monotonic_ns
 from typing import Any
@@ -21,7 +21,7 @@ from typing import Any
 import trio
 
 from sheepfs.callbacks import Completed, in_task
-from sheepfs.core.backend import ReadDone
+from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
     CLASS_BITS,
@@ -35,14 +35,15 @@ from sheepfs.core.geometry import (
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.kernels.mount_lane import MapLease, ObjectLease
-from sheepfs.replication.local_segments import Answer
-from sheepfs.replication.object_reader import STREAMS, ObjectReader
+from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.stalls import StallWatch
 from sheepfs.volume.holes import seek
 from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
 
+STREAMS = 8
+"""So many interleaved sequential readers are recognized."""
 STREAM_BYTES = OBJECT_SIZE
 """After so many bytes in sequence, the next `OBJECTS_AHEAD` objects are read ahead."""
 OBJECTS_AHEAD = 2
@@ -63,13 +64,13 @@ class MapReader:
         self._name = name
         self._nursery = nursery
         self._stream_end = -1
-        """Where the last read ended."""
+        """Where the last sequential read ended."""
         self._ahead_at = 0
         """When sequential reads reach this offset, the next object is read ahead."""
         self._fetched = 0
         """Index of the last object that was read ahead."""
         self._ends: deque[int] = deque(maxlen=STREAMS)
-        """Where the latest of `read_many` ended."""
+        """Where the latest reads ended."""
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
@@ -90,18 +91,9 @@ class MapReader:
     def read(self, offset: int, length: int, done: ReadDone) -> None:
         """Read a range that does not pass the end; buffers are valid during `done` only."""
         index, within = divmod(offset, OBJECT_SIZE)
-        if offset != self._stream_end:
-            self._ahead_at = offset + STREAM_BYTES
-        elif offset >= self._ahead_at:
-            if self._fetched not in range(index, index + OBJECTS_AHEAD):
-                self._fetched = index
-            self._ahead_at = (index + 1) * OBJECT_SIZE
-            while self._fetched < index + OBJECTS_AHEAD:
-                self._fetched += 1
-                self._read_ahead(self._fetched)
-        self._stream_end = offset + length
+        is_stream = self._note_read(offset, length)
         if within + length <= OBJECT_SIZE:
-            self._read_piece(index, within, length, done)
+            self._read_piece(index, within, length, done, is_stream)
             return
         pieces = list(split(offset, length))
         parts: list[Buffer] = [b""] * len(pieces)
@@ -117,46 +109,45 @@ class MapReader:
                 done(failed, () if failed else parts)
 
         for i, (index, within, size) in enumerate(pieces):
-            self._read_piece(index, within, size, partial(part_done, i))
+            self._read_piece(index, within, size, partial(part_done, i), is_stream)
 
     def read_many(
-        self,
-        reads: Mapping[int, tuple[int, int]],
-        size: int,
-        unstored: Container[int],
-        answer: Answer,
+        self, reads: Reads, size: int, unstored: Container[int], answer: ReadsDone
     ) -> None:
-        """Do a holder's reads (offset, length) without a call for each, but leave some to `read`.
+        """Begin the reads that lie in one known object, and give the others back for `read`.
 
-        Those are streams, which it reads ahead for, and reads of objects that are `unstored`.
+        Args:
+            unstored: the indexes of objects whose first write is only in the cache.
         """
-        objects, pages, creating, ends = self.objects, self.map.pages, self.map.creating, self._ends
-        if not objects.segments:
-            answer({}, reads)
-            return
-        ranges: Ranges = {}
-        served: Served = {}
+        objects, pages, creating = self.objects, self.map.pages, self.map.creating
+        scattered: Ranges = {}
+        sequential: Ranges = {}
+        holes: Served = {}
         left = []
         for key, (offset, length) in reads.items():
             index, within = divmod(offset, OBJECT_SIZE)
             page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
             if (
                 page is None or index in unstored or index in creating
-                or offset + length > size or within + length > OBJECT_SIZE
-                or offset == self._stream_end or offset in ends
+                or offset + length > size or not 0 < length <= OBJECT_SIZE - within
             ):  # fmt: skip
                 left.append(key)
             elif layer := page[index % MAP_ENTRIES_PER_BLOCK]:
                 is_wide = layer > MAX_LAYER or layer & CLASS_BITS == CLASS_BITS
                 oid = data_object(layer, index) if is_wide else layer * MAX_OBJECTS + index
+                ranges = sequential if self._note_read(offset, length) else scattered
                 ranges[key] = oid, within, length
+            elif objects.token:
+                left.append(key)  # Only a node can tell that nobody has attached and filled it.
             else:
-                served[key] = _ZEROS[:length]
-            ends.append(offset + length)
-        if ranges:
-            objects.read_many(ranges, served, left, answer)
-        if served or left:
-            answer(served, left)
+                self._note_read(offset, length)
+                holes[key] = _ZEROS[:length]
+        if scattered:
+            objects.read_many(scattered, answer)
+        if sequential:
+            objects.read_many(sequential, answer, is_stream=True)
+        if holes or left:
+            answer(holes, left)
 
     def lease(
         self, until: float, size: int, unstored: Container[int]
@@ -169,17 +160,38 @@ class MapReader:
         pages, creating, ends = self.map.pages, self.map.creating, self._ends
         return MapLease(until_ns, size, pages, creating, unstored, self._stream_end, ends), objects
 
+    def _note_read(self, offset: int, length: int) -> bool:
+        """Return whether a read continues an earlier one, and read ahead for a long stream."""
+        is_stream = offset == self._stream_end or offset in self._ends
+        self._ends.append(offset + length)
+        if not is_stream:
+            return False
+        if offset != self._stream_end:
+            self._ahead_at = offset + STREAM_BYTES
+        elif offset >= self._ahead_at:
+            index = offset // OBJECT_SIZE
+            if self._fetched not in range(index, index + OBJECTS_AHEAD):
+                self._fetched = index
+            self._ahead_at = (index + 1) * OBJECT_SIZE
+            while self._fetched < index + OBJECTS_AHEAD:
+                self._fetched += 1
+                self._read_ahead(self._fetched)
+        self._stream_end = offset + length
+        return True
+
     def _read_ahead(self, index: int) -> None:
         """A node reads ahead only within an object: the next one may be on another node."""
         layer = self.map.get(index)
         if layer and index not in self.map.creating:
             self.objects.read_ahead(data_object(layer, index))
 
-    def _read_piece(self, index: int, within: int, length: int, done: ReadDone) -> None:
+    def _read_piece(
+        self, index: int, within: int, length: int, done: ReadDone, is_stream: bool = False
+    ) -> None:
         vdi_map, objects = self.map, self.objects
         holder = objects.holder
         if holder is not None and holder.unflushed.is_losing:
-            self._read_after(self.repaired, index, within, length, done)
+            self._read_after(self.repaired, index, within, length, done, is_stream)
             return
         layer = vdi_map.get(index)
         if layer == 0 or index in vdi_map.creating:
@@ -188,12 +200,18 @@ class MapReader:
             else:
                 done(0, (_ZEROS[:length],))
         elif layer is None:
-            self._read_after(partial(vdi_map.load, index), index, within, length, done)
-        elif data := objects.read_here(data_object(layer, index), within, length):
-            done(0, (data,))
+            self._read_after(partial(vdi_map.load, index), index, within, length, done, is_stream)
         else:
-            slowly = partial(self._read_slowly, layer, index, within, length, done)
-            objects.read(data_object(layer, index), within, length, done, slowly)
+
+            def answer(served: Served, left: Collection[int]) -> None:
+                if served:
+                    done(0, (served[0],))
+                elif left:
+                    fetch = partial(self._fetch, objects, layer, index, within, length, done)
+                    in_task(self._nursery, self._name, fetch, failed(done))
+
+            ranges = {0: (data_object(layer, index), within, length)}
+            objects.read_many(ranges, answer, is_stream=is_stream)
 
     def _read_after(
         self,
@@ -202,41 +220,34 @@ class MapReader:
         within: int,
         length: int,
         done: ReadDone,
+        is_stream: bool,
     ) -> None:
         async def read() -> None:
             await wait()
-            self._read_piece(index, within, length, done)
+            self._read_piece(index, within, length, done, is_stream)
 
         in_task(self._nursery, self._name, read, failed(done))
 
-    def _read_slowly(
-        self,
-        layer: int,
-        index: int,
-        within: int,
-        length: int,
+    async def _fetch(
+        self, objects: ObjectReader, layer: int, index: int, within: int, length: int,
         done: ReadDone,
-        work: Callable[[], Awaitable[None]],
-        fail: Completed,
-    ) -> None:
-        """Read in a task; if the object is lost or discarded meanwhile, read what is left."""
-
-        async def read() -> None:
-            # Twice: a discarded object may have been made again since a member missed it.
-            for is_last in (False, True):
-                try:
-                    return await work()
-                except LostWritesError as error:
-                    log.info("%s: %s", self._name, error)
+    ) -> None:  # fmt: skip
+        """Try all members; if the object is lost or discarded meanwhile, read what is left."""
+        oid = data_object(layer, index)
+        # Twice: a discarded object may have been made again since a member missed it.
+        for is_last in (False, True):
+            try:
+                done(0, (await objects.fetch(oid, within, length, may_be_lost=True),))
+                return
+            except LostWritesError as error:
+                log.info("%s: %s", self._name, error)
+                break
+            except ObjectNotFoundError:
+                if self.map.get(index) not in (layer, None) or index in self.map.creating:
                     break
-                except ObjectNotFoundError:
-                    if self.map.get(index) not in (layer, None) or index in self.map.creating:
-                        break
-                    if is_last:
-                        raise
-            self._read_piece(index, within, length, done)
-
-        in_task(self._nursery, self._name, read, fail)
+                if is_last:
+                    raise
+        self._read_piece(index, within, length, done)
 
     async def repaired(self) -> None:
         """If writes were lost, wait until the map names only what is left."""

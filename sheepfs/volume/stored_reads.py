@@ -23,11 +23,12 @@ from typing import Protocol, TypeVar
 import trio
 
 from sheepfs.callbacks import in_task
-from sheepfs.core.backend import ReadDone
+from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels.mount_lane import MapLease, ObjectLease
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.net.epoch_checks import ask_group
 from sheepfs.net.epoch_proofs import take_mark
@@ -122,7 +123,7 @@ class StoredReads:
 
     def _stored(self, token: int) -> tuple[VdiMap, ObjectReader]:
         record = self._volume.record
-        objects = ObjectReader(self._router, record.id)
+        objects = ObjectReader(self._router, record.id, reads_files=True)
         objects.token = token
         return VdiMap(record.map, record.maps, objects), objects
 
@@ -144,6 +145,20 @@ class StoredReads:
             self._read_to_end(offset, length, first_try)
 
         in_task(self._nursery, self._volume.name, check_and_read, failed(done))
+
+    def read_many(self, reads: Reads, answer: ReadsDone) -> None:
+        """Begin a batch, or give it back if its reads must wait for a check."""
+        if self._has_token() and self._has_lease():
+            self.reader.read_many(reads, self._volume.size, (), answer)
+        else:
+            answer({}, reads)
+
+    def lease_reads(self) -> tuple[MapLease, ObjectLease] | None:
+        """Let the read lane read until the next check of the token or of the record is due."""
+        if not self._has_token():
+            return None
+        until = min(self._lease.renew_at, self._looked_at + READER_MAP_S)
+        return self.reader.lease(until, self._volume.size, ())
 
     def _retrying(
         self, offset: int, length: int, done: ReadDone, tried: ObjectReader | None

@@ -17,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
 
@@ -232,6 +233,16 @@ class MemoryVolume:
             done(errno.ENOSPC if self.name.startswith("full") else 0)
 
         self._namespace.complete(finish)
+
+    def read_many(self, reads, answer) -> None:
+        answer({}, reads)
+
+    def lease_reads(self) -> None:
+        return None
+
+    def write_many(self, offsets, data, done) -> None:
+        for index, offset in enumerate(offsets):
+            self.write(offset, data[index], partial(done, index, index + 1))
 
     def flush(self, done: Done) -> None:
         def finish() -> None:

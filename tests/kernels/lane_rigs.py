@@ -133,21 +133,24 @@ class MountRig(Rig):
             for index, replicas, early in [(1, self, {}), (105, None, {}), (106, self, {1: 1})]
         }
         self.objects = mount_lane.ObjectLease(
-            EPOCH, 5, TOKEN, states, self, POOLS, {(3, 7): ()}, self.sources
+            EPOCH, 5, TOKEN, states, self, POOLS, {(3, 7): ()}, self.sources, wire.FLAG_READER
         )
 
     def sources(self, pool, pg):
         return tuple(self.peers.values())[pg % 3 :][:2]
 
-    def lease_disk(self, fh):
-        """File 3 has an expired lease, and file 4 has none."""
+    def lease_disk(self, fh, is_large):
+        """File 3 has an expired lease, file 4 has none, and the limit of file 5 is reached."""
         vdi_map = self.map._replace(until_ns=1) if fh == 3 else self.map
-        return None if fh == 4 else (self.room, vdi_map, self.objects)
+        self.log.append((fh, is_large))
+        admit = {1: lambda size: not self.log.append(size), 5: lambda size: False}.get(fh)
+        room = self.room * (mount_lane.REQUEST_COST + BLOCK_SIZE)
+        return None if fh == 4 else mount_lane.FileLease(room, admit, vdi_map, self.objects)
 
     def run(self):
         events, *counts = self.module.serve(self.epoll, 0, self, self.shared)
         flights = {number: flight[3:] for number, flight in self.shared.flights.items()}
-        self.log.append((counts, flights, [each[:2] for each in self.shared.done]))
+        self.log.append((counts, flights, [each[:3] for each in self.shared.done]))
         self.shared.done.clear()
         return self.finish(events)
 

@@ -7,11 +7,11 @@ import pytest
 from e2e.soak import slow
 from fakes.waiting import DEADLINE_S
 from kernels.lane_rigs import EPOCH, LAYERS, SESSION, TOKEN, MountRig, NodeRig, drain
-from sheepfs import kernels
+from sheepfs import kernels, scheduler
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, pg_of, pool_of
 from sheepfs.core.wire import FLAG_READER, FLAG_SHOW, READS_ROW, REPLY, Op, encode
 from sheepfs.kernels import lane, mount_lane, node_lane
-from sheepfs.mount import protocol
+from sheepfs.mount import lanes, protocol
 from sim.planted_packs import edit
 
 pytestmark = slow
@@ -26,18 +26,23 @@ def blocks_of(rows, mask):
 
 
 def send_read(rng, rig, unique):
-    """Return the block that the lane may answer with; None if it must leave the request."""
-    op, fh = mostly(rng, 15, 16, 20), mostly(rng, rng.choice([1, 2**64 - 1]), 3, 4)
+    """Return the data that the lane may answer with; None if it must leave the request."""
+    op, fh = mostly(rng, 15, 16, 20), mostly(rng, rng.choice([1, 2**64 - 1]), 3, 4, 5)
     index = rng.choice([rng.randrange(rig.PLAIN)] * 6 + [rng.randrange(100, 108)])
     index, within = mostly(rng, index, 0, 600, 2**42 - 1), rng.choice([0, 1, 1023]) * BLOCK_SIZE
-    within, size = mostly(rng, within, 512), mostly(rng, BLOCK_SIZE, 0, 512, 8192)
+    size = mostly(rng, rng.choice([1, 1, 1, 2, 9]), 8, 24) * BLOCK_SIZE
+    within = mostly(rng, min(within, OBJECT_SIZE - size), 512, within)
+    size = mostly(rng, size, 0, 512, 65 * BLOCK_SIZE)
     header = protocol.IN_HEADER.pack(80, op, unique, *[0] * 6)
     body = protocol.TRANSFER.pack(fh, index * OBJECT_SIZE + within, size, 0, 0, 0, 0)
     rig.kernel.send(header + body[: mostly(rng, 40, 0, 39)])
-    if op != 15 or fh in (3, 4) or index >= rig.PLAIN or within == 512 or size != BLOCK_SIZE:
+    if op != 15 or fh in (3, 4, 5) or index >= rig.PLAIN or (within | size) % BLOCK_SIZE:
+        return None
+    if not 0 < size <= min(64 * BLOCK_SIZE, OBJECT_SIZE - within):
         return None
     oid = data_object(LAYERS[index % 8], index)
-    return READS_ROW.pack(oid, pool_of(oid), pg_of(oid, 300), within) * 256
+    starts = range(within, within + size, BLOCK_SIZE)
+    return b"".join(READS_ROW.pack(oid, pool_of(oid), pg_of(oid, 300), at) * 256 for at in starts)
 
 
 def send_reply(rng, rig, number, peer, rows):
@@ -65,7 +70,9 @@ def fuzz_mount(module, is_sealed=False, keeps=False):
             for peer, frames in rig.run().items():
                 for header, rows in frames:
                     assert (header.epoch, header.vdi, header.token) == (EPOCH, 5, TOKEN)
-                    assert len(rows) // READS_ROW.size <= rig.room
+                    reads = rig.shared.flights[header.request][mount_lane.READS]
+                    assert len(reads) // mount_lane.READ.size <= rig.room
+                    assert header.flags == FLAG_READER
                     assert all(peer in rig.sources(*r[1:3]) for r in READS_ROW.iter_unpack(rows))
                     sent[header.request] = peer, rows
             for reply in drain(rig.kernel):
@@ -115,6 +122,19 @@ def test_the_mounts_side_agrees_with_its_twin(is_sealed, keeps):
         assert ours == twins
 
 
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_reads_fill_frames_and_large_ones_travel_apart(is_compiled):
+    assert (mount_lane.LARGE, mount_lane.REQUEST_COST) == (lanes.LARGE, scheduler.REQUEST_COST)
+    module = kernels.compiled("mount_lane") if is_compiled else mount_lane
+    with MountRig(module, False, False) as rig:
+        rig.room = 1000
+        for unique, blocks in enumerate([48, 1, 16, 8, 9, 64]):
+            body = protocol.TRANSFER.pack(1, OBJECT_SIZE, blocks * BLOCK_SIZE, 0, 0, 0, 0)
+            rig.kernel.send(protocol.IN_HEADER.pack(80, 15, unique, *[0] * 6) + body)
+        sent = [len(rows) // READS_ROW.size for some in rig.run().values() for _, rows in some]
+        assert sent == [48 + 16, 1 + 8, 9, 64]
+
+
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_the_nodes_side_agrees_with_its_twin(is_sealed):
     answered, log = fuzz_node(kernels.compiled("node_lane"), is_sealed)
@@ -144,7 +164,10 @@ def test_a_frame_may_arrive_in_pieces(monkeypatch, is_compiled):
         (mount_lane._Disk, "object_at", "monotonic_ns() > until_ns"),
         (mount_lane._Disk, "object_at", "index in creating"),
         (mount_lane._Disk, "object_at", "index in unstored"),
-        (mount_lane._Disk, "object_at", "offset + BLOCK_SIZE > size"),
+        (mount_lane._Disk, "object_at", "offset + length > size"),
+        (mount_lane._Mount, "_take_read", "not disk.admit(size)"),
+        (mount_lane._Mount, "_take_read", "not 0 < size <= most"),
+        (mount_lane._Mount, "_take_reply", "any(rows & ~served for *_, rows in reads)"),
         (mount_lane._Disk, "object_at", "state.early"),
         (mount_lane._Disk, "object_at", "state.replicas is not self.objects.equal"),
         (mount_lane._Mount, "_take_reply", "flight[FD] != stream.fd"),

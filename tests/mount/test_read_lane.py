@@ -28,12 +28,22 @@ from sheepfs.mount import protocol
 from sheepfs.mount.read_lane import ReadLane as MountLane
 from sheepfs.mount.unanswered import Unanswered
 from sheepfs.net import lane_switch
+from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import connect_node
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.scheduler import NARROW_WINDOW, SMALL_COST, WIDE_WINDOW, Lane, Party, Scheduler
+from sheepfs.scheduler import (
+    NARROW_WINDOW,
+    REQUEST_COST,
+    SMALL_COST,
+    WIDE_WINDOW,
+    Lane,
+    Party,
+    Scheduler,
+)
 from sheepfs.volume import read_lease
+from sheepfs.volume.throttle import Throttle
 from sheepfs.volume.volume import Volume
 from sim.planted_packs import edit
 from storaged.replica import batched_reads
@@ -85,18 +95,19 @@ class Host:
         self.reads = self.node.server.handlers[Op.READS].__self__
         self.ring, self.carried = self.reads._ring, 0
         self._numbers = count(2, 2)
+        self.size = BLOCK_SIZE
 
     def ask(self):
         """Send a request when trio is idle, since the lane runs only then."""
         self._unique = next(self._numbers)
-        message = request(protocol.Op.READ, self._unique, self.handle.fh, 0, OLD)
+        message = request(protocol.Op.READ, self._unique, self.handle.fh, 0, bytes(self.size))
         send = partial(self.tap._socket.send, message[: protocol.WRITE_DATA])
         poller.current().call_later(0.001, send)
 
     async def answer(self):
         """Return the data; nothing after an error."""
         await trio.lowlevel.wait_readable(self.tap._socket)
-        reply = self.tap._socket.recv(2 * BLOCK_SIZE)
+        reply = self.tap._socket.recv(2 * self.size)
         assert protocol.OUT_HEADER.unpack_from(reply)[2] == self._unique
         return reply[protocol.OUT_HEADER_SIZE :]
 
@@ -301,6 +312,52 @@ def test_reads_stay_right(tmp_path, monkeypatch, story, side):
     poller.run(tell, story, tmp_path, monkeypatch, side)
 
 
+async def a_limit(host):
+    throttle = host.mount.volume.throttle = Throttle(host.cluster.nursery, 1_000_000, 0)
+    counted, meter = [], host.handle.node.traffic.read
+    before, throttle._count = meter.count, lambda size, now: counted.append(size)
+    await host.read_in_lane(OLD)
+    assert counted == [BLOCK_SIZE] * (meter.count - before)
+
+
+async def replicas_that_are_not_resynced(host):
+    """An object that the holder has not met yet may differ between its members."""
+    assert host.mount.volume.lease_reads()
+    host.mount.held.replicator.is_resynced = False
+    assert host.mount.volume.lease_reads() is None
+
+
+async def a_snapshot(host):
+    snapshot = host.handle.node.volume = host.mount.frozen(await host.mount.snapshot())
+    await host.mount.write(0, NEW)
+    await host.read_in_lane(OLD)
+    snapshot._reads.objects.mark = take_mark()
+    _, lease = snapshot.lease_reads()
+    assert not lease.sources
+    assert not lease.find_sources(*host.cluster.map.place(OID)), "its epoch is not confirmed"
+
+
+async def several_blocks(host):
+    data = os.urandom(16 * BLOCK_SIZE)
+    await host.mount.write(0, data)
+    await put_in_place(*host.cluster.nodes.values())
+    for host.size in 2 * BLOCK_SIZE, len(data):
+        await host.read_in_lane(data[: host.size])
+    await host.hold_a_read()
+    assert host.handle.node.lanes.large_reads.in_flight == REQUEST_COST + len(data)
+    Drive(host.node.path).rot(OID, 5)
+    host.ring.release()
+    assert await host.answer() == data
+    assert not host.handle.node.lanes.large_reads.in_flight
+
+
+@pytest.mark.parametrize(
+    "story", [a_limit, replicas_that_are_not_resynced, a_snapshot, several_blocks]
+)
+def test_the_mounts_lane_repeats_the_decisions_of_python(tmp_path, monkeypatch, story):
+    poller.run(tell, story, tmp_path, monkeypatch, "mount")
+
+
 def test_the_store_goes_on_as_soon_as_the_read_that_it_awaits_has_ended(tmp_path, monkeypatch):
     async def story(host):
         await host.hold_a_read()
@@ -326,12 +383,20 @@ def test_the_store_goes_on_as_soon_as_the_read_that_it_awaits_has_ended(tmp_path
 
 
 BUGS = [
+    (a_limit, MountLane, "lease_disk", "volume.throttle.admit", "None"),
+    (replicas_that_are_not_resynced, ObjectReader, "lease", "holder.is_resynced", "True"),
     (a_fence_on_the_nodes, NodeLane, "lease_disk", "replica.fences.tokens.get(vdi, 0)", "0"),
     (a_fence_that_only_the_mount_knows, ObjectReader, "lease", "holder.is_over", "False"),
     (a_fence_that_the_source_has_missed, Volume, "lease_reads", "self._lease.free_until", "1e9"),
     (a_map_without_the_source, Router, "take_map", "self.read_sources.clear()", "pass"),
     (a_map_without_the_source, NodeLane, "lease_disk", "gate.serving", f"[gate.place_of({OID})]"),
-    (a_node_that_dies_under_a_read, MountLane, "_take_over", "turn, _COST)", "turn, 0)"),
+    (
+        a_node_that_dies_under_a_read,
+        MountLane,
+        "_take_over",
+        "ns, turn)",
+        "ns, Turn(turn.lane, 0))",
+    ),
     (a_block_that_is_rewritten_under_a_read, NodeLane, "_settle", ".pin()", ".has_room"),
 ]
 

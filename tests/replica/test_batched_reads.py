@@ -1,4 +1,4 @@
-"""Single blocks are read in batches; whatever goes wrong with one is left to READ."""
+"""Blocks are read in batches; whatever goes wrong with one is left to READ."""
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -23,6 +24,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, map_object
 from sheepfs.core.wire import MAX_READS, READS_ROW, Op
 from sheepfs.kernels import block_reads
+from sheepfs.replication.read_batches import ReadsFrame
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
 from storaged.store.format import block_sum
@@ -63,9 +65,13 @@ async def read_together(mount: StaticMount, blocks: range) -> None:
     def done(block: int, code: int, buffers: Any) -> None:
         found.append((block, code, b"".join(buffers)))
 
-    await read_bytes(mount.volume, 1, 1)  # Renews the lease, for which reads would wait.
-    for block in blocks:
-        mount.volume.read(block * BLOCK_SIZE, BLOCK_SIZE, partial(done, block))
+    def answer(served: Any, left: Any) -> None:
+        for block, data in served.items():
+            done(block, 0, [data])
+        for block in left:
+            mount.volume.read(block * BLOCK_SIZE, BLOCK_SIZE, partial(done, block))
+
+    mount.volume.read_many({block: (block * BLOCK_SIZE, BLOCK_SIZE) for block in blocks}, answer)
     await wait_until(lambda: len(found) >= len(blocks))
     assert sorted(found) == [(block, 0, BLOCKS[block]) for block in sorted(blocks)]
 
@@ -91,11 +97,36 @@ def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, st
             single, batches = counted(cluster), counted(cluster, Op.READS)
             before = node.server.traffic.read.count
             await read_together(mount, ALL)
-            assert (len(single), len(batches)) == (1, 2)
-            assert node.server.traffic.read.count == before + 1 + len(BLOCKS)
+            assert (len(single), len(batches)) == (0, 2)
+            assert node.server.traffic.read.count == before + len(BLOCKS)
             await wait_until(lambda: node.server.statistics()["held_bytes"] == 0)
 
     run(main)
+
+
+async def test_reads_of_any_size_are_rows_if_they_fit_a_frame(tmp_path: Path) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        single, batches = counted(cluster), counted(cluster, Op.READS)
+        most = MAX_READS * BLOCK_SIZE
+        for offset, length in (0, 8192), (4096, 65536), (4095, 2), (0, most), (1, most):
+            assert not single
+            assert await mount.read(offset, length) == b"".join(BLOCKS)[offset:][:length]
+        assert (len(single), len(batches)) == (1, 4)
+
+
+def test_a_read_may_be_spread_over_several_replies() -> None:
+    answers, link, buffer = [], Mock(pending={}), memoryview(bytearray(4 * BLOCK_SIZE))
+    frame = ReadsFrame(lambda got, left: answers.append(({k: bytes(got[k]) for k in got}, left)))
+    frame.add(7, OID, 3, 0, 5, 2 * BLOCK_SIZE)  # Rows 0 to 2.
+    frame.add(8, OID, 3, 0, 0, 2 * BLOCK_SIZE)  # Rows 3 and 4.
+    frame.add(9, OID, 3, 0, 0, BLOCK_SIZE)
+    frame.send(link)
+    for rows, declined in ([1, 5], 1 << 3), ([0, 2, 4], 0):
+        payload = buffer[: len(rows) * BLOCK_SIZE]
+        payload[:] = b"".join(BLOCKS[row] for row in rows)
+        header = Mock(status=0, version=sum(1 << row for row in rows), prev=declined)
+        frame.take_reply(link, header, payload)
+    assert answers == [({9: BLOCKS[5]}, []), ({7: b"".join(BLOCKS)[5:][: 2 * BLOCK_SIZE]}, [8])]
 
 
 def test_a_damaged_block_comes_from_another_member_and_is_repaired(

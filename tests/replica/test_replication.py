@@ -182,19 +182,21 @@ async def test_a_fence_survives_a_crash_of_the_node(tmp_path: Path) -> None:
 
 
 async def test_what_a_hung_member_was_asked_goes_to_the_others_once_it_is_voted_out(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
         await holder.create(OID, b"a" * BLOCK)
-        for op in (Op.READ, Op.WRITE, Op.FLUSH):
+        for op in (Op.READ, Op.READS, Op.WRITE, Op.FLUSH):
             cluster.nodes[3].server.handlers[op] = lambda client, header, payload: None
         found: list[bytes] = []
+
+        async def read(reader: ObjectReader) -> None:
+            blocks = await reader.try_blocks(OID, [0])
+            found.append(blocks.get(0) or await reader.fetch(OID, 0, BLOCK))
+
+        monkeypatch.setattr("sheepfs.replication.object_reader.CALL_TIMEOUT_S", float("inf"))
         for clone in cluster.nodes:  # Each reads from another member.
-            ObjectReader(router, clone).read(
-                OID, 0, BLOCK,
-                lambda _, buffers: found.append(b"".join(buffers)),
-                lambda work, _: nursery.start_soon(work),
-            )  # fmt: skip
+            nursery.start_soon(read, ObjectReader(router, clone))
         await wait_until(lambda: len(found) == 2)
         nursery.start_soon(holder.flush)
         nursery.start_soon(holder.write, OID, b"b" * BLOCK)
@@ -295,19 +297,20 @@ async def test_a_change_of_what_is_there_is_carried_out_whatever_its_number(tmp_
 
 
 async def test_a_bad_block_is_read_from_a_peer_and_repaired(tmp_path: Path) -> None:
-    async with holding(tmp_path) as (cluster, _, holder):
+    async with holding(tmp_path) as (cluster, router, holder):
         await holder.create(OID, b"a" * BLOCK)
         await holder.flush()
-        await cluster.nodes[1].probe.spoil(OID)
+        first = holder.reader.source(OID, *router.map.place(OID)).node
+        await cluster.nodes[first].probe.spoil(OID)
         for _ in range(6):
             assert await holder.read(OID) == b"a" * BLOCK
-        counters = cluster.nodes[1].replica.counters
+        counters = cluster.nodes[first].replica.counters
         await wait_until(lambda: counters.repaired_blocks == 1)
 
         def is_good() -> bool:
             # Each of the readers asked for a repair: another one may be under way.
             with suppress(RecoveringError):
-                return on_disk(cluster, 1) == b"a" * BLOCK
+                return on_disk(cluster, first) == b"a" * BLOCK
             return False
 
         await wait_until(is_good)

@@ -9,16 +9,20 @@ import pytest
 import trio
 from replica.cold_reads import put_in_place
 
+from e2e.soak import slow
 from fakes.drive import Drive
 from fakes.static_cluster import counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from replication.page_cache import evict
 from sheepfs import poller
+from sheepfs.callbacks import read_bytes
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
+from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.replication import local_segments
+from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.scheduler import REQUEST_COST
 from storaged.replica.batched_reads import BatchedReads
 
@@ -79,6 +83,12 @@ class Host:
             before, found = self.asked, await self.burst(*blocks)
             if self.asked == before:
                 return found
+
+    def at_once(self, reader=None):
+        """Return the first block if it is read without waiting for a node or a drive."""
+        found, reader = {}, reader or self.mount.held.objects
+        reader.read_many({0: (OID, 0, BLOCK)}, lambda served, left: found.update(served))
+        return found.get(0)
 
     def make_cold(self):
         self.local._sample_at = float("inf")
@@ -143,6 +153,47 @@ async def test_of_several_local_drives_the_least_busy_one_reads(tmp_path):
         assert idle.unreported == 2
 
 
+@slow
+@polled
+async def test_large_cold_reads_use_the_local_drive_and_are_reported(tmp_path):
+    async with holding(tmp_path) as host:
+        await host.mount.write(0, B * 80)
+        await host.here(4)
+        before = host.asked
+        for blocks in 16, 80:
+            host.make_cold()
+            assert await host.mount.read(0, blocks * BLOCK) == B * blocks
+        assert host.asked == before
+        assert host.local.unreported
+        host.make_cold()
+        host.local._sample_at = 0
+        assert await host.mount.read(0, 80 * BLOCK) == B * 80
+        assert not host.local.unreported
+
+
+@slow
+async def test_a_snapshot_is_read_here_unless_there_is_a_doubt(tmp_path, monkeypatch):
+    async with holding(tmp_path) as host:
+        snapshot = host.mount.frozen(await host.mount.snapshot())
+        assert await read_bytes(snapshot, 0, BLOCK) == A
+        reader = snapshot._reads.objects
+        for doubt in ("mark", take_mark()), ("compares", True), ("token", 1):
+            assert host.at_once(reader) == A
+            with monkeypatch.context() as patch:
+                patch.setattr(reader, *doubt)
+                assert host.at_once(reader) is None
+
+
+@slow
+async def test_another_reader_finds_no_deleted_object_here(tmp_path):
+    async with holding(tmp_path) as host:
+        reader = ObjectReader(host.mount.router, 0, reads_files=True)
+        assert await reader.fetch(OID, 0, BLOCK) == host.at_once(reader) == A
+        await host.mount.volume.punch(0, OBJECT_SIZE)
+        await host.mount.flush()
+        await wait_until(lambda: host.at_once(reader) is None)
+
+
 async def test_cached_writes_are_not_read_past(tmp_path):
     async with holding(tmp_path) as host:
         mount, links = host.mount, host.mount.router.links.values()
@@ -176,7 +227,7 @@ async def test_a_node_that_is_out_of_sync_is_not_read(tmp_path, knows):
         host.node.replica.reads.show([(OID, 0, BLOCK)])
         if not knows:
             router.take_map(cluster.map)
-        assert host.mount.held.objects.read_here(OID, 0, BLOCK) is None
+        assert host.at_once() is None
         assert not host.mount.held.objects.segments.read(old + 1, {0: (OID, 0, BLOCK)})
 
 
@@ -185,7 +236,7 @@ async def test_a_holder_in_doubt_reads_nothing_here(tmp_path, doubt):
     async with holding(tmp_path) as host:
         holder = host.mount.held.replicator
         holder.state(OID).distrust() if doubt == "uneven" else holder.fence("taken")
-        assert host.mount.held.objects.read_here(OID, 0, BLOCK) is None
+        assert host.at_once() is None
         assert await host.burst(2) == [None]
 
 
@@ -250,7 +301,7 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
         router, number = host.mount.router, host.link.node
         await wait_until(lambda: number in router.links and number in router.map.group(OID).sync)
         await put_in_place(host.node)
-        while not (found := host.mount.held.objects.read_here(OID, 0, BLOCK)):
+        while not (found := host.at_once()):
             assert await host.mount.read(0, BLOCK) == B
         assert found == B
         assert host.node.store._segments._view.is_showing
@@ -287,10 +338,11 @@ async def test_the_member_on_this_host_is_asked(tmp_path, near):
         for node in {1, 2, 3} - {near}:
             host.mount.held.objects.segments.here.discard(link := host.mount.router.links[node])
             link.directory = ""
-        asked = counted(host.cluster)
-        for _ in range(3):
+        asked, fetched = counted(host.cluster, Op.READS), counted(host.cluster)
+        for clone in range(3):
             assert await host.mount.read(0, 2) == b"aa"
-        assert asked == [near] * 3
+            assert await ObjectReader(host.mount.router, clone).fetch(OID, 0, 2) == b"aa"
+        assert asked == fetched == [near] * 3
 
 
 async def test_after_a_snapshot_the_member_with_the_cached_blocks_is_still_asked(tmp_path):

@@ -26,7 +26,7 @@ def lease_objects_with_cached_writes(put: Put) -> None:
 @bug
 def drop_adopted_reads_with_their_link(put: Put) -> None:
     """Nobody repeats the reads that a mount's lane had in flight when their link was lost."""
-    edit(put, MountLane, "_take_over", "Burst(dict", "header and Burst(dict")
+    edit(put, MountLane, "_take_over", "ReadsFrame.", "header and ReadsFrame.")
 
 
 @bug

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from sheepfs.volume.read_lease import READER_LEASE_S
 from sim import lanes
 from sim.kernel import SimMount
 from sim.network import DEVICE
@@ -73,7 +74,11 @@ async def a_fenced_reader(reader, monkeypatch):
     await close(reader.file)
     await reader.other.call(lambda cluster: cluster.snapshot(reader.file.vdi, "s"))
     reader.file = await reader.mount.open(DISK, os.O_RDONLY)
-    await reader.read_in_lanes("node")
+    await reader.read_in_lanes("mount", "node")
+    volume, given_back = reader.mount.cluster.volumes.get(reader.file.vdi), []
+    assert volume.lease_reads()[0].until_ns / 1e9 < reader.world.network.now + READER_LEASE_S
+    volume.read_many({7: (4 * MIB, BLOCK)}, lambda served, left: given_back.extend(left))
+    assert given_back == [7], "a hole reaches no node that could refuse the token"
     await written(reader.other, b"n")
     await reader.expect(b"n")
 
