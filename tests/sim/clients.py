@@ -191,7 +191,7 @@ class SimClient:
         await self._at_once(self._random.randint(3, 8), partial(self.write, file, model, name))
 
     async def read_blocks(self, file: File, model: Model, name: str) -> None:
-        """Read several single blocks at once, which is what the read lane carries."""
+        """Read several single blocks at once, so that they share frames in the read lane."""
 
         async def read() -> None:
             is_recent = self._random.random() < 0.2
@@ -273,13 +273,18 @@ class SimClient:
             return
         other = self._random.choice(files)
         frozen = self.shelf.snapshots[other]
-        first, count = self._range(frozen)
-        issued = self.world.history.event()
-        async with await self.mount.open(other, os.O_RDONLY) as opened:
+
+        async def read() -> None:
+            first, count = self._range(frozen)
+            issued = self.world.history.event()
             data = await opened.read(first * SECTOR, count * SECTOR)
-        self.say(f"{other} read {first}+{count}")
-        if other in self.shelf.snapshots:
-            frozen.check(first, data, issued)
+            self.say(f"{other} read {first}+{count}")
+            if other in self.shelf.snapshots:
+                frozen.check(first, data, issued)
+
+        async with await self.mount.open(other, os.O_RDONLY) as opened:
+            await read()  # It loads the map, without which no batch and no lane reads.
+            await self._at_once(3, read)
 
     async def delete_snapshot(self, file: File, model: Model, name: str) -> None:
         """Delete a snapshot: what it alone names is reclaimed."""

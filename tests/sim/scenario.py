@@ -49,6 +49,8 @@ NO_FAMILIES: Weights = (0.0, 0.0, 0.0, 0.0)
 """No client makes a snapshot or a clone."""
 PAUSE_S = 0.15
 """Mean time between two operations of a virtual machine."""
+LIMITED_IOPS = 100
+"""Of the second disk. Its single requests stay below this, and its longer bursts have to wait."""
 
 
 class TooSlow(BaseException):
@@ -330,6 +332,8 @@ async def _make_volumes(world: World, count: int) -> dict[str, Model]:
             if world.classes and number == 1:
                 copies = 2  # So that the smaller class can take it.
             record = await cluster.catalog.vdis.create(name, sectors * SECTOR, copies)
+            if number == 2:
+                await cluster.limit(record.id, LIMITED_IOPS, None)
             models[name] = Model(record.id, sectors)
             world.history.say("-", f"{name}: {sectors} sectors, {copies} copies")
         for copies in {2, 3}:
