@@ -69,6 +69,8 @@ class Discards:
     open_layer: Callable[[], int]
     is_restored: bool = False
     """The size is from restored metadata, and has not been compared with the map yet."""
+    _is_end_unflushed: bool = False
+    """The stored map may still name what `clear_end` has removed."""
 
     async def punch(self, offset: int, length: int) -> None:
         """Give back the space of a range; it reads as zeros.
@@ -287,6 +289,13 @@ class Discards:
         while index < MAX_OBJECTS:
             await self._punch_piece(index, 0, OBJECT_SIZE)
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+        self._is_end_unflushed = self.map.is_dirty or self.flusher.is_asked
+
+    async def flush_cleared_end(self) -> None:
+        """Call before saving a larger size: after a crash, the old bytes would be back (I2)."""
+        if self._is_end_unflushed:
+            await completion(self.flusher.flush)
+            self._is_end_unflushed = False
 
     async def _cut_off(self, index: int, within: int) -> None:
         """Punch an object from `within` on, durably: the VDI may grow over that range next."""

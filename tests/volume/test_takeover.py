@@ -310,6 +310,19 @@ async def test_a_vdi_grows_with_zeros_over_what_the_former_holder_left_beyond_it
         assert await mount.read(2 * OBJECT_SIZE, BLOCK) == bytes(BLOCK)
 
 
+async def test_a_second_crash_brings_back_nothing_that_a_vdi_grew_over(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path) as (cluster, _):
+        etcd = StaticRecord()
+        await leave_data_beyond_the_end(cluster, etcd)
+        for _ in range(2):
+            mount = StaticMount(cluster, etcd)
+            await mount.start()
+            await mount.volume.resize(3 * OBJECT_SIZE)
+            assert await mount.read(0, 2 * BLOCK) == b"a" * BLOCK + bytes(BLOCK)
+            assert await mount.read(2 * OBJECT_SIZE, BLOCK) == bytes(BLOCK)
+            await mount.end()
+
+
 async def test_a_lost_object_holds_up_neither_snapshots_nor_growth(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
