@@ -93,7 +93,8 @@ class CrashResync:
                 replicator.is_resynced = True
                 replicator.resyncer.flushes_first = False
         finally:
-            self.end_is_clear.set()
+            if not self._scope.cancel_called:
+                self.end_is_clear.set()
             self.ended.set()
 
     async def _rest(self, name: str, vdi_map: VdiMap) -> None:
@@ -114,11 +115,15 @@ class CrashResync:
             if self._lost_map:
                 raise CorruptError(f"{self._lost_map}: see sheepctl cluster damage")
 
+    def cancel(self) -> None:
+        """Cancel the resync. If the end is not clear yet, growth waits until `stop`."""
+        self._scope.cancel()
+        self.ended.set()
+
     def stop(self) -> None:
         """Cancel the resync and wake all waiters."""
-        self._scope.cancel()
+        self.cancel()
         self.end_is_clear.set()
-        self.ended.set()
 
 
 async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:

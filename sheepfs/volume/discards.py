@@ -289,6 +289,10 @@ class Discards:
         while index < MAX_OBJECTS:
             await self._punch_piece(index, 0, OBJECT_SIZE)
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+        if self.map.is_dirty:
+            # A running flush lacks these holes, but would save a size that grows meanwhile.
+            async with self.flusher.paused():
+                pass
         self._is_end_unflushed = self.map.is_dirty or self.flusher.is_asked
 
     async def flush_cleared_end(self) -> None:

@@ -323,6 +323,21 @@ async def test_a_second_crash_brings_back_nothing_that_a_vdi_grew_over(tmp_path:
             await mount.end()
 
 
+async def test_growth_waits_for_a_flush_from_before_the_end_was_cleared(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path) as (cluster, _):
+        etcd = StaticRecord()
+        await leave_data_beyond_the_end(cluster, etcd)
+        etcd.record = dataclasses.replace(etcd.record, size=OBJECT_SIZE)
+        mount = StaticMount(cluster, etcd)
+        await mount.start()
+        await mount.volume.attach()
+        held = mount.held
+        async with held.flusher.paused():  # This stands for the running flush.
+            await wait_until(lambda: held.map.is_dirty)
+            assert not held.crash_resync.end_is_clear.is_set()
+        await wait_until(held.crash_resync.end_is_clear.is_set)
+
+
 async def test_a_lost_object_holds_up_neither_snapshots_nor_growth(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
@@ -357,7 +372,7 @@ async def test_growth_that_waits_for_a_clear_end_outlives_a_detach(tmp_path: Pat
         await mount.volume.attach()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(mount.write, BLOCK, b"c" * BLOCK)
-            nursery.start_soon(mount.volume.resize, 3 * BLOCK)
+            nursery.start_soon(mount.volume.resize, 3 * OBJECT_SIZE)
             await wait_until(lambda: held)
             assert mount.volume.size == BLOCK
             nursery.start_soon(mount.volume.detach)
@@ -366,6 +381,7 @@ async def test_growth_that_waits_for_a_clear_end_outlives_a_detach(tmp_path: Pat
             for request in held:
                 handle(*request)
         assert await mount.read(0, 3 * BLOCK) == b"a" * BLOCK + b"c" * BLOCK + bytes(BLOCK)
+        assert await mount.read(2 * OBJECT_SIZE, BLOCK) == bytes(BLOCK)
 
 
 @pytest.mark.parametrize("size", [0, BLOCK])
