@@ -90,7 +90,8 @@ class Fetcher:
         if local.damage.get(name, DAMAGED) or (DAMAGED, (pool, pg)) in local.damage.overflow:
             return False
         # A member that this node replaces will delete its copy, perhaps the only good one (I4).
-        return len(local.gate.group_of(name).members) <= copies_in(pool)
+        group = local.gate.group_of(name)
+        return len(group.members + group.away) <= copies_in(pool)
 
     def _is_stopped(self, oid: int) -> bool:
         gate = self._replica.gate

@@ -35,8 +35,8 @@ async def missed_write(path, oid, nodes=2):
         yield cluster
 
 
-async def rejoin(cluster):
-    cluster.publish(list(cluster.nodes)[1:], [1])
+async def rejoin(cluster, away=()):
+    cluster.publish([node for node in cluster.nodes if node not in (1, *away)], [1], away=away)
     await wait_until(lambda: all(1 in group.sync for group in cluster.map.pools[2]))
 
 
@@ -87,9 +87,10 @@ async def test_a_doubtful_copy_is_read_and_repaired(tmp_path, doubt):
 
 
 @before_and_after_a_snapshot
-async def test_a_copy_that_is_to_replace_another_is_read_and_repaired(tmp_path, oid):
+@pytest.mark.parametrize("away", [(), (3,)])
+async def test_a_copy_that_is_to_replace_another_is_read_and_repaired(tmp_path, oid, away):
     async with missed_write(tmp_path, oid, nodes=3) as cluster:
-        await rejoin(cluster)
+        await rejoin(cluster, away)
         assert read(cluster, 1, oid, ROTTEN) == OLD
 
 
