@@ -1,6 +1,7 @@
 """A read of a scattered object keeps the drive's queue short, and pays for its requests."""
 
 import os
+from functools import partial
 
 import trio
 from segments.rig import block, oid
@@ -13,9 +14,19 @@ from sheepfs.core.geometry import BLOCK_SIZE, pg_of
 from sheepfs.core.wire import Op
 from sheepfs.scheduler import REQUEST_COST
 from storaged.store.segments.files import MOST_RUNS
+from storaged.store.waiting import ask
 
 NAMES = [oid(2, index) for index in range(2)]
 BLOCKS = 3 * MOST_RUNS
+
+
+async def scatter(holder):
+    for n in range(BLOCKS):
+        holder.write(*[row(name, n, offset=n * BLOCK_SIZE) for name in NAMES])
+    assert not any(await holder.answers())
+    await put_in_place(holder.node)
+    for name in NAMES:
+        await holder.node.store.table(name)  # This loads the index.
 
 
 def watch_queue(node, monkeypatch):
@@ -44,12 +55,7 @@ async def test_scattered_reads_share_a_short_queue_and_pay_for_each_run(tmp_path
         assert data == b"".join([block(n + 1) for n in range(BLOCKS)])
 
     async with holder_of(tmp_path) as holder:
-        for n in range(BLOCKS):
-            holder.write(*[row(name, n, offset=n * BLOCK_SIZE) for name in NAMES])
-        assert not any(await holder.answers())
-        await put_in_place(holder.node)
-        for name in NAMES:
-            await holder.node.store.table(name)  # This loads the index.
+        await scatter(holder)
         lengths = watch_queue(holder.node, monkeypatch)
         scheduler = holder.node.replica.pacer.scheduler
         scheduler.rank = lambda party, now: scheduler.active.setdefault(party)  # No use fades.
@@ -60,3 +66,14 @@ async def test_scattered_reads_share_a_short_queue_and_pay_for_each_run(tmp_path
         assert max(lengths) == MOST_RUNS
         used = sum(party.used for party in scheduler.active) - before
         assert round(used) >= len(NAMES) * BLOCKS * (REQUEST_COST + BLOCK_SIZE)
+
+
+@slow
+async def test_neither_small_reads_nor_readahead_are_paced(tmp_path, monkeypatch):
+    async with holder_of(tmp_path) as holder:
+        await scatter(holder)
+        lengths = watch_queue(holder.node, monkeypatch)
+        small = [(NAMES[0], n * BLOCK_SIZE, BLOCK_SIZE) for n in range(MOST_RUNS + 8)]
+        read = partial(holder.node.store._segments.read, ahead=[(NAMES[0], 0, BLOCKS * BLOCK_SIZE)])
+        assert await ask(read, small) == [block(n + 1) for n in range(len(small))]
+        assert max(lengths) == len(lengths) == len(small) + MOST_RUNS

@@ -60,9 +60,9 @@ async def test_only_streams_are_read_ahead(tmp_path, monkeypatch):
         hinted = []
         files = node.store._segments._state.files
         monkeypatch.setattr(
-            files, "prefetch", lambda runs: hinted.append(sum(b - a for a, b in runs))
+            files, "prefetch_at_once", lambda runs: hinted.append(sum(b - a for a, b in runs))
         )
         for block in 50, 7, 8:
             assert await read_together(router, [(OID, block)]) == [(0, b"a" * BLOCK)]
         await router.link(1).call(Op.READ, flags=FLAG_AHEAD, span=BLOCK, **router.map.address(OID))
-        assert hinted == [1, 1, 17, 300]
+        assert hinted == [1, 1, 1, 16, 1, 299]

@@ -81,6 +81,8 @@ class Files:
         self.disk = disk
         self._prefetch = prefetcher(disk)
         self._scattered = threading.Lock()
+        self._next_in_line = threading.Lock()
+        """Locks are not fair: without this, a thread would take `_scattered` again at once."""
         self.is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
@@ -163,17 +165,21 @@ class Files:
             self.prefetch_at_once(runs)
             return
         for first in range(0, len(runs), MOST_RUNS):
-            with self._scattered:
+            with self._next_in_line:
+                self._scattered.acquire()
+            try:
                 self.prefetch_at_once(some := runs[first : first + MOST_RUNS])
                 for _, end in some:
                     self._wait_for(end - 1)
+            finally:
+                self._scattered.release()
 
     def _wait_for(self, address: int) -> None:
         number, block = divmod(address, self.span)
         with suppress(OSError):  # The read that needs this block meets the error again.
             self.disk.pread(self.segments[number][0], BLOCK_SIZE, block * BLOCK_SIZE)
 
-    def prefetch_at_once(self, runs: Iterable[list[int]]) -> None:
+    def prefetch_at_once(self, runs: Iterable[Sequence[int]]) -> None:
         """Start to read extents, so that the drive works on all of them at once."""
         for start, end in runs:
             fd = self.segments[start // self.span][0]

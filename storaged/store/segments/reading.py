@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from sheepfs import kernels
+from sheepfs.core import runs
 from sheepfs.core.errors import CorruptError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.stripes import is_pack
@@ -27,7 +28,7 @@ from storaged.store.packed import PackLostError
 from storaged.store.rows import LOST_SLOT, SHELF, Contents, Slot, Table
 from storaged.store.segments import lookup
 from storaged.store.segments.cache import ColdError, Reference
-from storaged.store.segments.files import Files, extents
+from storaged.store.segments.files import MOST_RUNS, Files, extents
 from storaged.store.segments.keys import family_key, obsolete_keys, record_key
 from storaged.store.segments.listing import table_of
 from storaged.store.segments.record import PAGES
@@ -66,8 +67,14 @@ def read(
     blocks = _in_memory(state, addresses)
 
     def load() -> None:
-        hinted = [table[::3] for table in located[len(ranges) :] if isinstance(table, array)]
-        files.prefetch(extents(addresses.union(*hinted) - blocks.keys()))
+        # Range by range, because a batch of many small reads is no scattered read.
+        for table in rest.values():
+            files.prefetch(extents(set(table[::3]) - blocks.keys()))
+        for hint in located[len(ranges) :]:
+            if isinstance(hint, array):
+                # Pacing more runs would delay the reply, and write-back waits for this read (S5).
+                further = [at for at in hint[::3] if at and at not in addresses]
+                files.prefetch_at_once(runs.ranges(further)[:MOST_RUNS])
         for n, table in list(rest.items()):
             if data := _join(files, True, blocks, table, ranges[n]):
                 results[n] = bytes(data)
