@@ -27,6 +27,7 @@ from sheepfs.kernels import block_reads
 from sheepfs.replication.read_batches import ReadsFrame
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
+from storaged.replica.damage import DAMAGED
 from storaged.store.format import block_sum
 from storaged.store.streams import Streams
 
@@ -140,6 +141,16 @@ def test_a_damaged_block_comes_from_another_member_and_is_repaired(
             await wait_until(lambda: node.replica.counters.corrupt_blocks)
 
     run(main)
+
+
+async def test_damage_is_recorded_even_if_the_client_does_not_ask_again(tmp_path: Path) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        node, cluster_map = cluster.nodes[1], mount.router.map
+        Drive(node.path).rot(OID, 5)
+        row = READS_ROW.pack(OID, *cluster_map.place(OID), 5 * BLOCK_SIZE)
+        header, _ = await mount.router.links[1].call(Op.READS, row, epoch=cluster_map.epoch)
+        assert header.prev == 1
+        assert node.replica.local.damage.get(OID, DAMAGED)
 
 
 @pytest.mark.parametrize("fields", [{}, {"version": 1}, {"prev": 1 << 9}, {"status": 1}])
