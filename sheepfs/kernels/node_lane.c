@@ -58,6 +58,25 @@ static int send_blocks(Node *node, Stream *stream, Header *header, PyObject *dat
     return status;
 }
 
+static uint64_t requests_in(const char *rows, size_t count, uint64_t served) {
+    Row row, previous = {0};
+    uint64_t requests = 0;
+    for (size_t i = 0; i < count && served; i++, served >>= 1, previous = row) {
+        memcpy(&row, rows + i * sizeof row, sizeof row);
+        int continues = i && row.oid == previous.oid && row.offset == (uint64_t)previous.offset + BLOCK;
+        requests += (served & 1) && !continues;
+    }
+    return requests;
+}
+
+static PyObject *count_requests(PyObject *Py_UNUSED(module), PyObject *args) {
+    const char *rows;
+    Py_ssize_t size;
+    uint64_t served;
+    if (!PyArg_ParseTuple(args, "y#k:count_requests", &rows, &size, &served)) return NULL;
+    return PyLong_FromUnsignedLong(requests_in(rows, (size_t)size / sizeof(Row), served));
+}
+
 /* `its` has the flight's numbers, up to LEFT. */
 static int answer(Node *node, Stream *stream, Disk *disk, PyObject *flight, const uint64_t *its,
                   uint64_t served) {
@@ -68,8 +87,13 @@ static int answer(Node *node, Stream *stream, Disk *disk, PyObject *flight, cons
         return -1;
     int count = __builtin_popcountll(served);
     disk->room += count;
-    uint64_t done[] = {its[FD], its[VDI], (uint64_t)count, (uint64_t)now_ns() - its[BEGAN_NS]};
-    return append_new(node->done, tuple_of(4, done));
+    char *frame;
+    Py_ssize_t size;
+    if (PyBytes_AsStringAndSize(PyList_GetItem(flight, FRAME), &frame, &size) < 0) return -1;
+    size_t rows = (size_t)size < sizeof header ? 0 : ((size_t)size - sizeof header) / sizeof(Row);
+    uint64_t requests = rows ? requests_in(frame + sizeof header, rows, served) : 0;
+    uint64_t done[] = {its[FD], its[VDI], requests, (uint64_t)count, (uint64_t)now_ns() - its[BEGAN_NS]};
+    return append_new(node->done, tuple_of(5, done));
 }
 
 static int finish(Node *node, PyObject *ended) {
@@ -176,7 +200,11 @@ static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
     return events;
 }
 
-static PyMethodDef methods[] = {{"serve", serve, METH_VARARGS, NULL}, {NULL, NULL, 0, NULL}};
+static PyMethodDef methods[] = {
+    {"serve", serve, METH_VARARGS, NULL},
+    {"count_requests", count_requests, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
 static struct PyModuleDef module = {
     PyModuleDef_HEAD_INIT, .m_name = "_node_lane", .m_size = -1, .m_methods = methods,
 };

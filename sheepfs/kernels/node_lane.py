@@ -53,8 +53,8 @@ class Shared(NamedTuple):
     tickets: Iterator[int]
     flights: dict[int, list[Any]]
     """By their tickets, which are their keys in the ring."""
-    done: list[tuple[int, int, int, int]]
-    """Gets the descriptor, the disk, the number of blocks and their nanoseconds, for each reply."""
+    done: list[tuple[int, int, int, int, int]]
+    """Gets each reply's descriptor, disk, numbers of requests and of blocks, and nanoseconds."""
     returned: list[tuple[Any, int]]
     """Gets the results of `collect` that Python has to finish."""
 
@@ -63,6 +63,16 @@ def serve(epoll: select.epoll, timeout_s: float, side: Side, shared: Shared, /) 
     """Make one run, and return the events that are left to Python."""
     node = _Node(side, shared)
     return node.run.loop(epoll, timeout_s, node.serve)
+
+
+def count_requests(rows: bytes, served: int, /) -> int:
+    """Return how many reads begin in the `served` rows: consecutive blocks are one read."""
+    requests, expected = 0, None
+    for i, (oid, _, _, offset) in enumerate(READS_ROW.iter_unpack(rows)):
+        if served >> i & 1 and (oid, offset) != expected:
+            requests += 1
+        expected = oid, offset + BLOCK_SIZE
+    return requests
 
 
 class _Disk:
@@ -144,4 +154,5 @@ class _Node:
         flight[LEFT] ^= served
         disk.room += len(starts)
         took_ns = monotonic_ns() - flight[BEGAN_NS]
-        self._shared.done.append((stream.fd, flight[VDI], len(starts), took_ns))
+        requests = count_requests(flight[FRAME][HEADER_SIZE:], served)
+        self._shared.done.append((stream.fd, flight[VDI], requests, len(starts), took_ns))

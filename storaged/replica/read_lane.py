@@ -128,8 +128,8 @@ class ReadLane:
                 work.begin_read()
         meter = self._meter()
         counts: dict[tuple[int, int], int] = {}
-        for fd, vdi, blocks, took_ns in self._shared.done:
-            meter.add_many(blocks, took_ns, blocks * BLOCK_SIZE)
+        for fd, vdi, requests, blocks, took_ns in self._shared.done:
+            meter.add_many(requests, took_ns, blocks * BLOCK_SIZE)
             counts[fd, vdi] = counts.get((fd, vdi), 0) + blocks
         for (fd, vdi), blocks in counts.items():
             self._clients[fd].queues.read_queue(vdi).charge(blocks * _COST)

@@ -190,7 +190,7 @@ class NodeRig(Rig):
         shared = self.shared
         events = self.module.serve(self.epoll, timeout_s, self, shared)
         flights = {key: (*its[1:3], its[4], its[6]) for key, its in shared.flights.items()}
-        self.log.append((flights, [each[1:3] for each in shared.done], shared.returned[:]))
+        self.log.append((flights, [each[1:4] for each in shared.done], shared.returned[:]))
         shared.done.clear()
         while shared.returned:
             shared.flights.pop(shared.returned.pop()[0], None)

@@ -183,3 +183,11 @@ def test_a_missing_check_is_noticed(monkeypatch, owner, function, check):
     edit(monkeypatch.setattr, owner, function, check, "False")
     with pytest.raises(AssertionError):
         fuzz_node(node_lane) if owner is node_lane._Node else fuzz_mount(mount_lane)
+
+
+def test_consecutive_blocks_count_as_one_request_in_the_reply_that_has_the_first():
+    places = [(0, 1), (0, 2), (0, 3), (7, 4), (7, 3)]
+    rows = b"".join(READS_ROW.pack(oid, 3, 0, block * BLOCK_SIZE) for oid, block in places)
+    for form in node_lane, kernels.compiled("node_lane"):
+        for served in *range(64), 2**64 - 1:
+            assert form.count_requests(rows, served) == (served & 0b11001).bit_count()

@@ -108,11 +108,13 @@ def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, st
 async def test_reads_of_any_size_are_rows_if_they_fit_a_frame(tmp_path: Path) -> None:
     async with written(tmp_path) as (cluster, mount):
         single, batches = counted(cluster), counted(cluster, Op.READS)
-        most = MAX_READS * BLOCK_SIZE
+        meters = [node.server.traffic.read for node in cluster.nodes.values()]
+        before, most = sum(meter.count for meter in meters), MAX_READS * BLOCK_SIZE
         for offset, length in (0, 8192), (4096, 65536), (4095, 2), (0, most), (1, most):
             assert not single
             assert await mount.read(offset, length) == b"".join(BLOCKS)[offset:][:length]
         assert (len(single), len(batches)) == (1, 4)
+        assert sum(meter.count for meter in meters) == before + 5
 
 
 def test_a_read_may_be_spread_over_several_replies() -> None:
