@@ -13,6 +13,7 @@ REPOSITORY = Path(__file__).parents[2]
 RELEASE = "b71d4b1"
 PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
 GONE = {
+    "sheepfs.replication.object_reader": "Later",
     "storaged.leader.leader": "FOLLOW_PINGS_PER_S",
     "storaged.leader.liveness": "PARALLEL_PINGS",
     "storaged.leader.ping": "ping_by_link",
@@ -36,7 +37,7 @@ GONE = {
     "storaged.store.removed": "RemovedFiles",
     "storaged.store.startup": "complete",
 }
-"""Internals of the daemon whose jobs no longer exist."""
+"""Internals of the daemon and the data path whose jobs no longer exist."""
 GONE_MODULES = {
     "sheepfs.mount.window",
     "sheepfs.replication.local_copies",
