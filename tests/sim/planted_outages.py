@@ -64,7 +64,7 @@ def read_before_it_is_final(put):
 @bug
 def resume_with_one_of_three(put):
     """Rule 4: any member resumes once the peer wait is over."""
-    put(peering, "may_resume", lambda last, back, _, has_waited: has_waited or last <= back)
+    put(peering, "may_resume", lambda last, back, _, has_waited, **__: has_waited or last <= back)
     put(peering, "awaited", lambda *_: set())
 
 
