@@ -30,6 +30,7 @@ from storaged.store.segments.effects import ALL_LAYERS, OVERHEAD, Effects
 from storaged.store.segments.files import TABLES, extents
 from storaged.store.segments.held_rows import Held, overtake
 from storaged.store.segments.keys import KEY, RECORD, name_in
+from storaged.store.segments.record import SLOT
 from storaged.store.segments.ring import PIECE, Ring
 from storaged.store.segments.staging import LargeData
 from storaged.store.segments.state import State
@@ -223,6 +224,8 @@ class Journal:
         del state.tables.pool[len(state.tables.pool) - len(draft.pages) :]
         state.cache.unwritten |= draft.bypassing
         state.cache.unwritten |= draft.pages
+        if draft.spills:
+            self._cache_pages(draft)
         for address in draft.freed:
             if address >= TABLES:
                 state.cache.unwritten.pop(address, None)
@@ -234,6 +237,15 @@ class Journal:
             self._large.add(draft.bypassing, draft.staged)
         self._bypassed += len(draft.bypassing)
         self._unplaced += len(draft.bypassing)
+
+    def _cache_pages(self, draft: Draft) -> None:
+        """Put new pages in the place of the freed ones: a VM tends to return to what it wrote."""
+        cache = self._state.cache
+        for spill in draft.spills:
+            new, old = SLOT.unpack_from(spill)[:2], SLOT.unpack_from(spill, SLOT.size)[:2]
+            if old in cache.pages and old[0] in draft.freed:
+                del cache.pages[old]
+            cache.keep(new, draft.pages[new[0]], None)
 
     def takes_large(self) -> bool:
         """Return whether one more large row may queue for the drive."""

@@ -68,7 +68,7 @@ class State:
     def fit_cache(self) -> None:
         """Let the cache hold all pages that are in use, as far as the node's memory allows."""
         in_use = sum([bitmap.used for bitmap in self.tables.bitmaps])
-        # Replaced pages stay in the cache until they are its oldest, so they need room too.
+        # Replaced nodes of the index stay cached until they are the oldest, so they need room too.
         self.cache.size = max(self.sizes.cache, min(in_use + in_use // 2, self.sizes.most_cache))
 
     def record(self, name: int) -> Record:
