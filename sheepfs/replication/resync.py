@@ -17,10 +17,9 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 
 import trio
 
@@ -37,7 +36,7 @@ from sheepfs.core.majority import majority
 from sheepfs.core.wire import STAT_ID, STAT_ROW, Header, Op, prepare
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
-from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite, Replicas
+from sheepfs.replication.object_writes import EQUAL, Group, ObjectState, ObjectWrite, Replicas
 from sheepfs.replication.stalls import why_silent
 from sheepfs.replication.unflushed import ALL_LAYERS, Unflushed
 from sheepfs.tasks import gather
@@ -47,6 +46,9 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.02
 STAT_TIMEOUT_S = 5.0
 REPAIR_TIMEOUT_S = 10.0
+
+_Stamps = dict[int, tuple[int, ...]]
+"""Object -> its version and lineage on one node; zeros if the node does not tell them."""
 
 
 class Resyncer:
@@ -114,34 +116,52 @@ class Resyncer:
         if outcome[0]:
             raise CorruptError(f"{describe_oid(state.oid)}: no replica can serve it")
 
-    async def find_equal(self, oids: Sequence[int]) -> set[int]:
-        """Return the objects whose replicas are equal, with one request to each member.
+    async def find_equal(self, oids: Sequence[int]) -> dict[int, int]:
+        """Return the versions of the objects whose replicas are equal. Each node is asked once.
 
-        It repairs nothing and tries only once. The caller opens the other objects, which also
+        It repairs nothing and does not try again. The caller opens the other objects, which also
         reports any error.
 
         Args:
-            oids: 1 to `MOST_STAT_IDS` objects of one group.
+            oids: up to `MOST_STAT_IDS` objects.
         """
-        router, cluster_map = self._router, self._router.map
-        pool, pg = place = cluster_map.place(oids[0])
-        oids = [oid for oid in oids if cluster_map.place(oid) == place]  # It may have been split.
-        group = cluster_map.pools[pool][pg]
-        links = [link for node in group.sync if (link := router.link(node))]
-        if len(links) < len(group.sync) or not cluster_map.writable(pool, pg):
-            return set()
-        ask = partial(self._call_stat, oid=oids[0], ids=b"".join(map(STAT_ID.pack, oids)))
+        cluster_map = self._router.map
+        by_group: dict[Group, list[int]] = defaultdict(list)
+        for oid in oids:
+            by_group[cluster_map.place(oid)].append(oid)
+        groups = {
+            (pool, pg): cluster_map.pools[pool][pg]
+            for pool, pg in by_group
+            if cluster_map.writable(pool, pg)
+        }
+        by_node: dict[int, list[int]] = defaultdict(list)
+        for place, group in groups.items():
+            for node in group.sync:
+                by_node[node] += by_group[place]
+        told = dict(await gather(lambda node: self._stat_many(node, by_node[node]), list(by_node)))
+        equal = {}
+        for (pool, pg), group in groups.items():
+            if self._router.map.pools[pool][pg] == group:
+                equal |= _agreed(by_group[pool, pg], [told[node] for node in group.sync])
+        return equal
+
+    async def _stat_many(self, node: int, oids: Sequence[int]) -> _Stamps:
+        """Return what a node has of some objects; nothing if it does not tell."""
+        if (link := self._router.link(node)) is None:
+            return {}
+        # The header names no object. A node of an earlier release ignores the ids, and would
+        # suspect damage if it lacked the one in the header.
+        fields = self._fields(oids[0]) | {"oid": 0}
         try:
-            bodies = {bytes(body) for _, (_, body) in await gather(ask, links)}
+            await self._flush_if_due(link)
+            ids = b"".join(map(STAT_ID.pack, oids))
+            _, body = await link.call(Op.STAT, ids, timeout_s=STAT_TIMEOUT_S, **fields)
         except SheepError as error:
-            log.debug("group %d of pool %d is not compared at once: %s", pg, pool, error)
-            return set()
-        # A node of an earlier release ignores the ids, and sends no rows.
-        has_rows = set(map(len, bodies)) == {len(oids) * STAT_ROW.size}
-        if not has_rows or router.map.pools[pool][pg] != group:
-            return set()
-        rows = [set(zip(oids, STAT_ROW.iter_unpack(body), strict=True)) for body in bodies]
-        return {oid for oid, (version, _) in set.intersection(*rows) if version}
+            log.debug("node %d does not tell the versions of many objects: %s", node, error)
+            return {}
+        if len(body) != len(oids) * STAT_ROW.size:
+            return {}
+        return dict(zip(oids, STAT_ROW.iter_unpack(body), strict=True))
 
     def open_soon(self, state: ObjectState) -> None:
         """Open in a task; the object's queued writes proceed once it is open."""
@@ -333,12 +353,15 @@ class Resyncer:
         except SheepError as error:
             refused.append(error)
 
-    async def _call_stat(self, link: Link, oid: int, ids: bytes = b"") -> tuple[Header, bytes]:
-        """Ask a member for versions, after a flush if one is due. Raises as `Link.call`."""
+    async def _call_stat(self, link: Link, oid: int) -> tuple[Header, bytes]:
+        """Ask a member for a version, after a flush if one is due. Raises as `Link.call`."""
+        await self._flush_if_due(link)
+        return await link.call(Op.STAT, timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
+
+    async def _flush_if_due(self, link: Link) -> None:
         if self._must_flush(link.node):
             with suppress(NoSpaceError):  # A full node must serve reads (I14).
                 await self._flush(link)
-        return await link.call(Op.STAT, ids, timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
 
     def _must_flush(self, node: int) -> bool:
         return self.flushes_first and self._flushed.get(node) != self._repairs[node]
@@ -382,3 +405,13 @@ class Resyncer:
 
     def _fields(self, oid: int) -> dict[str, int]:
         return {**self._router.map.address(oid), "vdi": self._vdi, "token": self._token}
+
+
+def _agreed(oids: Sequence[int], members: Sequence[_Stamps]) -> dict[int, int]:
+    """Return the versions of those objects that all members have alike."""
+    agreed = {}
+    for oid, *copies in zip(oids, *[map(stamps.get, oids) for stamps in members], strict=True):
+        version, _ = first = copies[0] or (0, 0)
+        if version and copies.count(first) == len(copies):
+            agreed[oid] = version
+    return agreed

@@ -80,6 +80,9 @@ class Comparing:
     def stat(self, client: Client, header: Header, payload: Buffer) -> None:
         """STAT: wait for the requested version; reply with the version and an optional digest."""
         check_token(header, self._fences.tokens)
+        if payload:
+            client.reply(header, self._versions(header, payload))
+            return
         self._gate.check_sync(header)
         entry = self._store.get(header.oid)
         if (entry.version if entry else 0) < header.version:
@@ -89,22 +92,31 @@ class Comparing:
         if header.flags:
             self._requests.answer(client, header, self._stat_with_digest, hold=True)
         else:
-            body = self._versions(payload) if payload else b""
-            client.reply(header, body, version=entry.version, span=entry.lineage)
+            client.reply(header, version=entry.version, span=entry.lineage)
 
-    def _versions(self, ids: Buffer) -> bytes:
-        """Return a row for each id. It is zero for an absent object, and for a held one.
-
-        A held object may be about to change, and only a STAT of its own waits for that.
-        """
+    def _versions(self, header: Header, ids: Buffer) -> bytes:
+        """Return a row for each id. It is zero where a STAT of its own would fail or wait."""
         if len(ids) % STAT_ID.size or len(ids) > MOST_STAT_IDS * STAT_ID.size:
             raise Refusal(Status.BAD_REQUEST, f"a STAT carries up to {MOST_STAT_IDS} object ids")
         rows = []
         for (oid,) in STAT_ID.iter_unpack(ids):
             entry = None if self._requests.is_held(oid) else self._store.get(oid)
-            stamps = (entry.version, entry.lineage) if entry else (0, 0)
+            stamps = (0, 0)
+            if entry and self._passes_gate(header, oid):
+                stamps = entry.version, entry.lineage
             rows.append(STAT_ROW.pack(*stamps))
         return b"".join(rows)
+
+    def _passes_gate(self, header: Header, oid: int) -> bool:
+        gate = self._gate
+        pool, pg = group = gate.place_of(oid)
+        if header.epoch == gate.map.epoch and group in gate.serving:
+            return True
+        try:
+            gate.check_sync(header._replace(oid=oid, pool=pool, pg=pg))
+        except Refusal:
+            return False
+        return True
 
     async def _stat_in_time(self, client: Client, header: Header) -> None:
         """Wait, with a timeout, for a change that the peer has and that is still in flight."""

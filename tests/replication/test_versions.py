@@ -3,13 +3,12 @@
 from contextlib import asynccontextmanager
 
 import pytest
-from volume.cached_writes import BLOCK, held_up, written_once
+from volume.cached_writes import BLOCK, written_once
 
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
-from sheepfs.net import object_lists
 from sheepfs.replication import replicator, versions
 
 OBJECTS = 48
@@ -47,14 +46,23 @@ def count_stats(cluster):
     return asked
 
 
-@pytest.mark.parametrize(("piece", "most"), [(250, 4), (8, 8)])
-async def test_few_objects_are_asked_for(tmp_path, monkeypatch, piece, most):
-    monkeypatch.setattr(versions, "MISSES", 1)
-    monkeypatch.setattr(object_lists, "PIECE", piece)
+@pytest.mark.parametrize(("run_objects", "runs"), [(256, 1), (16, 3)])
+async def test_few_objects_are_asked_for(tmp_path, monkeypatch, run_objects, runs):
+    monkeypatch.setattr(versions, "RUN_OBJECTS", run_objects)
     async with attached_again(tmp_path) as (cluster, mount, _):
         asked = count_stats(cluster)
         await write_each(mount)
-        assert len(asked) == most
+        assert len(asked) == runs * (versions.MISSES + 1)
+
+
+async def test_a_node_of_an_earlier_release_is_asked_for_a_list_only_once(tmp_path):
+    async with attached_again(tmp_path) as (cluster, mount, _):
+        handlers = cluster.nodes[1].server.handlers
+        usual = handlers[Op.STAT]
+        handlers[Op.STAT] = lambda client, header, payload: usual(client, header, b"")
+        asked = count_stats(cluster)
+        await write_each(mount)
+        assert len(asked) == OBJECTS + 1
 
 
 async def test_an_evicted_object_is_not_asked_for(tmp_path, monkeypatch):
@@ -90,11 +98,16 @@ async def test_a_wrong_version_is_refused_and_the_write_sent_again(tmp_path):
 
 async def test_a_list_for_an_older_map_does_not_count(tmp_path):
     async with attached_again(tmp_path) as (cluster, mount, table):
-        with held_up(cluster, Op.LIST):
-            for _ in range(versions.MISSES):
-                table.missed(LAYER, cluster.map.place(LAST))
-            await mount.write(0, B)
+
+        async def find_equal(oids):
+            found = await mount.held.replicator.resyncer.find_equal(oids)
+            assert LAST in found
             mount.held.replicator._map_changed(cluster.map, cluster.map)
+            return found
+
+        for _ in range(versions.MISSES):
+            table.missed(LAST, find_equal)
+        assert table._listing
         await wait_until(lambda: not table._listing)
         assert not table.get(LAST)
 

@@ -60,7 +60,7 @@ async def test_each_kind_of_difference_within_a_batch_is_repaired(
         node.probe.delete(absent)
         node.probe.set_lineage(converted, 7)
         if has_old_node:
-            monkeypatch.setattr(node.replica.comparing, "_versions", lambda ids: b"")
+            monkeypatch.setattr(node.replica.comparing, "_versions", lambda header, ids: b"")
         await resync(heir)
         for each in cluster.nodes.values():
             assert [each.probe.read(newer), each.probe.read(absent)] == [NEW, OLD]
@@ -71,15 +71,18 @@ async def test_a_batch_proves_only_what_single_requests_would(tmp_path):
     async with crashed(tmp_path) as (cluster, heir):
         await resync(heir)
         resyncer, place = heir.held.replicator.resyncer, cluster.map.place
-        first, held, *rest = [oid for oid in OIDS if place(oid) == place(OIDS[0])]
+        held, *rest = [oid for oid in OIDS if place(oid) != place(OIDS[0])]
+        gate = cluster.nodes[1].replica.gate
+        gate.set_map(gate.map)
+        gate.peering.add(place(OIDS[0]))
         cluster.nodes[3].replica.requests.hold(held)
         resyncer.flushes_first, resyncer._flushed = True, {}
         flushes = counted(cluster, Op.FLUSH)
-        assert await resyncer.find_equal(OIDS) == {first, *rest}
+        assert sorted(await resyncer.find_equal(OIDS)) == rest
         assert set(flushes) == {1, 2, 3}
-        for ids in b"odd", STAT_ID.pack(first) * (MOST_STAT_IDS + 1):
+        for ids in b"odd", STAT_ID.pack(held) * (MOST_STAT_IDS + 1):
             with pytest.raises(SheepError, match="object ids"):
-                await resyncer._call_stat(heir.router.link(1), first, ids)
+                await heir.router.link(1).call(Op.STAT, ids)
         cluster.nodes[2].stop()
         await cluster.nodes[2].ended()
         assert not await resyncer.find_equal(OIDS)
