@@ -8,6 +8,7 @@ Always holds:
   counter. A payload's number takes the place of the checksum in its header.
 - A payload that goes to several nodes is encrypted once, with its sender's key, which all have.
   Replies go to one client, so a daemon has a separate payload key for each.
+- kernels/lane.h builds the same frames, from a seal's `ciphers` and its counter `received`.
 Source: docs/internals/wire.md.
 """
 
@@ -20,6 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import HEADER, HEADER_SIZE, Buffer, Header
+from sheepfs.kernels.lane import Ciphers
 
 KEY_SIZE = 16
 TAG_SIZE = 16
@@ -40,8 +42,8 @@ class PayloadKey:
 
     def __init__(self) -> None:
         self.secret = make_key()
-        self._cipher = AESGCM(self.secret)
-        self._numbers = count(1)
+        self.cipher = AESGCM(self.secret)
+        self.numbers = count(1)
         self._last: tuple[bytes, Buffer] = b"", b""
         self._sealed = 0, b""
 
@@ -54,8 +56,8 @@ class PayloadKey:
         """
         former_request, former = self._last
         if former is not payload or former_request != request:
-            number = next(self._numbers)
-            sealed = self._cipher.encrypt(number.to_bytes(12, "little"), payload, None)
+            number = next(self.numbers)
+            sealed = self.cipher.encrypt(number.to_bytes(12, "little"), payload, None)
             self._last = request, payload
             self._sealed = number, sealed
         return self._sealed
@@ -73,11 +75,15 @@ class Seal:
         self, sending: bytes, receiving: bytes, payloads: PayloadKey, peer_payloads: bytes
     ) -> None:
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
-        self._sent, self._received = count(), 0
+        self._sent, self.received = count(), 0
         self._payloads = payloads
         self._peer_payloads = AESGCM(peer_payloads)
         self._opened = bytearray()
         """Reused buffer for decrypted payloads: allocating one for each costs more."""
+        self.ciphers = Ciphers(
+            self._sent, self._sending.encrypt_into, self._receiving.decrypt_into,
+            payloads.numbers, payloads.cipher.encrypt_into, self._peer_payloads.decrypt_into,
+        )  # fmt: skip
 
     def seal(self, header: bytes, payload: Buffer) -> tuple[bytes, Buffer]:
         """Return what goes out for a header (its checksum is ignored) and its payload."""
@@ -98,7 +104,7 @@ class Seal:
             ProtocolError: the frame is forged, replayed or out of order.
         """
         header, payload = self._decrypt(frame)
-        self._received += 1
+        self.received += 1
         return Header._make(HEADER.unpack(header)), payload
 
     def peek(self, frame: memoryview) -> bytes | None:
@@ -113,10 +119,10 @@ class Seal:
 
     def skip(self) -> None:
         """Count the frame that `peek` has returned as received."""
-        self._received += 1
+        self.received += 1
 
     def _decrypt(self, frame: memoryview) -> tuple[bytes, memoryview]:
-        nonce = self._received.to_bytes(12, "little")
+        nonce = self.received.to_bytes(12, "little")
         length = frame[:_LENGTH_SIZE]
         size = len(frame) - _SEALED_HEADER
         payload = memoryview(b"")

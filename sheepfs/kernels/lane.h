@@ -16,6 +16,9 @@
 #include <unistd.h>
 
 enum { RUN_NS = 50000000, ROUND = 16, MOST_LEASES = 64, SEAL_BYTES = 32 };
+/* As in sheepfs/identity/sealing.py, and the items of the twin's `Ciphers`. */
+enum { LENGTH_BYTES = 4, NONCE_BYTES = 12, TAG_BYTES = 16 };
+enum { HEADER_NONCES, ENCRYPT_HEADER, DECRYPT_HEADER, PAYLOAD_NONCES, ENCRYPT_PAYLOAD, DECRYPT_PAYLOAD };
 /* As in sheepfs/core/wire.py. */
 enum { BLOCK = 4096, MAX_READS = 64, READS = 34, REPLY = 128, FLAG_READER = 8 };
 typedef struct {
@@ -37,11 +40,14 @@ typedef struct {
     uint32_t offset;
 } Row;
 _Static_assert(sizeof(Header) == 72 && sizeof(Row) == 16, "no padding is added");
+enum { SEALED_HEADER = sizeof(Header) + TAG_BYTES };
 
 typedef struct {
     int fd;
     PyObject *lease; /* NULL if it was refused. It keeps `owner` and `seal` alive. */
     PyObject *owner, *seal, *unsent;
+    PyObject *ciphers; /* NULL unless the stream is sealed. */
+    uint64_t opened;   /* The seal's `received`, which is written back when the run ends. */
     Py_buffer buffer;
     uint64_t session, last_request, received_bytes, start, end;
 } Stream;
@@ -83,6 +89,18 @@ static int set_number(PyObject *list, Py_ssize_t index, uint64_t value) {
     return number && PyList_SetItem(list, index, number) == 0 ? 1 : -1;
 }
 
+static int borrow_seal(Stream *stream) {
+    if (take_number(PyObject_GetAttrString(stream->seal, "received"), &stream->opened) < 0) return -1;
+    return (stream->ciphers = PyObject_GetAttrString(stream->seal, "ciphers")) ? 1 : -1;
+}
+
+static void return_seal(Stream *stream) {
+    PyObject *opened = PyErr_Occurred() ? NULL : PyLong_FromUnsignedLong(stream->opened);
+    if (opened) PyObject_SetAttrString(stream->seal, "received", opened);
+    Py_XDECREF(opened);
+    Py_DECREF(stream->ciphers);
+}
+
 /* Returns a connection if Python leases it; else NULL, perhaps with an exception. */
 static Stream *stream_of(Run *run, int fd, PyObject *link) {
     Stream *stream = run->streams;
@@ -96,7 +114,7 @@ static Stream *stream_of(Run *run, int fd, PyObject *link) {
         PyArg_ParseTuple(lease, "Ow*kOk", &stream->owner, &stream->buffer, &stream->session,
                          &stream->seal, &stream->last_request)) {
         stream->lease = lease;
-        return stream;
+        return stream->seal == Py_None || borrow_seal(stream) == 1 ? stream : NULL;
     }
     Py_XDECREF(lease);
     return NULL;
@@ -109,20 +127,61 @@ static uint64_t checksum_of(const Stream *stream, const Header *header, const ch
     return XXH3_64bits_withSeed(bytes + rest, sizeof *header - rest, seed);
 }
 
-static int offer_sealed(Run *run, Stream *stream, size_t length, Take take) {
-    Py_ssize_t start = (Py_ssize_t)stream->start;
-    PyObject *sealed = PySequence_GetSlice(stream->buffer.obj, start, start + (Py_ssize_t)length);
-    PyObject *frame = sealed ? PyObject_CallMethod(stream->seal, "peek", "N", sealed) : NULL;
-    if (!frame) return -1;
-    Header header;
-    int status = 0;
-    if (PyBytes_Check(frame) && (size_t)PyBytes_Size(frame) >= sizeof header) {
-        memcpy(&header, PyBytes_AsString(frame), sizeof header);
-        if (header.length == PyBytes_Size(frame))
-            status = take(run, stream, &header, PyBytes_AsString(frame));
-    }
-    Py_DECREF(frame);
-    return status == 1 ? succeeded(PyObject_CallMethod(stream->seal, "skip", NULL)) : status;
+/* Calls one of the stream's ciphers. The first `clear` bytes of `in` are only authenticated, and
+ * those of `out` are left alone. */
+static int apply_cipher(const Stream *stream, int which, uint64_t number, const void *in,
+                        size_t in_size, void *out, size_t out_size, size_t clear) {
+    char nonce[NONCE_BYTES] = {0};
+    store_number(nonce, sizeof number, number);
+    PyObject *cipher = PyTuple_GetItem(stream->ciphers, which);
+    if (!cipher) return -1;
+    PyObject *from = PyMemoryView_FromMemory((char *)in + clear, (Py_ssize_t)(in_size - clear), PyBUF_READ);
+    PyObject *to = PyMemoryView_FromMemory((char *)out + clear, (Py_ssize_t)(out_size - clear), PyBUF_WRITE);
+    return succeeded(PyObject_CallFunction(cipher, "y#Ny#N", nonce, sizeof nonce, from,
+                                           clear ? in : NULL, clear, to));
+}
+
+static int next_nonce(const Stream *stream, int which, uint64_t *nonce) {
+    PyObject *counter = PyTuple_GetItem(stream->ciphers, which);
+    if (counter && PyIter_Check(counter)) return take_number(PyIter_Next(counter), nonce) < 0 ? -1 : 1;
+    return succeeded(PyErr_Format(PyExc_TypeError, "nonces must be an iterator"));
+}
+
+/* Writes the sealed form of a frame with a payload of `size` bytes, which must not be 0. */
+static int seal_frame(const Stream *stream, Header header, const void *payload, size_t size, char *out) {
+    uint64_t nonce;
+    header.length += SEAL_BYTES;
+    memcpy(out, &header, LENGTH_BYTES);
+    if (next_nonce(stream, PAYLOAD_NONCES, &header.checksum) < 0 ||
+        next_nonce(stream, HEADER_NONCES, &nonce) < 0 ||
+        apply_cipher(stream, ENCRYPT_HEADER, nonce, &header, sizeof header, out, SEALED_HEADER,
+                     LENGTH_BYTES) < 0)
+        return -1;
+    return apply_cipher(stream, ENCRYPT_PAYLOAD, header.checksum, payload, size, out + SEALED_HEADER,
+                        size + TAG_BYTES, 0);
+}
+
+/* Decrypts a frame with a payload of `size` bytes. The payload goes right behind `out`. */
+static int open_frame(const Stream *stream, const char *sealed, size_t size, Header *out) {
+    out->length = (uint32_t)(sizeof *out + size);
+    if (apply_cipher(stream, DECRYPT_HEADER, stream->opened, sealed, SEALED_HEADER, out, sizeof *out,
+                     LENGTH_BYTES) == 1 &&
+        apply_cipher(stream, DECRYPT_PAYLOAD, out->checksum, sealed + SEALED_HEADER, size + TAG_BYTES,
+                     out + 1, size, 0) == 1)
+        return 1;
+    PyErr_Clear(); /* Python opens the frame again, and reports the error. */
+    return 0;
+}
+
+static int offer_sealed(Run *run, Stream *stream, const char *sealed, size_t length, Take take) {
+    if (length <= sizeof(Header) + SEAL_BYTES) return 0; /* The lane's frames all have a payload. */
+    Header *frame = PyMem_Malloc(length - SEAL_BYTES);
+    if (!frame) return succeeded(PyErr_NoMemory());
+    int status = open_frame(stream, sealed, length - SEAL_BYTES - sizeof *frame, frame);
+    if (status == 1) status = take(run, stream, frame, (const char *)frame);
+    if (status == 1) stream->opened++;
+    PyMem_Free(frame);
+    return status;
 }
 
 static int receive(Run *run, Stream *stream, size_t largest, Take take) {
@@ -141,7 +200,7 @@ static int receive(Run *run, Stream *stream, size_t largest, Take take) {
         if (length < sizeof header || length > sizeof header + SEAL_BYTES + largest) return 0;
         if (length > left) return stream->start + length <= capacity;
         int status = 0;
-        if (stream->seal != Py_None) status = offer_sealed(run, stream, length, take);
+        if (stream->seal != Py_None) status = offer_sealed(run, stream, frame, length, take);
         else if (header.checksum == checksum_of(stream, &header, frame + sizeof header))
             status = take(run, stream, &header, frame);
         if (status < 1) return status;
@@ -175,13 +234,13 @@ static int send_frame(Run *run, Stream *stream, Header *header, void *payload, s
         header->checksum = checksum_of(stream, header, payload);
         return send_parts(run, stream, parts);
     }
-    PyObject *sealed =
-        PyObject_CallMethod(stream->seal, "seal", "y#y#", header, sizeof *header, payload, size);
-    int status = -1;
-    if (sealed && PyArg_ParseTuple(sealed, "y#y#", &parts[0].iov_base, &parts[0].iov_len,
-                                   &parts[1].iov_base, &parts[1].iov_len))
-        status = send_parts(run, stream, parts);
-    Py_XDECREF(sealed);
+    char *sealed = PyMem_Malloc(header->length + SEAL_BYTES);
+    if (!sealed) return succeeded(PyErr_NoMemory());
+    parts[0] = (struct iovec){sealed, SEALED_HEADER};
+    parts[1] = (struct iovec){sealed + SEALED_HEADER, size + TAG_BYTES};
+    int status = seal_frame(stream, *header, payload, size, sealed);
+    if (status == 1) status = send_parts(run, stream, parts);
+    PyMem_Free(sealed);
     return status;
 }
 
@@ -189,6 +248,7 @@ static void return_streams(Run *run) {
     for (Stream *stream = run->streams; stream < run->streams + run->stream_count; stream++) {
         if (!stream->lease) continue;
         PyBuffer_Release(&stream->buffer);
+        if (stream->ciphers) return_seal(stream);
         if (!PyErr_Occurred() && (stream->unsent || (stream->unsent = PyBytes_FromString(""))))
             succeeded(PyObject_CallMethod(run->side, "return_stream", "ikkkOk", stream->fd,
                                           stream->received_bytes, stream->start, stream->end,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import select
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple, Protocol
@@ -33,8 +33,22 @@ SEAL_BYTES = 32
 Events = list[tuple[int, int]]
 
 
+class Ciphers(NamedTuple):
+    """A seal's counters of nonces, and its methods of `AESGCM` that write into a buffer."""
+
+    header_nonces: Iterator[int]
+    encrypt_header: Callable[..., int]
+    decrypt_header: Callable[..., int]
+    payload_nonces: Iterator[int]
+    encrypt_payload: Callable[..., int]
+    decrypt_payload: Callable[..., int]
+
+
 class Seal(Protocol):
-    """See sheepfs.identity.sealing."""
+    """See sheepfs.identity.sealing. The twin uses the methods, and lane.h the attributes."""
+
+    ciphers: Ciphers
+    received: int
 
     def seal(self, header: bytes, payload: Buffer) -> tuple[bytes, Buffer]: ...
     def peek(self, frame: memoryview) -> bytes | None: ...

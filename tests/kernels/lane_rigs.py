@@ -106,7 +106,8 @@ class Rig(ExitStack):
             drain(self._sockets[fd])
         for peer in self.peers.values():
             if peer.seal:
-                peer.lanes_seal._received = next(peer.seal._sent) + 1
+                self.log.append(peer.lanes_seal.received)
+                peer.lanes_seal.received = next(peer.seal._sent) + 1
         frames = {peer: peer.frames() for peer in self.peers.values()}
         self.log.append((len(events), list(frames.values())))
         return frames

@@ -143,6 +143,22 @@ def test_the_nodes_side_agrees_with_its_twin(is_sealed):
         assert ours == twins
 
 
+def test_the_compiled_lane_seals_without_python_and_shares_its_nonces():
+    row = b"r" * 16
+    with NodeRig(kernels.compiled("node_lane"), True, random.Random(0)) as rig:
+        rig.shared = rig.shared._replace(start=lambda *_: 1, collect=list)
+        peer, nonces = next(iter(rig.peers.values())), []
+        seal = peer.lanes_seal.seal
+        peer.lanes_seal.seal = peer.lanes_seal.peek = peer.lanes_seal.skip = None
+        for number in 1, 2:
+            header = encode(0, Op.READS, number, b"", epoch=EPOCH)
+            peer.socket.sendmsg(peer.seal.seal(header, row))
+            nonces += [reply.checksum for reply, _ in rig.run()[peer]]
+            peer.unsent = b"".join(seal(header, row))
+            nonces += [reply.checksum for reply, _ in peer.frames()]
+        assert nonces == [1, 2, 3, 4]
+
+
 @pytest.mark.parametrize("is_compiled", [True, False])
 def test_a_frame_may_arrive_in_pieces(monkeypatch, is_compiled):
     module, row = kernels.compiled("node_lane") if is_compiled else node_lane, b"r" * 16
