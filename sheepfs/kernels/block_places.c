@@ -6,7 +6,7 @@
 #define PY_SSIZE_T_CLEAN
 #include "integers.h"
 
-enum { BLOCK = 4096, BLOCKS = 1024, MAX_READS = 64, READS_ROW = 16 };
+enum { BLOCK = 4096, BLOCKS = 1024, MAX_READS = 64, READS_ROW = 16, ROW_OFFSET = 12 };
 /* As in storaged/store/segments/: keys.py, tree.py and record.py. */
 enum { KEY = 25, LENGTH = 4, HEAD = 29, HEAD_LENGTHS = 24, SLOT = 24, PLACED = 26, PAGE_SLOTS = 170 };
 
@@ -28,6 +28,13 @@ typedef struct {
     PyObject *serving, *pages, *load, *decoders[KINDS], *unwritten, *segments, *changes, *frozen;
     uint64_t span, root[3];
 } Store;
+/* What the previous row has found. The rows of a larger read share their record and their page. */
+typedef struct {
+    Bytes record;
+    PyObject *holder; /* Keeps the record's bytes alive. */
+    Slot named;
+    PyObject *page;
+} Found;
 
 static const Slot NOTHING;
 static const Place SKIPPED = {.fd = -1};
@@ -78,7 +85,17 @@ static Bytes value_in(Bytes leaf, const char *key) {
     return bytes_of(NULL);
 }
 
-static Slot slot_in(const Store *store, Bytes record, size_t block) {
+static Bytes page_of_slots(const Store *store, Found *found, Slot named) {
+    if (memcmp(&named, &found->named, sizeof named)) {
+        Py_XDECREF(found->page);
+        found->page = get_page(store, named, SLOTS);
+        found->named = named;
+    }
+    return bytes_of(found->page);
+}
+
+static Slot slot_in(const Store *store, Found *found, size_t block) {
+    Bytes record = found->record;
     if (record.size < HEAD) return NOTHING;
     /* The head ends with the lengths of the four strings that lie between it and the slots. */
     const char *lengths = record.at + HEAD_LENGTHS, *named = NULL;
@@ -90,42 +107,45 @@ static Slot slot_in(const Store *store, Bytes record, size_t block) {
         if (position == block) return slot_at(record.at + at + 2);
         if (!named && position == BLOCKS + block / PAGE_SLOTS) named = record.at + at + 2;
     }
-    PyObject *page = named ? get_page(store, slot_at(named), SLOTS) : NULL;
-    Bytes slots = bytes_of(page);
+    if (!named) return NOTHING;
+    Bytes slots = page_of_slots(store, found, slot_at(named));
     at = block % PAGE_SLOTS * SLOT;
-    Slot found = at + SLOT <= slots.size ? slot_at(slots.at + at) : NOTHING;
-    Py_XDECREF(page);
-    return found;
+    return at + SLOT <= slots.size ? slot_at(slots.at + at) : NOTHING;
 }
 
-static Slot look_up(const Store *store, uint64_t oid, size_t block) {
+/* Returns an object's record. `holder` gets a new reference to what contains it. */
+static Bytes look_up(const Store *store, uint64_t oid, PyObject **holder) {
     char key[KEY] = {0};
     store_number(key + KEY - 8, 8, __builtin_bswap64(oid));
     PyObject *name = PyBytes_FromStringAndSize(key, KEY);
-    if (!name) return NOTHING;
+    if (!name) return bytes_of(NULL);
     PyObject *changed = PyDict_GetItemWithError(store->changes, name);
     if (!changed && !PyErr_Occurred()) changed = PyDict_GetItemWithError(store->frozen, name);
     Py_DECREF(name);
-    if (changed || PyErr_Occurred()) return slot_in(store, bytes_of(changed), block);
+    if (changed || PyErr_Occurred()) return bytes_of(*holder = Py_XNewRef(changed));
     Slot named = {store->root[0], store->root[1]};
     for (uint64_t level = store->root[2]; level && named.address; level--) {
         PyObject *node = get_page(store, named, INNER);
         named = child_of(node, key);
         Py_XDECREF(node);
     }
-    PyObject *leaf = PyErr_Occurred() ? NULL : get_page(store, named, LEAF);
-    Slot found = slot_in(store, value_in(bytes_of(leaf), key), block);
-    Py_XDECREF(leaf);
-    return found;
+    *holder = PyErr_Occurred() ? NULL : get_page(store, named, LEAF);
+    return value_in(bytes_of(*holder), key);
 }
 
-static Place place_of(const Store *store, const char *row) {
-    uint64_t offset = load_number(row + 12, 4), fd;
+/* The record stays empty unless the row's group is served. */
+static void find_record(const Store *store, const char *row, Found *found) {
     PyObject *group = tuple_of(2, (uint64_t[]){load_number(row + 8, 1), load_number(row + 10, 2)});
     int is_served = group && PySequence_Contains(store->serving, group) == 1;
     Py_XDECREF(group);
-    if (!is_served || offset % BLOCK || offset / BLOCK >= BLOCKS) return SKIPPED;
-    Slot slot = look_up(store, load_number(row, 8), offset / BLOCK);
+    Py_CLEAR(found->holder);
+    found->record = is_served ? look_up(store, load_number(row, 8), &found->holder) : bytes_of(NULL);
+}
+
+static Place place_of(const Store *store, const char *row, Found *found) {
+    uint64_t offset = load_number(row + ROW_OFFSET, 4), fd;
+    if (offset % BLOCK || offset / BLOCK >= BLOCKS) return SKIPPED;
+    Slot slot = slot_in(store, found, offset / BLOCK);
     if (!slot.address || !slot.checksum) return SKIPPED;
     if (get_by_number(store->unwritten, slot.address) || PyErr_Occurred()) return SKIPPED;
     PyObject *copies = get_by_number(store->segments, slot.address / store->span);
@@ -148,12 +168,18 @@ static PyObject *find_places(PyObject *Py_UNUSED(module), PyObject *args) {
         return PyErr_Format(PyExc_ValueError, "not the rows of a request");
     Place places[MAX_READS];
     uint64_t skipped = 0;
+    Found found = {0};
     for (size_t i = 0; i < count; i++) {
-        places[i] = place_of(&store, rows.at + i * READS_ROW);
+        const char *row = rows.at + i * READS_ROW;
+        if (!i || memcmp(row, row - READS_ROW, ROW_OFFSET)) find_record(&store, row, &found);
+        places[i] = place_of(&store, row, &found);
         if (places[i].fd >= 0) continue;
-        if (PyErr_Occurred()) return NULL;
+        if (PyErr_Occurred()) break;
         skipped |= UINT64_C(1) << i;
     }
+    Py_XDECREF(found.holder);
+    Py_XDECREF(found.page);
+    if (PyErr_Occurred()) return NULL;
     return Py_BuildValue("y#k", (char *)places, (Py_ssize_t)(count * sizeof *places), skipped);
 }
 

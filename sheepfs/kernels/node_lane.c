@@ -58,15 +58,31 @@ static int send_blocks(Node *node, Stream *stream, Header *header, PyObject *dat
     return status;
 }
 
-static uint64_t requests_in(const char *rows, size_t count, uint64_t served) {
+/* Returns the mask of the rows at which a read begins. */
+static uint64_t first_rows(const char *rows, size_t count) {
     Row row, previous = {0};
-    uint64_t requests = 0;
-    for (size_t i = 0; i < count && served; i++, served >>= 1, previous = row) {
+    uint64_t firsts = 0;
+    for (size_t i = 0; i < count && i < MAX_READS; i++, previous = row) {
         memcpy(&row, rows + i * sizeof row, sizeof row);
         int continues = i && row.oid == previous.oid && row.offset == (uint64_t)previous.offset + BLOCK;
-        requests += (served & 1) && !continues;
+        firsts |= (uint64_t)!continues << i;
     }
-    return requests;
+    return firsts;
+}
+
+static uint64_t requests_in(const char *rows, size_t count, uint64_t served) {
+    return (uint64_t)__builtin_popcountll(first_rows(rows, count) & served);
+}
+
+static uint64_t whole_reads(const char *rows, size_t count, uint64_t cached) {
+    uint64_t firsts = first_rows(rows, count), whole = 0, read = 0;
+    for (size_t i = count; i--;) {
+        read |= UINT64_C(1) << i;
+        if (!(firsts >> i & 1)) continue;
+        if ((cached & read) == read) whole |= read;
+        read = 0;
+    }
+    return whole;
 }
 
 static PyObject *count_requests(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -154,7 +170,7 @@ static int start(Node *node, Stream *stream, Disk *disk, const Header *header, c
         stream->last_request = header->request;
         disk->room -= (int64_t)count;
         node->burst += count;
-        status = answer(node, stream, disk, flight, its, cached);
+        status = answer(node, stream, disk, flight, its, whole_reads(frame + sizeof *header, count, cached));
     } else status = missing();
     Py_XDECREF(places);
     Py_XDECREF(ticket);

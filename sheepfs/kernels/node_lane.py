@@ -4,7 +4,8 @@ Always holds:
 - A request is taken only if it has the lease's epoch and no older token, and if each of its blocks
   lies in a file. The first other frame ends the run.
 - Only blocks that the ring has verified are sent (I11), and only to the client that asked.
-- Cached blocks are answered at once, without waiting for the others of their request.
+- Cached reads are answered at once, without waiting for the others of their request. A read that
+  is only partly cached waits as a whole, because a mount's lane takes no parts.
 Source: docs/internals/read-lane.md.
 """
 
@@ -67,12 +68,29 @@ def serve(epoll: select.epoll, timeout_s: float, side: Side, shared: Shared, /) 
 
 def count_requests(rows: bytes, served: int, /) -> int:
     """Return how many reads begin in the `served` rows: consecutive blocks are one read."""
-    requests, expected = 0, None
+    return (_first_rows(rows) & served).bit_count()
+
+
+def _first_rows(rows: bytes) -> int:
+    """Return the mask of the rows at which a read begins."""
+    firsts, expected = 0, None
     for i, (oid, _, _, offset) in enumerate(READS_ROW.iter_unpack(rows)):
-        if served >> i & 1 and (oid, offset) != expected:
-            requests += 1
+        if (oid, offset) != expected:
+            firsts |= 1 << i
         expected = oid, offset + BLOCK_SIZE
-    return requests
+    return firsts
+
+
+def _whole_reads(rows: bytes, cached: int) -> int:
+    """Return the rows of the reads whose blocks are all `cached`."""
+    firsts, whole, read = _first_rows(rows), 0, 0
+    for i in reversed(range(len(rows) // READS_ROW.size)):
+        read |= 1 << i
+        if firsts >> i & 1:
+            if cached & read == read:
+                whole |= read
+            read = 0
+    return whole
 
 
 class _Disk:
@@ -122,7 +140,7 @@ class _Node:
         self._burst += count
         numbers = stream.fd, header.vdi, header.request, began_ns, (1 << count) - 1
         flight = shared.flights[ticket] = [*numbers, stream.owner, frame, data]
-        self._answer(stream, disk, flight, cached)
+        self._answer(stream, disk, flight, _whole_reads(frame[HEADER_SIZE:], cached))
         self._collect()
         return True
 

@@ -80,6 +80,18 @@ def test_rows_that_the_gate_must_judge_are_skipped(store):
     assert not find(store, {0: (OIDS[0], 1), 1: (OIDS[0], OBJECT_SIZE), 2: (2**64 - 1, 0)})
 
 
+def test_the_blocks_of_a_large_read_share_their_lookups(store):
+    answer(store.read, [(OIDS[0], 0, 200 * BLOCK_SIZE)])
+    pages, loaded, root = store._tables.pages, [], store._state.index.root
+    tables = store._tables._replace(pages={}, load=lambda _, key: loaded.append(key) or pages[key])
+    rows = b"".join(READS_ROW.pack(OIDS[0], 3, 300, n * BLOCK_SIZE) for n in range(160, 180))
+    arguments = SERVING, tables, {}, {}, root, rows + READS_ROW.pack(OIDS[0], 3, 44, 0)
+    places, skipped = kernels.compiled("block_places").find_places(*arguments)
+    assert len(loaded) == len(set(loaded))
+    assert skipped == 1 << 20
+    assert (places, skipped) == block_places.find_places(*arguments)
+
+
 def test_pages_may_hold_anything(store):
     answer(store.read, [(oid, 0, 200 * BLOCK_SIZE) for oid in OIDS])
     rng, pages = random.Random(2), store._tables.pages

@@ -207,3 +207,14 @@ def test_consecutive_blocks_count_as_one_request_in_the_reply_that_has_the_first
     for form in node_lane, kernels.compiled("node_lane"):
         for served in *range(64), 2**64 - 1:
             assert form.count_requests(rows, served) == (served & 0b11001).bit_count()
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_partly_cached_read_is_sent_whole(is_compiled):
+    module = kernels.compiled("node_lane") if is_compiled else node_lane
+    rows = b"".join(READS_ROW.pack(1, 3, 0, n * BLOCK_SIZE) for n in (1, 2, 3, 7, 8, 20))
+    with NodeRig(module, False, random.Random(0)) as rig:
+        rig.shared = rig.shared._replace(start=lambda *_: 0b011101, collect=lambda: [(0, 63)])
+        peer = next(iter(rig.peers.values()))
+        peer.socket.send(encode(SESSION, Op.READS, 1, rows, epoch=EPOCH) + rows)
+        assert [header.version for header, _ in rig.run()[peer]] == [0b011000, 0b100111]
