@@ -33,7 +33,7 @@ static const Shelf PAGES = {3, 1 << 16, 4093, 40 << 20, 16 << 20};
 static const Shelf RECORDS = {2, 1 << 17, 100003, 8 << 20, 32 << 20};
 
 typedef enum { DECLINED, COLD_PAGE, COLD, GOOD } Result;
-typedef enum { CACHED, HINT, WAIT } Mode;
+typedef enum { CACHED, TRY, HINT, WAIT } Mode;
 typedef struct {
     uint64_t address, checksum;
 } Slot;
@@ -52,6 +52,7 @@ typedef struct {
     char *bytes;
     size_t first, count, skip, length;
     Entry record;
+    Slot *slots; /* One for each block, valid from the stage COLD on. */
     Result result;
 } Row;
 typedef struct Batch {
@@ -131,11 +132,12 @@ static Result load(Node *node, const Slot *slots, size_t count, Mode mode, char 
     }
     int fd = (int)node->files[2 * file];
     size_t offset = block * BLOCK, size = count * BLOCK;
-    if (mode == HINT) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
-    if (mode == HINT || (mode == CACHED && !is_cached(mapped + offset, size))) return COLD;
+    if (mode == CACHED && !is_cached(mapped + offset, size)) return COLD;
     int flags = mode == WAIT ? 0 : RWF_NOWAIT;
-    if (preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size)
+    if (mode == HINT || preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size) {
+        if (mode == HINT || mode == TRY) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
         return mode == WAIT ? DECLINED : COLD;
+    }
     for (size_t i = 0; i < count; i++)
         if (XXH3_64bits(out + i * BLOCK, BLOCK) != slots[i].checksum) return DECLINED;
     return GOOD;
@@ -188,11 +190,9 @@ static size_t count_runs(const Slot *slots, size_t count) {
     return runs;
 }
 
-static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data) {
-    Slot table[BLOCKS], *slots = table + row->first;
-    Result result = locate(node, row, for_pages, table);
-    if (result != GOOD) return result;
-    if (for_data == HINT && count_runs(slots, row->count) > MOST_RUNS) return DECLINED;
+static Result read_blocks(Node *node, const Row *row, Mode mode) {
+    const Slot *slots = row->slots;
+    Result result = GOOD;
     for (size_t at = 0, count; at < row->count; at += count) {
         uint64_t address = slots[at].address;
         count = 1;
@@ -202,11 +202,25 @@ static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data
             continue;
         }
         while (at + count < row->count && slots[at + count].address == address + count) count++;
-        Result found = load(node, slots + at, count, for_data, row->bytes + at * BLOCK);
-        if (found != GOOD && (found == DECLINED || for_data != HINT)) return found;
+        Result found = load(node, slots + at, count, mode, row->bytes + at * BLOCK);
+        if (found != GOOD && (found == DECLINED || mode != HINT)) return found;
         result = Py_MIN(result, found);
     }
     return result;
+}
+
+static Result read_row(Batch *batch, const Row *row, Mode for_pages, Mode for_data) {
+    if (row->result == COLD_PAGE) {
+        Slot table[BLOCKS];
+        Result located = locate(&batch->node, row, for_pages, table);
+        if (located != GOOD) return located;
+        memcpy(row->slots, table + row->first, row->count * sizeof *table);
+    }
+    size_t runs = count_runs(row->slots, row->count);
+    if (for_data == HINT && runs > MOST_RUNS) return DECLINED;
+    if (for_data == HINT && runs == 1 && batch->count == 1) return COLD;
+    Result result = read_blocks(&batch->node, row, for_data);
+    return result == COLD && runs > MOST_RUNS ? DECLINED : result;
 }
 
 /* Goes on with the rows that have got as far as `stage`. */
@@ -214,15 +228,17 @@ static void advance(Batch *batch, Result stage, Mode pages, Mode data) {
     for (size_t i = 0; i < batch->count; i++) {
         /* Who waits for the last one first is mostly woken only once. */
         Row *row = &batch->rows[data == WAIT ? batch->count - 1 - i : i];
-        if (row->result == stage) row->result = read_row(&batch->node, row, pages, data);
+        if (row->result == stage) row->result = read_row(batch, row, pages, data);
     }
 }
 
 static void validate(Batch *batch, int lock) {
     const Node *node = &batch->node;
-    int is_alive = batch->count && flock(lock, LOCK_SH | LOCK_NB) && errno == EWOULDBLOCK;
+    int has_data = 0;
+    for (size_t i = 0; i < batch->count; i++) has_data |= batch->rows[i].result == GOOD;
+    int is_dead = has_data && !(flock(lock, LOCK_SH | LOCK_NB) && errno == EWOULDBLOCK);
     for (Row *row = batch->rows; row < batch->rows + batch->count; row++)
-        if (!is_alive || word(node, EPOCH) != batch->epoch || !lasts(node, &RECORDS, &row->record))
+        if (is_dead || word(node, EPOCH) != batch->epoch || !lasts(node, &RECORDS, &row->record))
             row->result = DECLINED;
 }
 
@@ -237,7 +253,7 @@ static int prepare(const Node *node, PyObject *ranges, Row *rows, size_t *count)
             if (given[i] == UINT64_MAX && PyErr_Occurred()) return -1;
         }
         uint64_t offset = given[1], length = given[2];
-        Row row = {.first = offset / BLOCK, .skip = offset % BLOCK, .length = length, .result = COLD};
+        Row row = {.first = offset / BLOCK, .skip = offset % BLOCK, .length = length, .result = COLD_PAGE};
         if (!length || row.first >= BLOCKS || length > BLOCKS * BLOCK - offset) continue;
         if (!node->span || !find(node, &RECORDS, given[0], &row.record)) continue;
         row.count = (row.skip + length + BLOCK - 1) / BLOCK;
@@ -245,7 +261,12 @@ static int prepare(const Node *node, PyObject *ranges, Row *rows, size_t *count)
         row.bytes = PyBytes_AsString(row.data);
         row.key = Py_NewRef(key);
         row.range = Py_NewRef(range);
+        row.slots = PyMem_Malloc(row.count * sizeof(Slot));
         rows[(*count)++] = row;
+        if (!row.slots) {
+            PyErr_NoMemory();
+            return -1;
+        }
     }
     return 0;
 }
@@ -290,6 +311,7 @@ static void drop(Batch *batch) {
         Py_DECREF(row->key);
         Py_DECREF(row->range);
         Py_DECREF(row->data);
+        PyMem_Free(row->slots);
     }
     Py_DECREF(batch->ranges);
     PyMem_Free(batch);
@@ -324,7 +346,7 @@ static PyObject *read_ranges(PyObject *Py_UNUSED(module), PyObject *args) {
         return NULL;
     Batch *batch = begin(&open, epoch, ranges);
     if (batch) {
-        advance(batch, COLD, CACHED, CACHED);
+        advance(batch, COLD_PAGE, CACHED, CACHED);
         validate(batch, open.lock);
         if ((cold = PyDict_New()) && end(&open, batch, served, cold) < 0) Py_CLEAR(cold);
         drop(batch);
@@ -387,7 +409,7 @@ static int step(Reader *self) {
     Batch *batch = pop(&self->new);
     pthread_mutex_unlock(&self->mutex);
     if (!batch) return 0;
-    advance(batch, COLD, HINT, HINT);
+    advance(batch, COLD_PAGE, TRY, HINT);
     advance(batch, COLD_PAGE, WAIT, HINT);
     advance(batch, COLD, WAIT, WAIT);
     validate(batch, self->open.lock);

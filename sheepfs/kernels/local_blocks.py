@@ -43,7 +43,8 @@ Served: TypeAlias = dict[int, Buffer]
 MOST_RUNS = 32
 """An uncached range that needs more requests to the drive is left to the node. The node spreads
 those requests over time, and learns that the object is worth defragmenting."""
-_CACHED, _HINT, _WAIT = range(3)
+_CACHED, _TRY, _HINT, _WAIT = range(4)
+"""How to read: only from memory; from memory, or else start the drive; only start it; or wait."""
 _COLD_PAGE, _COLD, _GOOD = range(3)
 """How far a range has got: it lacks a page of slots, it lacks data, or it has been read."""
 _PAGE = mmap.PAGESIZE
@@ -66,6 +67,10 @@ def read_cached(fd: int, address: int, offset: int, size: int) -> bytearray | No
     """
     if not is_cached(address + offset, size):
         return None
+    return _read_without_waiting(fd, offset, size)
+
+
+def _read_without_waiting(fd: int, offset: int, size: int) -> bytearray | None:
     data = bytearray(size)
     try:
         return data if syscalls.preadv(fd, (data,), offset, syscalls.RWF_NOWAIT) == size else None
@@ -101,7 +106,8 @@ class _Batch:
             if 0 < length <= OBJECT_SIZE - offset
             and (entry := _find(node.words, layout.RECORDS, oid))
         }
-        self._stages = dict.fromkeys(self._shown, _COLD)
+        self._stages = dict.fromkeys(self._shown, _COLD_PAGE)
+        self._slots: dict[int, list[tuple[int, int]]] = {}
         self._data: Served = {}
 
     def advance(self, stage: int, for_pages: int, for_data: int) -> None:
@@ -116,9 +122,13 @@ class _Batch:
         _, offset, length = self._ranges[key]
         first, skip = divmod(offset, BLOCK_SIZE)
         end = -(-(offset + length) // BLOCK_SIZE)
-        if (slots := _locate(self._node, self._shown[key][2], first, end, for_pages)) is None:
+        slots = self._slots.get(key) or _locate(
+            self._node, self._shown[key][2], first, end, for_pages
+        )
+        if slots is None:
             return _COLD_PAGE
-        if (data := _read_blocks(self._node, slots, for_data)) is None:
+        self._slots[key] = slots
+        if (data := _read_blocks(self._node, slots, for_data, len(self._shown) == 1)) is None:
             return _COLD
         self._data[key] = memoryview(data)[skip : skip + length]
         return _GOOD
@@ -126,7 +136,8 @@ class _Batch:
     def validate(self) -> None:
         """Decline the ranges that may have changed while they were read."""
         words = self._node.words
-        if not (self._stages and _is_locked(self._node.lock)) or words[layout.EPOCH] != self._epoch:
+        is_dead = _GOOD in self._stages.values() and not _is_locked(self._node.lock)
+        if is_dead or words[layout.EPOCH] != self._epoch:
             self._stages.clear()
         for key, (word, position, _) in self._shown.items():
             if not words[word] == position >= words[layout.RECORDS.oldest]:
@@ -146,7 +157,7 @@ class _Batch:
 def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, /) -> Ranges:
     """Move ranges to `served`, or to the result if they need a `Reader`. The rest stay."""
     batch = _Batch(node, epoch, ranges)
-    batch.advance(_COLD, _CACHED, _CACHED)
+    batch.advance(_COLD_PAGE, _CACHED, _CACHED)
     batch.validate()
     return batch.deliver(served)
 
@@ -173,7 +184,7 @@ class Reader:
         The drive gets all pages of a batch at once, and then all its data.
         """
         for number, batch in iter(self._new.get, None):
-            batch.advance(_COLD, _HINT, _HINT)
+            batch.advance(_COLD_PAGE, _TRY, _HINT)
             batch.advance(_COLD_PAGE, _WAIT, _HINT)
             batch.advance(_COLD, _WAIT, _WAIT)
             batch.validate()
@@ -219,19 +230,26 @@ def _find(words: memoryview, shelf: layout.Shelf, key: int) -> tuple[int, int, b
     return (word, position, content) if words[word] == position >= words[oldest] else None
 
 
-def _read_blocks(node: Node, slots: list[tuple[int, int]], mode: int) -> Buffer | None:
+def _read_blocks(
+    node: Node, slots: list[tuple[int, int]], mode: int, is_alone: bool
+) -> Buffer | None:
     """Return the data of slots; None if that needs the disk."""
     addresses, checksums = zip(*slots, strict=True)
     is_apart = map((1).__ne__, map(sub, addresses[1:], addresses))
     starts = [0, *compress(count(1), is_apart)]
-    if mode == _HINT and len([at for at in starts if addresses[at]]) > MOST_RUNS:
+    runs = len([at for at in starts if addresses[at]])
+    if mode == _HINT and runs > MOST_RUNS:
         raise _DeclinedError
+    if mode == _HINT and runs == 1 and is_alone:
+        return None  # Hints let requests overlap, so a batch of one request needs none.
     parts, is_cold = [], False
     for start, end in pairwise((*starts, len(slots))):
         if part := _load(node, addresses[start], list(checksums[start:end]), mode):
             parts.append(part)
         elif mode == _HINT:
             is_cold = True
+        elif runs > MOST_RUNS:
+            raise _DeclinedError
         else:
             return None
     if is_cold:
@@ -287,12 +305,15 @@ def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer |
     data: Buffer | None = None
     if mode == _WAIT:
         data = os.pread(fd, size, offset)
-    elif mode == _HINT:
-        os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
-    else:
+    elif mode == _TRY:
+        with suppress(OSError):
+            data = _read_without_waiting(fd, offset, size)
+    elif mode == _CACHED:
         with suppress(OSError):
             data = read_cached(fd, mapped, offset, size)
     if data is None:
+        if mode != _CACHED:
+            os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
         return None
     if len(data) != size or block_digests(memoryview(data)) != checksums:
         raise _DeclinedError

@@ -188,9 +188,13 @@ def test_the_drive_gets_all_pages_at_once_and_then_all_data(rig, monkeypatch):
     assert rig.read(length=OBJECT_SIZE)
     calls = Mock(wraps=os, POSIX_FADV_WILLNEED=os.POSIX_FADV_WILLNEED)
     monkeypatch.setattr(local_blocks, "os", calls)
-    assert rig.read(offset=290 * BLOCK, length=60 * BLOCK)  # It has two pages, and two runs.
     hint, wait = "posix_fadvise", "pread"
-    assert [name for name, *_ in calls.mock_calls[:6]] == [hint, hint, wait, wait, hint, hint]
+    assert rig.read(offset=290 * BLOCK)
+    assert [name for name, *_ in calls.mock_calls[:-1]] == [wait], "its page is cached"
+    calls.reset_mock()
+    monkeypatch.setattr(local_blocks, "_read_without_waiting", lambda *_: None)
+    assert rig.read(offset=290 * BLOCK, length=60 * BLOCK)  # It has two pages, and two runs.
+    assert [name for name, *_ in calls.mock_calls[:-1]] == [hint, hint, wait, wait] * 2
 
 
 @pytest.mark.parametrize("rig", ["twin"], indirect=True)
@@ -234,6 +238,9 @@ def test_a_scattered_range_is_left_to_the_node_unless_it_is_cached(rig):
     assert rig.read(offset=BLOCK, length=2 * most) == b"a" * most + bytes(most)
     assert rig.read(length=most + 1) is None
     assert rig.read(length=most + 1, wait=False) == b"a" * (most + 1)
+    evict(rig.path / "segments/0")
+    assert rig.read(length=most, wait=False) == "cold"
+    assert rig.read(length=most + 1, wait=False) is None, "no thread has to find that out"
 
 
 def test_only_a_running_node_of_the_same_epoch_is_read(rig):
