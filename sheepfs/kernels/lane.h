@@ -20,7 +20,7 @@ enum { RUN_NS = 50000000, ROUND = 16, MOST_LEASES = 64, SEAL_BYTES = 32 };
 enum { LENGTH_BYTES = 4, NONCE_BYTES = 12, TAG_BYTES = 16 };
 enum { HEADER_NONCES, ENCRYPT_HEADER, DECRYPT_HEADER, PAYLOAD_NONCES, ENCRYPT_PAYLOAD, DECRYPT_PAYLOAD };
 /* As in sheepfs/core/wire.py. */
-enum { BLOCK = 4096, MAX_READS = 64, READS = 34, REPLY = 128, FLAG_READER = 8 };
+enum { BLOCK = 4096, MAX_READS = 64, READS = 34, REPLY = 128, FLAG_READER = 8, FLAG_SHOW = 16 };
 typedef struct {
     uint32_t length;
     uint8_t op, flags;

@@ -4,7 +4,7 @@
 #include <linux/fuse.h>
 #include <sys/uio.h>
 
-enum { BURST = 32, LARGE = 32 << 10, REQUEST_COST = 8 << 10 };
+enum { BURST = 32, LARGE = 32 << 10, REQUEST_COST = 8 << 10, LOCAL = -1 };
 enum { FH, FD, BEGAN_NS, LEFT, ITS_READS, CALLBACK };
 enum { FIRST_ID, FIRST_PLACE, POOL, CAPACITY };
 /* As in sheepfs/core/geometry.py. */
@@ -18,7 +18,7 @@ typedef struct {
     int64_t room, until_ns;
     uint64_t size, stream_end, token;
     uint32_t epoch, vdi, flags;
-    PyObject *admit;
+    PyObject *admit, *local;
     PyObject *pages, *creating, *unstored, *ends, *states, *equal, *pools, *sources, *find_sources;
     uint64_t layer, of_layer[CAPACITY + 1], group_count; /* Of its latest read. */
 } Disk;
@@ -28,6 +28,7 @@ typedef struct {
 typedef struct {
     Disk *disk;
     PyObject *link; /* Only compared. */
+    PyObject *node; /* Borrowed from the disk's `local`; NULL if the link is not in there. */
     Stream *stream;
     size_t row_count, read_count;
     Row rows[MAX_READS];
@@ -44,6 +45,7 @@ typedef struct {
 } Mount;
 
 static PyObject *append_name, *replicas_name, *early_name, *fd_name, *describe_layer;
+static PyObject *read_local_name, *collect_local_name;
 
 /* Returns an open file's disk if Python leases it; else NULL, perhaps with an exception. */
 static Disk *disk_of(Mount *mount, uint64_t fh, int is_large) {
@@ -55,12 +57,12 @@ static Disk *disk_of(Mount *mount, uint64_t fh, int is_large) {
     *disk = (Disk){.fh = fh, .is_large = is_large};
     PyObject *lease = PyObject_CallMethod(mount->run.side, "lease_disk", "ki", fh, is_large);
     if (lease && lease != Py_None &&
-        PyArg_ParseTuple(lease, "lO(lkOOOkO)(IIkOOOOOI)", &disk->room, &disk->admit,
+        PyArg_ParseTuple(lease, "lO(lkOOOkO)(IIkOOOOOIO)", &disk->room, &disk->admit,
                          &disk->until_ns, &disk->size,
                          &disk->pages, &disk->creating, &disk->unstored, &disk->stream_end,
                          &disk->ends, &disk->epoch, &disk->vdi, &disk->token, &disk->states,
                          &disk->equal, &disk->pools, &disk->sources, &disk->find_sources,
-                         &disk->flags)) {
+                         &disk->flags, &disk->local)) {
         disk->lease = lease;
         return disk;
     }
@@ -118,17 +120,23 @@ static int find_row(Disk *disk, uint64_t offset, size_t blocks, Row *row) {
 }
 
 /* Returns the frame to one of `links` that a read joins; or NULL, perhaps with an exception.
- * A new frame counts only once `add_read` has filled it. */
+ * A new frame counts only once `take_read` has filled it. */
 static Frame *frame_for(Mount *mount, Disk *disk, PyObject *links, uint64_t index, size_t blocks) {
     Py_ssize_t count = PyTuple_Size(links);
     if (count <= 0) return NULL;
+    PyObject *link = PyTuple_GetItem(links, (Py_ssize_t)((index + disk->vdi) % (uint64_t)count));
+    PyObject *node = PyDict_GetItemWithError(disk->local, link);
+    if (PyErr_Occurred()) return NULL;
     Frame *frame = mount->frames;
-    for (; frame < mount->frames + mount->frame_count; frame++)
-        for (Py_ssize_t i = 0; frame->disk == disk && i < count; i++)
-            if (PyTuple_GetItem(links, i) == frame->link && frame->row_count + blocks <= MAX_READS)
-                return frame;
+    for (; frame < mount->frames + mount->frame_count; frame++) {
+        if (frame->disk != disk || frame->row_count + blocks > MAX_READS) continue;
+        if (frame->link == link) return frame;
+        for (Py_ssize_t i = 0; !node && i < count; i++)
+            if (PyTuple_GetItem(links, i) == frame->link) return frame;
+    }
     uint64_t fd;
-    frame->link = PyTuple_GetItem(links, (Py_ssize_t)((index + disk->vdi) % (uint64_t)count));
+    frame->link = link;
+    frame->node = node;
     if (take_number(PyObject_GetAttr(frame->link, fd_name), &fd) < 0) return NULL;
     if (!(frame->stream = stream_of(&mount->run, (int)fd, frame->link))) return NULL;
     frame->disk = disk;
@@ -145,15 +153,14 @@ static int is_admitted(const Disk *disk, uint64_t size) {
 }
 
 /* `row` is that of the read's first block. */
-static void add_read(Mount *mount, Frame *frame, Read read, Row row) {
-    if (!frame->read_count) mount->frame_count++;
+static void add_read(Frame *frame, Read read, Row row) {
     read.rows = mask_of(read.size / BLOCK) << frame->row_count;
     frame->reads[frame->read_count++] = read;
     for (size_t i = 0; i < read.size / BLOCK; i++, row.offset += BLOCK)
         frame->rows[frame->row_count++] = row;
-    frame->disk->room -= REQUEST_COST + (int64_t)read.size;
-    mount->taken++;
 }
+
+static Row first_row(const Frame *frame, const Read *read) { return frame->rows[__builtin_ctzll(read->rows)]; }
 
 static int take_read(Mount *mount, size_t length) {
     struct {
@@ -176,11 +183,20 @@ static int take_read(Mount *mount, size_t length) {
     Py_XDECREF(links);
     /* The limits come last, because they count the read. */
     if (!frame || is_admitted(disk, size) < 1) return missing();
-    add_read(mount, frame, (Read){request.header.unique, offset, size, 0}, row);
+    if (!frame->read_count) mount->frame_count++;
+    add_read(frame, (Read){request.header.unique, offset, size, 0}, row);
+    disk->room -= REQUEST_COST + (int64_t)size;
+    mount->taken++;
     PyObject *end = PyLong_FromUnsignedLong(offset + size);
     int status = end ? succeeded(PyObject_CallMethodObjArgs(disk->ends, append_name, end, NULL)) : -1;
     Py_XDECREF(end);
     return status;
+}
+
+static int add_flight(Mount *mount, uint64_t number, const Frame *frame, int fd, int64_t began_ns) {
+    PyObject *flight = Py_BuildValue("[kilky#O]", frame->disk->fh, fd, began_ns, mask_of(frame->row_count),
+                                     frame->reads, frame->read_count * sizeof(Read), Py_None);
+    return put_by_number(mount->flights, number, flight) < 0 ? -1 : 1;
 }
 
 static int send_reads(Mount *mount, Frame *frame, int64_t began_ns) {
@@ -190,12 +206,81 @@ static int send_reads(Mount *mount, Frame *frame, int64_t began_ns) {
     Header header = {.op = READS, .epoch = disk->epoch, .vdi = disk->vdi, .token = disk->token};
     header.request = (uint32_t)number;
     header.flags = (uint8_t)disk->flags;
+    if (frame->node) {
+        uint64_t unreported;
+        if (take_number(PyObject_CallMethod(frame->node, "take_unreported", NULL), &unreported) < 0) return -1;
+        header.span = (uint32_t)unreported;
+        header.flags |= FLAG_SHOW;
+    }
     if (send_frame(&mount->run, frame->stream, &header, frame->rows, frame->row_count * sizeof(Row)) < 0)
         return -1;
-    PyObject *flight = Py_BuildValue("[kilky#O]", disk->fh, frame->stream->fd, began_ns,
-                                     mask_of(frame->row_count), frame->reads,
-                                     frame->read_count * sizeof(Read), Py_None);
-    return put_by_number(mount->flights, number, flight) < 0 ? -1 : 1;
+    return add_flight(mount, number, frame, frame->stream->fd, began_ns);
+}
+
+static int answer_kernel(Mount *mount, uint64_t unique, const void *data, size_t size) {
+    struct fuse_out_header reply = {.len = (uint32_t)(sizeof reply + size), .unique = unique};
+    struct iovec parts[] = {{&reply, sizeof reply}, {(void *)data, size}};
+    mount->answered += writev(mount->device, parts, 2) > 0;
+    return mount->forget == Py_None ? 1 : succeeded(PyObject_CallFunction(mount->forget, "k", unique));
+}
+
+static int count_answers(Mount *mount, Disk *disk, uint64_t count, uint64_t size, uint64_t began_ns) {
+    disk->room += (int64_t)(count * REQUEST_COST + size);
+    uint64_t done[] = {disk->fh, count, size, (uint64_t)now_ns() - began_ns};
+    return append_new(mount->done, tuple_of(4, done));
+}
+
+static int answer_served(Mount *mount, Disk *disk, PyObject *served, uint64_t began_ns) {
+    PyObject *key, *value;
+    uint64_t unique, count = 0, size = 0;
+    for (Py_ssize_t at = 0; PyDict_Next(served, &at, &key, &value); count++) {
+        Py_buffer data;
+        if (to_number(key, &unique) < 0 || PyObject_GetBuffer(value, &data, PyBUF_SIMPLE) < 0) return -1;
+        int status = answer_kernel(mount, unique, data.buf, (size_t)data.len);
+        size += (uint64_t)data.len;
+        PyBuffer_Release(&data);
+        if (status < 0) return -1;
+    }
+    return count ? count_answers(mount, disk, count, size, began_ns) : 1;
+}
+
+static PyObject *ranges_of(const Frame *frame) {
+    PyObject *ranges = PyDict_New();
+    for (const Read *read = frame->reads; ranges && read < frame->reads + frame->read_count; read++) {
+        uint64_t range[] = {first_row(frame, read).oid, read->offset % OBJECT, read->size};
+        if (put_by_number(ranges, read->unique, tuple_of(3, range)) < 0) Py_CLEAR(ranges);
+    }
+    return ranges;
+}
+
+/* Keeps in a frame the reads that are in `ranges`. Those that are not `served` either go to `cold`. */
+static int split_frame(Frame *frame, PyObject *ranges, PyObject *served, Frame *cold) {
+    size_t count = frame->read_count;
+    cold->disk = frame->disk;
+    frame->read_count = frame->row_count = cold->read_count = cold->row_count = 0;
+    /* A kept read only moves towards the front, so it overwrites none that is still to come. */
+    for (const Read *read = frame->reads; read < frame->reads + count; read++) {
+        if (get_by_number(served, read->unique)) continue;
+        add_read(get_by_number(ranges, read->unique) ? frame : cold, *read, first_row(frame, read));
+    }
+    return PyErr_Occurred() ? -1 : 1;
+}
+
+/* Leaves in the frame only the reads that need the node. */
+static int read_local(Mount *mount, Frame *frame, int64_t began_ns) {
+    uint64_t number;
+    if (take_number(PyIter_Next(mount->numbers), &number) < 0) return -1;
+    PyObject *ranges = ranges_of(frame), *served = NULL;
+    PyObject *method = ranges ? PyObject_GetAttr(mount->run.side, read_local_name) : NULL;
+    if (method) served = PyObject_CallFunction(method, "OIOk", frame->node, frame->disk->epoch, ranges, number);
+    Frame cold;
+    int status = served ? split_frame(frame, ranges, served, &cold) : -1;
+    if (status == 1 && cold.read_count) status = add_flight(mount, number, &cold, LOCAL, began_ns);
+    if (status == 1) status = answer_served(mount, frame->disk, served, (uint64_t)began_ns);
+    Py_XDECREF(ranges);
+    Py_XDECREF(method);
+    Py_XDECREF(served);
+    return status;
 }
 
 /* Returns the size of the next request, 0 if there is none, or -1 with an exception. */
@@ -222,8 +307,10 @@ static int take_burst(Mount *mount) {
         if (status < 0) return -1;
         if (!status) mount->left_bytes = length;
     }
-    for (int i = 0; i < mount->frame_count; i++)
-        if (send_reads(mount, &mount->frames[i], began_ns) < 0) return -1;
+    for (Frame *frame = mount->frames; frame < mount->frames + mount->frame_count; frame++) {
+        if (frame->node && read_local(mount, frame, began_ns) < 0) return -1;
+        if (frame->read_count && send_reads(mount, frame, began_ns) < 0) return -1;
+    }
     /* If the device has failed, Python meets the same error. */
     return mount->frame_count && !mount->left_bytes;
 }
@@ -244,18 +331,22 @@ static int served_reads(PyObject *packed, uint64_t served, Read reads[BURST]) {
     return count;
 }
 
-static int answer_kernel(Mount *mount, const Read *reads, int count, const char *data) {
-    for (const Read *read = reads; read < reads + count; read++) {
-        struct fuse_out_header reply = {.unique = read->unique};
-        reply.len = (uint32_t)(sizeof reply + read->size);
-        struct iovec parts[] = {{&reply, sizeof reply}, {(char *)data, read->size}};
-        mount->answered += writev(mount->device, parts, 2) > 0;
-        data += read->size;
-        if (mount->forget != Py_None &&
-            succeeded(PyObject_CallFunction(mount->forget, "k", read->unique)) < 0)
-            return -1;
+/* Converts a flight's items up to LEFT. The conversion wraps, because LOCAL is negative. */
+static int numbers_of(PyObject *flight, uint64_t its[LEFT + 1]) {
+    for (int i = 0; i <= LEFT; i++) {
+        PyObject *item = PyList_GetItem(flight, i);
+        its[i] = item ? PyLong_AsUnsignedLongMask(item) : UINT64_MAX;
+        if (its[i] == UINT64_MAX && PyErr_Occurred()) return -1;
     }
     return 1;
+}
+
+static int end_flight(Mount *mount, uint64_t number, PyObject *packed) {
+    mount->is_lone = PyBytes_Size(packed) == sizeof(Read) && PyDict_Size(mount->flights) == 1;
+    PyObject *key = PyLong_FromUnsignedLong(number);
+    int status = key && PyDict_DelItem(mount->flights, key) == 0 ? 1 : -1;
+    Py_XDECREF(key);
+    return status;
 }
 
 static int take_reply(Run *run, Stream *stream, const Header *header, const char *frame) {
@@ -267,8 +358,7 @@ static int take_reply(Run *run, Stream *stream, const Header *header, const char
         return 0;
     PyObject *flight = get_by_number(mount->flights, header->request);
     if (!flight) return missing();
-    for (int i = 0; i <= LEFT; i++)
-        if (to_number(PyList_GetItem(flight, i), &its[i]) < 0) return -1;
+    if (numbers_of(flight, its) < 0) return -1;
     if (its[FD] != (uint64_t)stream->fd || served & ~its[LEFT]) return 0;
     PyObject *callback = get_by_number(stream->owner, header->request);
     if (PyErr_Occurred() || (callback ? callback : Py_None) != PyList_GetItem(flight, CALLBACK))
@@ -278,23 +368,47 @@ static int take_reply(Run *run, Stream *stream, const Header *header, const char
     int count = served_reads(packed, served, reads);
     Disk *disk = count > 0 ? disk_of(mount, its[FH], reads[0].size > LARGE) : NULL;
     if (!disk) return missing();
-    if (answer_kernel(mount, reads, count, frame + sizeof *header) < 0) return -1;
-    disk->room += count * REQUEST_COST + (int64_t)size;
-    uint64_t done[] = {disk->fh, (uint64_t)count, size, (uint64_t)now_ns() - its[BEGAN_NS]};
-    if (append_new(mount->done, tuple_of(4, done)) < 0) return -1;
+    const char *data = frame + sizeof *header;
+    for (int i = 0; i < count; data += reads[i++].size)
+        if (answer_kernel(mount, reads[i].unique, data, reads[i].size) < 0) return -1;
+    if (count_answers(mount, disk, (uint64_t)count, size, its[BEGAN_NS]) < 0) return -1;
     if (served != its[LEFT]) return set_number(flight, LEFT, its[LEFT] ^ served);
-    mount->is_lone = PyBytes_Size(packed) == sizeof(Read) && PyDict_Size(mount->flights) == 1;
-    PyObject *number = PyLong_FromUnsignedLong(header->request);
-    int status = number && PyDict_DelItem(mount->flights, number) == 0 ? 1 : -1;
-    Py_XDECREF(number);
+    return end_flight(mount, header->request, packed);
+}
+
+static int take_local(Mount *mount, PyObject *ended) {
+    uint64_t number, its[LEFT + 1];
+    PyObject *served;
+    Read reads[BURST];
+    if (!PyArg_ParseTuple(ended, "kO!", &number, &PyDict_Type, &served)) return -1;
+    PyObject *flight = get_by_number(mount->flights, number);
+    PyObject *packed = flight ? PyList_GetItem(flight, ITS_READS) : NULL;
+    if (!packed || numbers_of(flight, its) < 0 || served_reads(packed, its[LEFT], reads) < 1) return missing();
+    Disk *disk = disk_of(mount, its[FH], reads[0].size > LARGE);
+    if (!disk) return missing();
+    return answer_served(mount, disk, served, its[BEGAN_NS]) < 0 ? -1 : end_flight(mount, number, packed);
+}
+
+static int collect_local(Mount *mount, int fd) {
+    PyObject *bell = PyLong_FromLong(fd);
+    PyObject *ended = bell ? PyObject_CallMethodObjArgs(mount->run.side, collect_local_name, bell, NULL) : NULL;
+    int status = ended && PyList_Check(ended) ? 1 : missing();
+    for (Py_ssize_t count; status == 1 && (count = PyList_Size(ended));) {
+        status = take_local(mount, PyList_GetItem(ended, count - 1));
+        if (status == 1 && PySequence_DelItem(ended, count - 1) < 0) status = -1;
+    }
+    Py_XDECREF(bell);
+    Py_XDECREF(ended);
     return status;
 }
 
 static int serve_descriptor(Run *run, int fd) {
     Mount *mount = (Mount *)run;
     if (fd == mount->device) return take_burst(mount);
-    Stream *stream = PyDict_Size(mount->flights) > 0 ? stream_of(run, fd, Py_None) : NULL;
-    return stream ? receive(run, stream, MAX_READS * BLOCK, take_reply) : missing();
+    if (PyDict_Size(mount->flights) <= 0) return missing();
+    Stream *stream = stream_of(run, fd, Py_None);
+    if (stream) return receive(run, stream, MAX_READS * BLOCK, take_reply);
+    return PyErr_Occurred() ? -1 : collect_local(mount, fd);
 }
 
 static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -326,6 +440,8 @@ PyMODINIT_FUNC PyInit__mount_lane(void) {
     if (!describe_layer || !(append_name = PyUnicode_InternFromString("append")) ||
         !(replicas_name = PyUnicode_InternFromString("replicas")) ||
         !(early_name = PyUnicode_InternFromString("early")) ||
+        !(read_local_name = PyUnicode_InternFromString("read_local")) ||
+        !(collect_local_name = PyUnicode_InternFromString("collect_local")) ||
         !(fd_name = PyUnicode_InternFromString("fd")))
         return NULL;
     return PyModule_Create(&module);

@@ -1,5 +1,7 @@
 """The mount's side of the read lane: from /dev/fuse to READS, and back. The twin of mount_lane.c.
 
+The reads for a node on this host first try its files, and only the rest are sent.
+
 Always holds:
 - A read is taken only if it is whole blocks of one object that fit a frame, its disk's lease has
   not expired, its limits admit it, and all members have those blocks as they were last written.
@@ -31,8 +33,18 @@ from sheepfs.core.geometry import (
     place_of,
     pool_of,
 )
-from sheepfs.core.wire import HEADER_SIZE, MAX_READS, READS_ROW, REPLY, Header, Op
+from sheepfs.core.wire import (
+    FLAG_SHOW,
+    HEADER_SIZE,
+    MAX_READS,
+    READS_ROW,
+    REPLY,
+    Buffer,
+    Header,
+    Op,
+)
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
+from sheepfs.kernels.local_blocks import Ranges, Served
 
 BURST = 32
 LARGE = 32 << 10
@@ -43,6 +55,8 @@ READ = struct.Struct("=QQQQ")
 FH, FD, BEGAN_NS, LEFT, READS, CALLBACK = range(6)
 """The items of a *flight*, which is a list for each frame that awaits replies. `LEFT` is the mask
 of its unanswered rows. `CALLBACK` is None, or what Python has entered as pending for it."""
+LOCAL = -1
+"""The `FD` of a flight that waits for a drive of this host."""
 _FUSE_READ = 15
 _REQUEST = struct.Struct("=4xIQ24xQQI20x")
 _REPLY = struct.Struct("=I4xQ")
@@ -77,7 +91,9 @@ class ObjectLease(NamedTuple):
     """The links of each (pool, group). A link has an `fd`."""
     find_sources: Callable[[int, int], tuple[Any, ...]]
     """Is asked for the groups that are missing there."""
-    flags: int = 0
+    flags: int
+    local: dict[Any, Any]
+    """The nodes whose files may be read, by their links. Each has `take_unreported`."""
 
 
 class FileLease(NamedTuple):
@@ -96,6 +112,18 @@ class Side(Streams, Protocol):
 
     def lease_disk(self, fh: int, is_large: bool, /) -> FileLease | None:
         """Return None if Python must serve these reads of an open file."""
+
+    def read_local(self, node: Any, epoch: int, ranges: Ranges, number: int, /) -> Served:
+        """Return the cached ranges, and leave in `ranges` those that the node must be asked for.
+
+        All others become the flight `number`.
+        """
+
+    def collect_local(self, fd: int, /) -> list[tuple[int, Served]] | None:
+        """Return the local flights that have ended; None if Python must serve this descriptor.
+
+        The run removes those that it answers from the list.
+        """
 
 
 class Shared(NamedTuple):
@@ -162,12 +190,19 @@ class _Disk:
         return 0 if state and (state.replicas is not self.objects.equal or state.early) else oid
 
 
+class _Read(NamedTuple):
+    unique: int
+    offset: int
+    size: int
+    oid: int
+    group: tuple[int, int]
+
+
 class _Frame(NamedTuple):
     disk: _Disk
     link: Any
     stream: Stream
-    rows: list[bytes]
-    reads: list[bytes]
+    reads: list[_Read]
 
 
 class _Mount:
@@ -183,8 +218,14 @@ class _Mount:
     def serve(self, fd: int) -> bool:
         if fd == self._shared.device:
             return self._take_burst()
-        stream = self.run.stream(fd) if self._shared.flights else None
-        return stream is not None and stream.receive(MAX_READS * BLOCK_SIZE, self._take_reply)
+        if not self._shared.flights:
+            return False
+        if stream := self.run.stream(fd):
+            return stream.receive(MAX_READS * BLOCK_SIZE, self._take_reply)
+        ended = self._side.collect_local(fd)
+        while ended and self._take_local(*ended[-1]):
+            ended.pop()
+        return ended == []
 
     def _disk(self, fh: int, is_large: bool) -> _Disk | None:
         if (fh, is_large) not in self._disks and len(self._disks) < MOST_LEASES:
@@ -193,7 +234,7 @@ class _Mount:
         return self._disks.get((fh, is_large))
 
     def _take_burst(self) -> bool:
-        device, buffer, receive, _, numbers, flights, _ = self._shared
+        device, buffer, receive = self._shared[:3]
         frames: list[_Frame] = []
         began_ns = monotonic_ns()
         most = 1 if self._is_lone else BURST
@@ -205,12 +246,47 @@ class _Mount:
             if not length or not self._take_read(length, frames):
                 self.left_bytes = length or 0
                 break
-        for disk, _, stream, rows, reads in frames:
-            number, left, (epoch, vdi, token) = next(numbers), 2 ** len(rows) - 1, disk.objects[:3]
-            fields = {"epoch": epoch, "vdi": vdi, "token": token, "flags": disk.objects.flags}
-            stream.send(Op.READS, number, b"".join(rows), **fields)
-            flights[number] = [disk.fh, stream.fd, began_ns, left, b"".join(reads), None]
+        for frame in frames:
+            if node := frame.disk.objects.local.get(frame.link):
+                self._read_local(frame, node, began_ns)
+            if frame.reads:
+                self._send(frame, node, began_ns)
         return bool(frames) and not self.left_bytes
+
+    def _read_local(self, frame: _Frame, node: Any, began_ns: int) -> None:
+        """Leave in the frame only the reads that need the node."""
+        disk, reads, number = frame.disk, frame.reads, next(self._shared.numbers)
+        ranges = {read.unique: (read.oid, read.offset % OBJECT_SIZE, read.size) for read in reads}
+        served = self._side.read_local(node, disk.objects.epoch, ranges, number)
+        if cold := [read for read in reads if not (read.unique in served or read.unique in ranges)]:
+            self._add_flight(number, disk, LOCAL, began_ns, cold)
+        reads[:] = [read for read in reads if read.unique in ranges]
+        if served:
+            self._answer_kernel(disk, served, began_ns)
+
+    def _send(self, frame: _Frame, node: Any, began_ns: int) -> None:
+        objects, number = frame.disk.objects, next(self._shared.numbers)
+        rows = [
+            READS_ROW.pack(read.oid, *read.group, start % OBJECT_SIZE)
+            for read in frame.reads
+            for start in range(read.offset, read.offset + read.size, BLOCK_SIZE)
+        ]
+        show, span = (FLAG_SHOW, node.take_unreported()) if node else (0, 0)
+        frame.stream.send(
+            Op.READS, number, b"".join(rows), epoch=objects.epoch, vdi=objects.vdi,
+            token=objects.token, flags=objects.flags | show, span=span,
+        )  # fmt: skip
+        self._add_flight(number, frame.disk, frame.stream.fd, began_ns, frame.reads)
+
+    def _add_flight(
+        self, number: int, disk: _Disk, fd: int, began_ns: int, reads: list[_Read]
+    ) -> None:
+        packed, end = b"", 0
+        for read in reads:
+            first, end = end, end + read.size // BLOCK_SIZE
+            assert first < end <= MAX_READS
+            packed += READ.pack(read.unique, read.offset, read.size, 2**end - 2**first)
+        self._shared.flights[number] = [disk.fh, fd, began_ns, 2**end - 1, packed, None]
 
     def _take_read(self, length: int, frames: list[_Frame]) -> bool:
         if length < _REQUEST.size:
@@ -232,11 +308,9 @@ class _Mount:
         # The limits come last, because they count the read.
         if frame is None or (disk.admit and not disk.admit(size)):
             return False
-        if not (first := len(frame.rows)):
+        if not frame.reads:
             frames.append(frame)
-        for start in range(within, within + size, BLOCK_SIZE):
-            frame.rows.append(READS_ROW.pack(oid, *group, start))
-        frame.reads.append(READ.pack(unique, offset, size, 2 ** len(frame.rows) - 2**first))
+        frame.reads.append(_Read(unique, offset, size, oid, group))
         disk.map.ends.append(offset + size)
         disk.room -= REQUEST_COST + size
         self.taken += 1
@@ -246,13 +320,16 @@ class _Mount:
         self, frames: list[_Frame], disk: _Disk, links: tuple[Any, ...], index: int, blocks: int
     ) -> _Frame | None:
         """A frame costs as much as ten rows, so a read joins one of `frames` if it can."""
-        for frame in frames:
-            if frame.disk is disk and frame.link in links and len(frame.rows) + blocks <= MAX_READS:
-                return frame
         link = links[(index + disk.objects.vdi) % len(links)] if links else None
+        if link in disk.objects.local:
+            links = (link,)  # Only this member has the object in its view and its page cache.
+        for frame in frames:
+            rows = sum([read.size for read in frame.reads]) // BLOCK_SIZE
+            if frame.disk is disk and frame.link in links and rows + blocks <= MAX_READS:
+                return frame
         if link is None or not (stream := self.run.stream(link.fd, link)):
             return None
-        return _Frame(disk, link, stream, [], [])
+        return _Frame(disk, link, stream, [])
 
     def _take_reply(self, stream: Stream, header: Header, frame: bytes) -> bool:
         shared, served, count = self._shared, header.version, header.version.bit_count()
@@ -269,23 +346,35 @@ class _Mount:
         is_partial = any(rows & ~served for *_, rows in reads)
         if is_partial or not (disk := self._disk(flight[FH], are_large(flight[READS]))):
             return False
-        self._answer_kernel(reads, frame)
-        size = count * BLOCK_SIZE
-        disk.room += len(reads) * REQUEST_COST + size
-        shared.done.append((disk.fh, len(reads), size, monotonic_ns() - flight[BEGAN_NS]))
+        data, at = {}, HEADER_SIZE
+        for unique, _, size, _ in reads:
+            data[unique] = frame[at : at + size]
+            at += size
+        self._answer_kernel(disk, data, flight[BEGAN_NS])
         flight[LEFT] ^= served
         if not flight[LEFT]:
-            del shared.flights[header.request]
-            self._is_lone = len(flight[READS]) == READ.size and not shared.flights
+            self._end_flight(header.request)
         return True
 
-    def _answer_kernel(self, reads: list[tuple[int, ...]], frame: bytes) -> None:
-        shared, at = self._shared, HEADER_SIZE
-        for unique, _, size, _ in reads:
+    def _take_local(self, number: int, served: Served) -> bool:
+        flight = self._shared.flights[number]
+        if not (disk := self._disk(flight[FH], are_large(flight[READS]))):
+            return False
+        self._answer_kernel(disk, served, flight[BEGAN_NS])
+        self._end_flight(number)
+        return True
+
+    def _end_flight(self, number: int) -> None:
+        flight = self._shared.flights.pop(number)
+        self._is_lone = len(flight[READS]) == READ.size and not self._shared.flights
+
+    def _answer_kernel(self, disk: _Disk, served: Mapping[int, Buffer], began_ns: int) -> None:
+        shared, size = self._shared, sum(map(len, served.values()))
+        for unique, data in served.items():
             with suppress(OSError):  # The request was interrupted, or the mount is gone.
-                reply = _REPLY.pack(_REPLY.size + size, unique)
-                os.write(shared.device, reply + frame[at : at + size])
+                os.write(shared.device, _REPLY.pack(_REPLY.size + len(data), unique) + data)
                 self.answered += 1
             if shared.forget:
                 shared.forget(unique)
-            at += size
+        disk.room += len(served) * REQUEST_COST + size
+        shared.done.append((disk.fh, len(served), size, monotonic_ns() - began_ns))

@@ -1,7 +1,7 @@
 /* The node's side of the read lane. See the twin, node_lane.py, and lane.h for the results. */
 #include "lane.h"
 
-enum { BURST = 256 };
+enum { BURST = 256, MOST_SHOWN = 64 };
 enum { FD, VDI, REQUEST, BEGAN_NS, LEFT, CLIENT, FRAME, DATA };
 
 typedef struct {
@@ -15,8 +15,8 @@ typedef struct {
 typedef struct {
     Run run;
     int ring, disk_count;
-    size_t burst;
-    PyObject *start, *collect, *tickets, *flights, *done, *returned;
+    size_t burst, shown;
+    PyObject *start, *collect, *tickets, *flights, *done, *returned, *reports;
     Disk disks[MOST_LEASES];
 } Node;
 
@@ -180,16 +180,25 @@ static int start(Node *node, Stream *stream, Disk *disk, const Header *header, c
     return status;
 }
 
+static int report(Node *node, int fd, const Header *header, const char *rows, size_t size) {
+    node->shown += requests_in(rows, size / sizeof(Row), UINT64_MAX);
+    if (node->shown >= MOST_SHOWN) node->run.is_ending = 1;
+    return append_new(node->reports, Py_BuildValue("iIIy#", fd, header->vdi, header->span, rows, size));
+}
+
 static int take(Run *run, Stream *stream, const Header *header, const char *frame) {
     Node *node = (Node *)run;
     size_t size = header->length - sizeof *header;
-    if (header->op != READS || header->flags & ~FLAG_READER || header->span) return 0;
+    if (header->op != READS || header->flags & ~(FLAG_READER | FLAG_SHOW)) return 0;
+    if (header->span && !(header->flags & FLAG_SHOW)) return 0;
     if (!size || size % sizeof(Row) || size > MAX_READS * sizeof(Row)) return 0;
     if (header->request <= stream->last_request || stream->unsent || node->burst >= BURST) return 0;
     Disk *disk = disk_of(node, stream->fd, header->vdi);
     if (!disk || disk->room <= 0) return missing();
     if (header->epoch != disk->epoch || (header->token && header->token < disk->least_token)) return 0;
     int status = start(node, stream, disk, header, frame);
+    if (status == 1 && header->flags & FLAG_SHOW)
+        status = report(node, stream->fd, header, frame + sizeof *header, size);
     return status == 1 ? collect(node) : status;
 }
 
@@ -205,12 +214,13 @@ static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
     Node node; /* Not cleared as a whole: most runs use little of it. */
     PyObject *epoll;
     double timeout_s;
-    if (!PyArg_ParseTuple(args, "OdO(iOOOOOO):serve", &epoll, &timeout_s, &node.run.side, &node.ring,
+    if (!PyArg_ParseTuple(args, "OdO(iOOOOOOO):serve", &epoll, &timeout_s, &node.run.side, &node.ring,
                           &node.start, &node.collect, &node.tickets, &node.flights, &node.done,
-                          &node.returned))
+                          &node.returned, &node.reports))
         return NULL;
     if (!PyIter_Check(node.tickets)) return PyErr_Format(PyExc_TypeError, "tickets must be an iterator");
     node.disk_count = 0;
+    node.shown = 0;
     PyObject *events = loop(&node.run, epoll, timeout_s, serve_descriptor, node.ring);
     for (int i = 0; i < node.disk_count; i++) Py_XDECREF(node.disks[i].lease);
     return events;

@@ -17,11 +17,22 @@ from time import monotonic_ns
 from typing import Any, NamedTuple, Protocol
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.wire import FLAG_READER, HEADER_SIZE, MAX_READS, READS_ROW, REPLY, Header, Op
+from sheepfs.core.wire import (
+    FLAG_READER,
+    FLAG_SHOW,
+    HEADER_SIZE,
+    MAX_READS,
+    READS_ROW,
+    REPLY,
+    Header,
+    Op,
+)
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
 
 BURST = 256
 """The blocks that one client may begin in a round. Python takes the rest, between other work."""
+MOST_SHOWN = 64
+"""A run ends after so many reads with FLAG_SHOW, so that Python soon has shown their objects."""
 FD, VDI, REQUEST, BEGAN_NS, LEFT, CLIENT, FRAME, DATA = range(8)
 """The items of a *flight*, which is a list for each request that is in the ring. `LEFT` is the mask
 of its unanswered rows."""
@@ -58,6 +69,8 @@ class Shared(NamedTuple):
     """Gets each reply's descriptor, disk, numbers of requests and of blocks, and nanoseconds."""
     returned: list[tuple[Any, int]]
     """Gets the results of `collect` that Python has to finish."""
+    reports: list[tuple[int, int, int, bytes]]
+    """Gets the descriptor, disk, `span` and rows of each request with FLAG_SHOW."""
 
 
 def serve(epoll: select.epoll, timeout_s: float, side: Side, shared: Shared, /) -> Events:
@@ -103,7 +116,7 @@ class _Node:
         self.run = Run(side)
         self._side, self._shared = side, shared
         self._disks: dict[tuple[int, int], _Disk | None] = {}
-        self._burst = 0
+        self._burst = self._shown = 0
 
     def serve(self, fd: int) -> bool:
         if fd == self._shared.ring:
@@ -122,7 +135,8 @@ class _Node:
         shared, began_ns = self._shared, monotonic_ns()
         count, rest = divmod(len(frame) - HEADER_SIZE, READS_ROW.size)
         if (
-            header.op != Op.READS or header.flags & ~FLAG_READER or header.span
+            header.op != Op.READS or header.flags & ~(FLAG_READER | FLAG_SHOW)
+            or (header.span and not header.flags & FLAG_SHOW)
             or rest or not 0 < count <= MAX_READS or header.request <= stream.last_request
             or stream.unsent or self._burst >= BURST
             or not (disk := self._disk(stream.fd, header.vdi)) or disk.room <= 0
@@ -141,8 +155,16 @@ class _Node:
         numbers = stream.fd, header.vdi, header.request, began_ns, (1 << count) - 1
         flight = shared.flights[ticket] = [*numbers, stream.owner, frame, data]
         self._answer(stream, disk, flight, _whole_reads(frame[HEADER_SIZE:], cached))
+        if header.flags & FLAG_SHOW:
+            self._report(stream.fd, header, frame[HEADER_SIZE:])
         self._collect()
         return True
+
+    def _report(self, fd: int, header: Header, rows: bytes) -> None:
+        self._shared.reports.append((fd, header.vdi, header.span, rows))
+        self._shown += _first_rows(rows).bit_count()
+        if self._shown >= MOST_SHOWN:
+            self.run.is_ending = True
 
     def _collect(self) -> None:
         for key, good in self._shared.collect():

@@ -4,28 +4,37 @@ Always holds:
 - Granting a lease starts no task and sets no timer, because the run would not notice them.
 - When a run has ended, each of its frames in flight is pending on its link and has a turn, as if
   Python had sent it. Either Python or a later run may take the reply.
+- A flight on a local drive is an ordinary batch of its `LocalNode`, which gives it back if it is
+  late. That timer is longer than a run.
 Source: docs/internals/read-lane.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 from sheepfs import kernels
+from sheepfs.core.backend import Reads
 from sheepfs.core.wire import Header
 from sheepfs.kernels import mount_lane
 from sheepfs.kernels.lane import Events, StreamLease
-from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, READ, READS, FileLease
+from sheepfs.kernels.local_blocks import Ranges, Served
+from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, LOCAL, READ, READS, FileLease
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import Link
 from sheepfs.poller import Poller
+from sheepfs.replication.local_segments import Answer, LocalNode
 from sheepfs.replication.read_batches import ReadsFrame
 from sheepfs.scheduler import REQUEST_COST, Turn
 
 _serve = kernels.pick(mount_lane.serve)
+
+
+class _LocalAnswer(partial[None]):
+    """Marks the answer of a batch that the lane has begun. Its argument is the flight's number."""
 
 
 class ReadLane:
@@ -44,6 +53,7 @@ class ReadLane:
         requests: Requests,
         on_run: Callable[[int, int, int], None],
     ) -> None:
+        self._poller = poller
         self._epoll = poller.epoll
         self._shared = shared
         self._files = files
@@ -51,9 +61,13 @@ class ReadLane:
         self._on_run = on_run
         self._links: dict[int, Link] = {}
         """Those that the lane has sent on, by descriptor."""
-        self._adopted: dict[int, tuple[Link, Handle, Turn]] = {}
+        self._nodes: dict[int, LocalNode] = {}
+        """Those whose files the lane has read, by their bells."""
+        self._ended: list[tuple[int, Served]] = []
+        """Local flights whose data has come during this run, until the run answers them."""
+        self._adopted: dict[int, tuple[Link | None, Handle, Turn]] = {}
         """The flights that have outlasted a run."""
-        self.switch = LaneSwitch(poller, self._run, self._links.clear)
+        self.switch = LaneSwitch(poller, self._run, self._forget_sources)
 
     def lease_disk(self, fh: int, is_large: bool) -> FileLease | None:
         """See `mount_lane.Side`."""
@@ -78,11 +92,36 @@ class ReadLane:
         """See `lane.Streams`."""
         self._links[fd].connection.take_back(received_bytes, start, end, unsent)
 
+    def read_local(self, node: LocalNode, epoch: int, ranges: Ranges, number: int) -> Served:
+        """See `mount_lane.Side`."""
+        self._nodes[node.bell] = node
+        served: Served = {}
+        node.read(epoch, ranges, served, _LocalAnswer(self._answer_local, number))
+        return served
+
+    def collect_local(self, fd: int) -> list[tuple[int, Served]] | None:
+        """See `mount_lane.Side`."""
+        batches = self._nodes[fd].take_ended() if fd in self._nodes else []
+        needs_python = not batches
+        for answer, served, left in batches:
+            if isinstance(answer, _LocalAnswer) and not left:
+                self._ended.append((answer.args[0], served))
+            else:
+                self._poller.call_soon(partial(answer, served, left))
+                needs_python = True
+        return None if needs_python else self._ended
+
+    def _forget_sources(self) -> None:
+        self._links.clear()
+        self._nodes.clear()
+
     def _run(self, timeout_s: float, _: int) -> Events:
         events, taken, answered, left_bytes = _serve(self._epoll, timeout_s, self, self._shared)
         replies = len(self._shared.done)
         if taken or replies:
             self._settle()
+        while self._ended:
+            self._poller.call_soon(partial(self._answer_local, *self._ended.pop(), ()))
         self._on_run(taken, answered, left_bytes)
         self.switch.count_run(replies)
         return events
@@ -92,12 +131,15 @@ class ReadLane:
         flights, adopted = self._shared.flights, self._adopted
         for number in [each for each in adopted if each not in flights]:
             link, _, turn = adopted.pop(number)
-            del link.pending[number]
+            if link:
+                del link.pending[number]
             turn.end()
         for number, flight in flights.items():
             if number not in adopted:
-                link, handle = self._links[flight[FD]], self._files[flight[FH]]
-                link.pending[number] = flight[CALLBACK] = partial(self._take_over, number)
+                link, handle = None, self._files[flight[FH]]
+                if flight[FD] != LOCAL:
+                    link = self._links[flight[FD]]
+                    link.pending[number] = flight[CALLBACK] = partial(self._take_over, number)
                 lane = handle.node.lanes.for_reads(mount_lane.are_large(flight[READS]))
                 adopted[number] = link, handle, Turn(lane, _cost(flight[READS], flight[LEFT]))
         costs: dict[int, int] = {}
@@ -112,14 +154,21 @@ class ReadLane:
         self, number: int, link: Link, header: Header | None, payload: memoryview | None
     ) -> None:
         """Finish a flight in Python: its reply has come this way, or its link is lost."""
+        ReadsFrame.sent_by_lane(number, *self._end_flight(number)).take_reply(link, header, payload)
+
+    def _answer_local(self, number: int, served: Served, left: Collection[int]) -> None:
+        _, _, answer = self._end_flight(number)
+        answer(served, left)
+
+    def _end_flight(self, number: int) -> tuple[Reads, int, Answer]:
+        """Take a flight from the lane; return its reads, its unanswered rows, and their answer."""
         _, _, began_ns, left, packed, _ = self._shared.flights.pop(number)
         _, handle, turn = self._adopted.pop(number)
         cost = _cost(packed, left)
         turn.end(max(turn.cost - cost, 0))
         turn.lane.charge(cost)
         reads = {unique: (offset, size) for unique, offset, size, _ in READ.iter_unpack(packed)}
-        answer = partial(self._requests.answer_reads, handle, reads, began_ns, turn)
-        ReadsFrame.sent_by_lane(number, reads, left, answer).take_reply(link, header, payload)
+        return reads, left, partial(self._requests.answer_reads, handle, reads, began_ns, turn)
 
 
 def _cost(reads: bytes, left: int) -> int:

@@ -20,10 +20,10 @@ from array import array
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from threading import Thread
 from time import monotonic
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from sheepfs import kernels, poller, syscalls
@@ -55,18 +55,13 @@ _FILES = 1 << 16
 
 Answer: TypeAlias = Callable[[Served, Collection[int]], None]
 """Gets the data of some reads by their keys, and the keys of those that need the general path."""
+Ended: TypeAlias = tuple[Answer, Served, Collection[int]]
+"""A batch's answer, and the arguments for it."""
 _read_ranges = kernels.pick(local_blocks.read_ranges)
 _Reader = kernels.pick(local_blocks.Reader)
 _queue_length = attrgetter("waiting")
+_length_of = itemgetter(2)
 _open_files: set[CachedFile] = set()
-
-
-class _Batch(NamedTuple):
-    """Reads that wait for a disk. Those that were served leave `ranges` when the batch ends."""
-
-    ranges: Ranges
-    answer: Answer
-    size_bytes: int
 
 
 class LocalNode:
@@ -75,7 +70,7 @@ class LocalNode:
     def __init__(self, link: Link) -> None:
         fd, words = _open_view(**{key: link.view[key] for key in ("layout", "pid", "fd", "name")})
         try:
-            self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            self.bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         except OSError:
             os.close(fd)
             raise
@@ -94,10 +89,26 @@ class LocalNode:
         self.waiting = 0
         """Reads that wait for its disk."""
         self._waiting_bytes = 0
-        self._queue = _Reader(self.open, self._bell)
-        self._batches: dict[int, _Batch] = {}
+        self._queue = _Reader(self.open, self.bell)
+        self._batches: dict[int, tuple[Ranges, Answer, int]] = {}
+        """Those that wait for the disk, with their bytes. At the end, served ranges are removed."""
         self._started = 0
         self._is_watched = self._is_closed = False
+
+    def read(self, epoch: int, ranges: Ranges, served: Served, answer: Answer | None) -> None:
+        """Move to `served` what is in memory; with `answer`, begin to read what is not.
+
+        `ranges` keeps all others.
+        """
+        if cold := _read_ranges(self.open, epoch, ranges, served):
+            ranges |= self.start(epoch, cold, answer) if answer else cold
+        if self.open.wanted:
+            self.open_wanted()
+
+    def take_unreported(self) -> int:
+        """Return the `span` of a READS frame that is about to go to this node."""
+        unreported, self.unreported = self.unreported & 0xFFFFFFFF, 0
+        return unreported
 
     def open_wanted(self) -> None:
         """Begin to open the files that reads have lacked."""
@@ -133,13 +144,13 @@ class LocalNode:
             self._sample_at = now + SAMPLE_S
             left = dict([cold.popitem()])
         if cold:
-            size_bytes = sum([length for _, _, length in cold.values()])
+            size_bytes = sum(map(_length_of, cold.values()))
             cost = len(cold) * REQUEST_COST + size_bytes
             self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
             self.waiting += len(cold)
             self._waiting_bytes += size_bytes
             self._started += 1
-            self._batches[self._started] = _Batch(cold, answer, size_bytes)
+            self._batches[self._started] = cold, answer, size_bytes
             self._queue.start(self._started, epoch, cold)
             if not self._is_watched:
                 self._watch(self._poller, 0)
@@ -152,25 +163,35 @@ class LocalNode:
         if not (thread := _start(self._queue.work)):
             return False
         if not self._readers:
-            loop.watch(self._bell, self._collect)
+            loop.watch(self.bell, self._collect)
         self._readers.append(thread)
         return True
 
-    def _collect(self) -> None:
-        for _ in range(0 if self._is_closed else os.eventfd_read(self._bell)):
+    def take_ended(self) -> list[Ended]:
+        """Return the batches for which the `bell` has rung. The caller must answer each."""
+        try:
+            count = 0 if self._is_closed else os.eventfd_read(self.bell)
+        except BlockingIOError:  # The read lane has taken them.
+            return []
+        batches = []
+        for _ in range(count):
             ended = self._queue.collect()
             assert ended, "the bell rings only after a batch has ended"
-            number, served = ended
-            if number in self._batches:
-                self._answer(number, served)
+            if ended[0] in self._batches:
+                batches.append(self._end(*ended))
             else:
                 self.overdue -= 1
+        return batches
 
-    def _answer(self, number: int, served: Served) -> None:
+    def _collect(self) -> None:
+        for answer, served, left in self.take_ended():
+            answer(served, left)
+
+    def _end(self, number: int, served: Served) -> Ended:
         left, answer, size_bytes = self._batches.pop(number)
         self.waiting -= len(served) + len(left)
         self._waiting_bytes -= size_bytes
-        answer(served, left)
+        return answer, served, left
 
     def _watch(self, loop: poller.Poller, last_due: int) -> None:
         self._give_back(last_due)
@@ -181,7 +202,8 @@ class LocalNode:
     def _give_back(self, last: int) -> None:
         for number in [each for each in self._batches if each <= last]:
             self.overdue += 1
-            self._answer(number, {})
+            answer, served, left = self._end(number, {})
+            answer(served, left)
 
     def close(self) -> None:
         """Give all reads back, and close everything once no thread uses it."""
@@ -193,11 +215,11 @@ class LocalNode:
             for file in self._files:
                 file.close()
             os.close(self.open.lock)
-            os.close(self._bell)
+            os.close(self.bell)
 
         self._is_closed = True
         if self._poller and self._readers:
-            self._poller.unwatch(self._bell)
+            self._poller.unwatch(self.bell)
         self._queue.close()
         _start(close)
         self._give_back(self._started)
@@ -229,10 +251,7 @@ class LocalSegments:
             if not ranges:
                 break
             if not node.overdue:
-                if cold := _read_ranges(node.open, epoch, ranges, served):
-                    ranges |= node.start(epoch, cold, answer) if answer else cold
-                if node.open.wanted:
-                    node.open_wanted()
+                node.read(epoch, ranges, served, answer)
         return served
 
     def _add(self, link: Link) -> None:

@@ -59,7 +59,7 @@ class ReadLane:
         self._meter = meter
         self._finish = finish
         self._shared = node_lane.Shared(
-            ring.fileno(), ring.start, ring.collect, count(), {}, [], []
+            ring.fileno(), ring.start, ring.collect, count(), {}, [], [], []
         )
         self._clients: dict[int, Client] = {}
         """Those that the lane serves, by descriptor."""
@@ -112,10 +112,21 @@ class ReadLane:
         replies = len(shared.done)
         if replies or len(shared.flights) != len(self._adopted):
             self._settle()
+        if shared.reports:
+            self._take_reports()
         while shared.returned:
             self._finish(*shared.returned.pop(0))
         self.switch.count_run(replies)
         return events
+
+    def _take_reports(self) -> None:
+        """Charge for the reads that mounts on this host have made, and show what they lacked."""
+        reports = self._shared.reports
+        for fd, vdi, direct_reads, _ in reports:
+            if direct_reads:
+                self._clients[fd].queues.read_queue(vdi).charge(direct_reads * _COST)
+        self._replica.view_filler.show_rows(b"".join([rows for _, _, _, rows in reports]))
+        reports.clear()
 
     def _settle(self) -> None:
         """Adopt the flights that a run has left, and count the reads that it has answered."""

@@ -18,6 +18,8 @@ from sheepfs.core.geometry import (
     data_object,
     make_layer,
     next_serial,
+    pg_of,
+    pool_of,
 )
 from sheepfs.core.pools import SSD, make_pool
 from sheepfs.identity.sealing import PayloadKey, Seal
@@ -41,6 +43,12 @@ def drain(sock):
         while data := sock.recv(1 << 19):
             found.append(data)
     return found
+
+
+def data_of(oid, offset, size):
+    """Return the data of a range, in which each block repeats its own row of READS."""
+    group, starts = (pool_of(oid), pg_of(oid, 300)), range(offset, offset + size, BLOCK_SIZE)
+    return b"".join(wire.READS_ROW.pack(oid, *group, at) * 256 for at in starts)
 
 
 class Peer:
@@ -134,7 +142,7 @@ class MountRig(Rig):
             for index, replicas, early in [(1, self, {}), (105, None, {}), (106, self, {1: 1})]
         }
         self.objects = mount_lane.ObjectLease(
-            EPOCH, 5, TOKEN, states, self, POOLS, {(3, 7): ()}, self.sources, wire.FLAG_READER
+            EPOCH, 5, TOKEN, states, self, POOLS, {(3, 7): ()}, self.sources, wire.FLAG_READER, {}
         )
 
     def sources(self, pool, pg):
@@ -156,6 +164,52 @@ class MountRig(Rig):
         return self.finish(events)
 
 
+class LocalRig(MountRig):
+    """Two of its peers are on this host. `rng` decides which ranges are cached, cold or absent."""
+
+    def __init__(self, module, rng):
+        super().__init__(module, False, True)
+        self._bell, self._ringer = self.pair(socket.SOCK_STREAM)
+        self._rng, self._ended, self._fenced = rng, [], None
+        self.objects.local.update(dict.fromkeys(list(self.peers.values())[:2], self))
+        self._cold = {}
+
+    def take_unreported(self):
+        return 77
+
+    def lease_stream(self, fd, link):
+        return None if fd == self._bell else super().lease_stream(fd, link)
+
+    def lease_disk(self, fh, is_large):
+        return None if fh == self._fenced else super().lease_disk(fh, is_large)
+
+    def read_local(self, node, epoch, ranges, number):
+        assert (node, epoch) == (self, EPOCH)
+        served, cold = {}, {}
+        for unique in list(ranges):
+            if (into := self._rng.choice([served, cold, None])) is not None:
+                into[unique] = data_of(*ranges.pop(unique))
+        if cold:
+            self._cold[number] = cold
+        return served
+
+    def collect_local(self, fd):
+        drain(self._sockets[fd])
+        return self._ended if self._rng.random() < 0.9 else None
+
+    def end_local_flights(self):
+        """Make a run in which they all end. Sometimes, a file has lost its lease by then."""
+        flights, self._fenced = self.shared.flights, self._rng.choice([None, None, 1])
+        fenced = {number for number in self._cold if flights[number][mount_lane.FH] == self._fenced}
+        self._ended, self._cold = list(self._cold.items()), {}
+        self._ringer.send(b"!")
+        self.run()
+        assert fenced <= flights.keys()
+        for number, _ in self._ended:
+            del flights[number]
+        self._fenced = None
+
+
 class NodeRig(Rig):
     """Its ring fills each block with the block's row; `rng` decides when, and which ones fail."""
 
@@ -163,7 +217,7 @@ class NodeRig(Rig):
         super().__init__(module, is_sealed)
         fd, self.bell = self.pair(socket.SOCK_STREAM)
         self._rng, self._waiting = rng, []
-        self.shared = node_lane.Shared(fd, self._start, self._collect, count(), {}, [], [])
+        self.shared = node_lane.Shared(fd, self._start, self._collect, count(), {}, [], [], [])
 
     def lease_disk(self, fd, vdi):
         """Disk 4 has no lease, and a request that begins with a zero byte has no place."""
@@ -192,6 +246,8 @@ class NodeRig(Rig):
         events = self.module.serve(self.epoll, timeout_s, self, shared)
         flights = {key: (*its[1:3], its[4], its[6]) for key, its in shared.flights.items()}
         self.log.append((flights, [each[1:4] for each in shared.done], shared.returned[:]))
+        self.log.append([each[1:] for each in shared.reports])
+        shared.reports.clear()
         shared.done.clear()
         while shared.returned:
             shared.flights.pop(shared.returned.pop()[0], None)

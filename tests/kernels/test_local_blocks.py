@@ -50,13 +50,13 @@ class Rig:
     def kernel(self, node, epoch, ranges, served, wait, meanwhile=lambda: None):
         if not wait:
             return self.module.read_ranges(node, epoch, ranges, served)
-        reader = self.module.Reader(node, self.node._bell)
+        reader = self.module.Reader(node, self.node.bell)
         reader.start(1, epoch, ranges)
         meanwhile()
         assert reader.collect() is None
         reader.close()
         reader.work()
-        assert os.eventfd_read(self.node._bell) == 1
+        assert os.eventfd_read(self.node.bell) == 1
         served |= reader.collect()[1]
         return {}
 
@@ -166,7 +166,7 @@ def test_each_batch_ends_once_while_more_are_started(rig):
     rig.show(data=b"".join(blocks))
     assert rig.read(length=OBJECT_SIZE)
     evict(rig.path / "segments/0")
-    reader, found = rig.module.Reader(rig.node.open, rig.node._bell), []
+    reader, found = rig.module.Reader(rig.node.open, rig.node.bell), []
     threads = [threading.Thread(target=reader.work) for _ in range(4)]
     for thread in threads:
         thread.start()
@@ -178,7 +178,7 @@ def test_each_batch_ends_once_while_more_are_started(rig):
         thread.join()
     found += iter(reader.collect, None)
     assert sorted(found) == [(n, {n: blocks[n % 200]}) for n in range(2000)]
-    assert os.eventfd_read(rig.node._bell) == 2000
+    assert os.eventfd_read(rig.node.bell) == 2000
     reader.start(0, EPOCH, {0: (OID, 0, BLOCK)})  # It goes with the reader.
 
 

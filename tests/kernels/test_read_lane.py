@@ -6,9 +6,19 @@ import pytest
 
 from e2e.soak import slow
 from fakes.waiting import DEADLINE_S
-from kernels.lane_rigs import EPOCH, LAYERS, SESSION, TOKEN, MountRig, NodeRig, drain
+from kernels.lane_rigs import (
+    EPOCH,
+    LAYERS,
+    SESSION,
+    TOKEN,
+    LocalRig,
+    MountRig,
+    NodeRig,
+    data_of,
+    drain,
+)
 from sheepfs import kernels, scheduler
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, pg_of, pool_of
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
 from sheepfs.core.wire import FLAG_READER, FLAG_SHOW, READS_ROW, REPLY, Op, encode
 from sheepfs.kernels import lane, mount_lane, node_lane
 from sheepfs.mount import lanes, protocol
@@ -40,9 +50,7 @@ def send_read(rng, rig, unique):
         return None
     if not 0 < size <= min(64 * BLOCK_SIZE, OBJECT_SIZE - within):
         return None
-    oid = data_object(LAYERS[index % 8], index)
-    starts = range(within, within + size, BLOCK_SIZE)
-    return b"".join(READS_ROW.pack(oid, pool_of(oid), pg_of(oid, 300), at) * 256 for at in starts)
+    return data_of(data_object(LAYERS[index % 8], index), within, size)
 
 
 def send_reply(rng, rig, number, peer, rows):
@@ -56,14 +64,17 @@ def send_reply(rng, rig, number, peer, rows):
     sender.send(rng, op, number, data, version=mask, status=status, prev=mostly(rng, 0, 2))
 
 
-def fuzz_mount(module, is_sealed=False, keeps=False):
+def fuzz_mount(module, is_sealed=False, keeps=False, has_local=False):
     rng, wanted, sent, answered = random.Random(1), {}, {}, 0
-    with MountRig(module, is_sealed, keeps) as rig:
+    with LocalRig(module, rng) if has_local else MountRig(module, is_sealed, keeps) as rig:
         for step in range(1200):
             rig.room = mostly(rng, 40, 0, 1, -1)
             if rig.shared.flights and rng.random() < 0.7:
                 number = rng.choice(list(rig.shared.flights))
-                send_reply(rng, rig, number, *sent[number])
+                if number in sent:
+                    send_reply(rng, rig, number, *sent[number])
+                else:
+                    rig.end_local_flights()
             else:
                 for unique in range(step << 50, (step << 50) + rng.choice([1, 8])):
                     wanted[unique] = send_read(rng, rig, unique)
@@ -72,7 +83,8 @@ def fuzz_mount(module, is_sealed=False, keeps=False):
                     assert (header.epoch, header.vdi, header.token) == (EPOCH, 5, TOKEN)
                     reads = rig.shared.flights[header.request][mount_lane.READS]
                     assert len(reads) // mount_lane.READ.size <= rig.room
-                    assert header.flags == FLAG_READER
+                    show, span = (FLAG_SHOW, 77) if peer in rig.objects.local else (0, 0)
+                    assert (header.flags, header.span) == (FLAG_READER | show, span)
                     assert all(peer in rig.sources(*r[1:3]) for r in READS_ROW.iter_unpack(rows))
                     sent[header.request] = peer, rows
             for reply in drain(rig.kernel):
@@ -114,11 +126,11 @@ def fuzz_node(module, is_sealed=False):
     return answered, rig.log
 
 
-@pytest.mark.parametrize(("is_sealed", "keeps"), [(False, False), (True, True)])
-def test_the_mounts_side_agrees_with_its_twin(is_sealed, keeps):
-    answered, log = fuzz_mount(kernels.compiled("mount_lane"), is_sealed, keeps)
+@pytest.mark.parametrize("options", [{}, {"is_sealed": True, "keeps": True}, {"has_local": True}])
+def test_the_mounts_side_agrees_with_its_twin(options):
+    answered, log = fuzz_mount(kernels.compiled("mount_lane"), **options)
     assert answered > 200
-    for ours, twins in zip(log, fuzz_mount(mount_lane, is_sealed, keeps)[1], strict=True):
+    for ours, twins in zip(log, fuzz_mount(mount_lane, **options)[1], strict=True):
         assert ours == twins
 
 
@@ -218,3 +230,15 @@ def test_a_partly_cached_read_is_sent_whole(is_compiled):
         peer = next(iter(rig.peers.values()))
         peer.socket.send(encode(SESSION, Op.READS, 1, rows, epoch=EPOCH) + rows)
         assert [header.version for header, _ in rig.run()[peer]] == [0b011000, 0b100111]
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_local_mounts_first_reads_are_served_and_reported(is_compiled):
+    module, row = kernels.compiled("node_lane") if is_compiled else node_lane, b"r" * 16
+    with NodeRig(module, False, random.Random(0)) as rig:
+        rig.shared = rig.shared._replace(start=lambda *_: 1, collect=list)
+        peer = next(iter(rig.peers.values()))
+        header = encode(SESSION, Op.READS, 1, row, epoch=EPOCH, vdi=5, flags=FLAG_SHOW, span=9)
+        peer.socket.send(header + row)
+        assert len(rig.run()[peer]) == 1
+        assert [(5, 9, row)] in rig.log

@@ -13,16 +13,17 @@ from types import SimpleNamespace
 import pytest
 import trio
 from replica.cold_reads import put_in_place
+from replication.page_cache import evict
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from fakes.waiting import DEADLINE_S, wait_until
+from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from mount.tapped import request, tap_with_a_disk
 from sheepfs import poller
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
-from sheepfs.core.wire import READS_ROW, Op
+from sheepfs.core.wire import FLAG_SHOW, READS_ROW, Op
 from sheepfs.kernels import block_reads, node_lane
 from sheepfs.mount import protocol
 from sheepfs.mount.read_lane import ReadLane as MountLane
@@ -32,6 +33,7 @@ from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import connect_node
 from sheepfs.net.router import Router
+from sheepfs.replication import local_segments
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.scheduler import (
     NARROW_WINDOW,
@@ -140,7 +142,7 @@ class Host:
 
 
 @asynccontextmanager
-async def reading(path, monkeypatch, side):
+async def reading(path, monkeypatch, side, has_view=False):
     turn_on = LaneSwitch.turn_on
 
     def only_one_side(switch):
@@ -159,7 +161,8 @@ async def reading(path, monkeypatch, side):
             meter = partial(getattr, node.server.traffic, "read")
             reads = batched_reads.BatchedReads(node.replica, meter, cluster.nursery)
             node.server.handlers[Op.READS] = reads.handle
-            node.server.offer.pop("view", None)
+            if not has_view:
+                node.server.offer.pop("view", None)
         mount = StaticMount(cluster, StaticRecord())
         await mount.start()
         await mount.write(0, OLD)
@@ -358,6 +361,121 @@ def test_the_mounts_lane_repeats_the_decisions_of_python(tmp_path, monkeypatch, 
     poller.run(tell, story, tmp_path, monkeypatch, "mount")
 
 
+class LocalDrive:
+    """Stands before the threads that read the files of a host's node, and can hold a batch."""
+
+    def __init__(self, host):
+        self.host, self.node = host, host.mount.held.objects.segments.nodes[host.link]
+        self._reader, self.node._queue, self.node._sample_at = self.node._queue, self, float("inf")
+        self._held = []
+
+    def __getattr__(self, name):
+        return getattr(self._reader, name)
+
+    def start(self, *batch):
+        self._held.append(batch)
+
+    def release(self):
+        """Let the held batch go on when trio is idle, so that a run sees it end."""
+        poller.current().call_later(0.001, partial(self._reader.start, *self._held.pop()))
+
+    async def hold_a_read(self):
+        """Return when a read that the lane has begun waits for the drive."""
+        while not self.node.open.files[1]:
+            await self.host.read()
+        while True:
+            evict(self.host.node.path / "segments/0")
+            self.host.ask()
+            await wait_until(lambda: self._held)
+            if self.host.tap._lane._adopted:
+                return
+            self.release()
+            await self.host.answer()
+
+
+async def cached_and_cold_local_reads(host):
+    drive, asked = LocalDrive(host), host.node.server.traffic.read
+    await drive.hold_a_read()
+    before, carried = asked.count, host.carried
+    assert host.handle.node.lanes.reads.in_flight == REQUEST_COST + BLOCK_SIZE
+    while True:
+        drive.release()
+        assert await host.answer() == OLD
+        if host.carried > carried:
+            break
+        await drive.hold_a_read()
+    await host.read_in_lane(OLD)
+    assert (asked.count, drive.node.waiting) == (before, 0)
+
+
+async def a_local_read_whose_file_is_fenced(host):
+    drive, files = LocalDrive(host), host.tap._handles.by_fh
+    await drive.hold_a_read()
+    del files[host.handle.fh]
+    drive.release()
+    assert not await host.answer()
+    files[host.handle.fh] = host.handle
+
+
+async def a_local_read_of_a_damaged_block(host):
+    drive = LocalDrive(host)
+    await drive.hold_a_read()
+    Drive(host.node.path).rot(OID, 0)
+    drive.release()
+    assert await host.answer() == OLD
+
+
+async def a_local_drive_that_hangs(host):
+    drive = LocalDrive(host)
+    await drive.hold_a_read()
+    drive.node._give_back(drive.node._started)
+    assert await host.answer() == await host.read() == OLD
+    drive.release()
+    await host.read_in_lane(OLD)
+
+
+async def a_local_node_that_dies_under_a_read(host):
+    await LocalDrive(host).hold_a_read()
+    host.node.stop()
+    assert await host.answer() == OLD
+
+
+@pytest.mark.parametrize(
+    "story",
+    [
+        writes_and_snapshots,
+        a_fence_that_only_the_mount_knows,
+        a_map_without_the_source,
+        cached_and_cold_local_reads,
+        a_local_read_whose_file_is_fenced,
+        a_local_read_of_a_damaged_block,
+        a_local_drive_that_hangs,
+        a_local_node_that_dies_under_a_read,
+    ],
+)
+def test_the_lane_reads_local_files(tmp_path, monkeypatch, story):
+    monkeypatch.setattr(local_segments, "PATIENCE_S", BLOCKED_S)
+    poller.run(tell, story, tmp_path, monkeypatch, "mount", True)
+
+
+def test_the_nodes_lane_shows_objects_and_charges_for_direct_reads(tmp_path, monkeypatch):
+    async def story(host):
+        shown, scheduler = [], host.node.replica.pacer.scheduler
+        scheduler.rank_at = float("inf")  # So that no use fades.
+        host.node.replica.view_filler.show_rows = shown.append
+        host.mount.held.objects._flags = lambda link: FLAG_SHOW
+        local = SimpleNamespace(overdue=0, take_unreported=lambda: 9)
+        host.mount.held.objects._viewed = {host.link: local}
+        meter = host.node.server.traffic.read
+        reads, before = meter.count, sum(party.used for party in scheduler.active)
+        await host.read_in_lane(OLD)
+        used = sum(party.used for party in scheduler.active) - before
+        assert len(shown) >= 3
+        assert used == pytest.approx((meter.count - reads) * (1 + 9) * (REQUEST_COST + BLOCK_SIZE))
+
+    poller.run(tell, story, tmp_path, monkeypatch, "node")
+
+
 def test_the_store_goes_on_as_soon_as_the_read_that_it_awaits_has_ended(tmp_path, monkeypatch):
     async def story(host):
         await host.hold_a_read()
@@ -393,7 +511,7 @@ BUGS = [
     (
         a_node_that_dies_under_a_read,
         MountLane,
-        "_take_over",
+        "_end_flight",
         "ns, turn)",
         "ns, Turn(turn.lane, 0))",
     ),

@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
 
@@ -19,11 +20,12 @@ from sheepfs import poller
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
-from sheepfs.core.wire import Op
+from sheepfs.core.wire import READS_ROW, Op
 from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.replication import local_segments
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.scheduler import REQUEST_COST
+from storaged.replica import view_filler
 from storaged.replica.batched_reads import BatchedReads
 
 OID = data_object(LAYER, 0)
@@ -192,6 +194,29 @@ async def test_another_reader_finds_no_deleted_object_here(tmp_path):
         await host.mount.volume.punch(0, OBJECT_SIZE)
         await host.mount.flush()
         await wait_until(lambda: host.at_once(reader) is None)
+
+
+@slow
+@pytest.mark.parametrize("is_only_copy_here", [True, False])
+async def test_a_first_read_shows_its_neighbours(tmp_path, monkeypatch, is_only_copy_here):
+    monkeypatch.setattr(view_filler, "monotonic", lambda: 1000)
+    async with holding(tmp_path) as host:
+        for index in 1, 2:
+            await host.mount.write(index * OBJECT_SIZE, A)
+        await host.mount.flush()
+        replica, view = host.node.replica, host.node.store._segments._view
+        if is_only_copy_here:
+            nodes = replica.gate.map.nodes.items()
+            apart = {n: replace(node, address=f"127.0.0.{n}:1") for n, node in nodes}
+            replica.gate.map = replace(replica.gate.map, nodes=apart)
+        replica.gate.serving.remove(replica.gate.place_of(OID + 2))
+        filler, shown = view_filler.ViewFiller(replica.gate, replica.reads.show), []
+        for _ in range(2 * view_filler.MOST_AT_ONCE):
+            view.clear()
+            filler.show_rows(READS_ROW.pack(OID, 0, 0, 0))
+            shown.append(view._records.among(range(OID, OID + 4)))
+        assert shown[0] == ([OID, OID + 1] if is_only_copy_here else [OID])
+        assert shown[-1] == [OID], "their rate is limited"
 
 
 async def test_cached_writes_are_not_read_past(tmp_path):

@@ -126,14 +126,17 @@ class View:
     def show(self, epoch: int, ranges: Collection[tuple[int, int, int]]) -> None:
         """Show what leads to each (oid, offset, length), as far as that is in memory.
 
+        A range of (oid, 0, 0) shows only the record.
         The caller clears the view when its epoch changes.
         """
         state = self._state
         if not self.is_showing or self._marks > 2 * len(state.cache.unwritten):
             self._mark_anew()
         self.is_showing, self._words[layout.EPOCH] = True, epoch
-        shown = self._records.among([each[0] for each in ranges])
+        shown = set(self._records.among([each[0] for each in ranges]))
         for oid, offset, length in ranges:
+            if oid in shown and not length:
+                continue
             with suppress(ColdError, SheepError):
                 if value := state.index.get(KEY.pack(RECORD, 0, 0, oid)):
                     slots = slots_in(value)
