@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.traffic import Meter
+from sheepfs.core.wire import HEADER_SIZE
 from sheepfs.kernels import node_lane
 from sheepfs.kernels.block_reads import Ring
 from sheepfs.kernels.lane import Events, StreamLease
@@ -28,6 +29,7 @@ from storaged.client import Client
 from storaged.replica.replica import Replica
 
 _COST = REQUEST_COST + BLOCK_SIZE
+_count_requests = kernels.pick(node_lane.count_requests)
 _serve = kernels.pick(node_lane.serve)
 
 
@@ -100,7 +102,9 @@ class ReadLane:
     def hand_over(self, ticket: int) -> tuple[list[Any], Adopted]:
         """Give up a flight that the ring has ended, for Python to answer."""
         flight, adopted = self._shared.flights.pop(ticket), self._adopted.pop(ticket)
-        adopted.turn.lane.charge(flight[LEFT].bit_count() * _COST)
+        rows, left = flight[node_lane.FRAME][HEADER_SIZE:], flight[LEFT]
+        requests = _count_requests(rows, left)
+        adopted.turn.lane.charge(requests * REQUEST_COST + left.bit_count() * BLOCK_SIZE)
         return flight, adopted
 
     def _run(self, timeout_s: float, most_events: int) -> Events:
@@ -138,12 +142,12 @@ class ReadLane:
                 adopted[ticket] = Adopted(self._replica.store.fast.pin(), turn)
                 work.begin_read()
         meter = self._meter()
-        counts: dict[tuple[int, int], int] = {}
+        costs: dict[tuple[int, int], int] = {}
         for fd, vdi, requests, blocks, took_ns in self._shared.done:
             meter.add_many(requests, took_ns, blocks * BLOCK_SIZE)
-            counts[fd, vdi] = counts.get((fd, vdi), 0) + blocks
-        for (fd, vdi), blocks in counts.items():
-            self._clients[fd].queues.read_queue(vdi).charge(blocks * _COST)
+            costs[fd, vdi] = costs.get((fd, vdi), 0) + requests * REQUEST_COST + blocks * BLOCK_SIZE
+        for (fd, vdi), cost in costs.items():
+            self._clients[fd].queues.read_queue(vdi).charge(cost)
         self._shared.done.clear()
         # Last, because the store may go on as soon as a pin ends.
         for ticket in [each for each in adopted if each not in flights]:
