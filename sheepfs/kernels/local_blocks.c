@@ -33,7 +33,7 @@ static const Shelf PAGES = {3, 1 << 16, 4093, 40 << 20, 16 << 20};
 static const Shelf RECORDS = {2, 1 << 17, 100003, 8 << 20, 32 << 20};
 
 typedef enum { DECLINED, COLD_PAGE, COLD, GOOD } Result;
-typedef enum { CACHED, TRY, HINT, WAIT } Mode;
+typedef enum { CACHED, HINT, WAIT } Mode;
 typedef struct {
     uint64_t address, checksum;
 } Slot;
@@ -66,7 +66,7 @@ typedef struct Batch {
 /* The twin's `Node`. */
 typedef struct {
     Py_buffer view, files;
-    PyObject *wanted;
+    PyObject *wanted, *located;
     int lock;
 } Open;
 typedef struct {
@@ -132,12 +132,11 @@ static Result load(Node *node, const Slot *slots, size_t count, Mode mode, char 
     }
     int fd = (int)node->files[2 * file];
     size_t offset = block * BLOCK, size = count * BLOCK;
-    if (mode == CACHED && !is_cached(mapped + offset, size)) return COLD;
+    if (mode == HINT) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
+    if (mode == HINT || (mode == CACHED && !is_cached(mapped + offset, size))) return COLD;
     int flags = mode == WAIT ? 0 : RWF_NOWAIT;
-    if (mode == HINT || preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size) {
-        if (mode == HINT || mode == TRY) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
+    if (preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size)
         return mode == WAIT ? DECLINED : COLD;
-    }
     for (size_t i = 0; i < count; i++)
         if (XXH3_64bits(out + i * BLOCK, BLOCK) != slots[i].checksum) return DECLINED;
     return GOOD;
@@ -242,6 +241,33 @@ static void validate(Batch *batch, int lock) {
             row->result = DECLINED;
 }
 
+static int keep_slots(const Batch *batch, PyObject *located) {
+    PyDict_Clear(located);
+    for (const Row *row = batch->rows; row < batch->rows + batch->count; row++) {
+        if (row->result != COLD) continue;
+        PyObject *slots = PyBytes_FromStringAndSize((char *)row->slots, (Py_ssize_t)(row->count * sizeof(Slot)));
+        PyObject *kept = Py_BuildValue("kN", row->record.position, slots);
+        int status = kept ? PyDict_SetItem(located, row->range, kept) : -1;
+        Py_XDECREF(kept);
+        if (status < 0) return -1;
+    }
+    return 0;
+}
+
+/* Takes the slots that an earlier call has kept, unless the record has changed since.
+ * Returns the row's runs, as far as they are known, or -1 with an exception. */
+static long reuse_slots(Row *row, PyObject *located) {
+    PyObject *kept = PyDict_GetItemWithError(located, row->range), *slots;
+    unsigned long position;
+    if (!kept) return PyErr_Occurred() ? -1 : 1;
+    if (!PyArg_ParseTuple(kept, "kS", &position, &slots)) return -1;
+    size_t size = row->count * sizeof(Slot);
+    if (position != row->record.position || (size_t)PyBytes_Size(slots) != size) return 1;
+    memcpy(row->slots, PyBytes_AsString(slots), size);
+    row->result = COLD;
+    return (long)count_runs(row->slots, row->count);
+}
+
 /* Makes a row of each range whose object is shown. Returns -1 with an exception. */
 static int prepare(const Node *node, PyObject *ranges, Row *rows, size_t *count) {
     PyObject *key, *range;
@@ -293,13 +319,16 @@ static void release(Open *open) {
     PyBuffer_Release(&open->view);
     PyBuffer_Release(&open->files);
     Py_CLEAR(open->wanted);
+    Py_CLEAR(open->located);
 }
 
 static int take_open(PyObject *node, Open *open) {
-    PyObject *wanted;
-    if (!PyArg_Parse(node, "(y*iy*O!)", &open->view, &open->lock, &open->files, &PySet_Type, &wanted))
+    PyObject *wanted, *located;
+    if (!PyArg_Parse(node, "(y*iy*O!O!)", &open->view, &open->lock, &open->files, &PySet_Type, &wanted,
+                     &PyDict_Type, &located))
         return -1;
     open->wanted = Py_NewRef(wanted);
+    open->located = Py_NewRef(located);
     if (open->view.len == SIZE) return 0;
     release(open);
     PyErr_SetString(PyExc_ValueError, "not a view");
@@ -348,7 +377,8 @@ static PyObject *read_ranges(PyObject *Py_UNUSED(module), PyObject *args) {
     if (batch) {
         advance(batch, COLD_PAGE, CACHED, CACHED);
         validate(batch, open.lock);
-        if ((cold = PyDict_New()) && end(&open, batch, served, cold) < 0) Py_CLEAR(cold);
+        if (keep_slots(batch, open.located) == 0) cold = PyDict_New();
+        if (cold && end(&open, batch, served, cold) < 0) Py_CLEAR(cold);
         drop(batch);
     }
     release(&open);
@@ -394,12 +424,21 @@ static PyObject *reader_start(Reader *self, PyObject *args) {
     if (!PyArg_ParseTuple(args, "KKO!:start", &number, &epoch, &PyDict_Type, &ranges)) return NULL;
     Batch *batch = begin(&self->open, epoch, ranges);
     if (!batch) return NULL;
+    long requests = 0;
+    for (Row *row = batch->rows; row < batch->rows + batch->count; row++) {
+        long runs = reuse_slots(row, self->open.located);
+        if (runs < 0) {
+            drop(batch);
+            return NULL;
+        }
+        requests += runs;
+    }
     batch->number = number;
     pthread_mutex_lock(&self->mutex);
     push(&self->new, batch);
     pthread_mutex_unlock(&self->mutex);
     pthread_cond_signal(&self->changed);
-    Py_RETURN_NONE;
+    return PyLong_FromLong(requests);
 }
 
 /* Reads the next batch. Returns 0 once the reader is closed and has none left. */
@@ -409,7 +448,8 @@ static int step(Reader *self) {
     Batch *batch = pop(&self->new);
     pthread_mutex_unlock(&self->mutex);
     if (!batch) return 0;
-    advance(batch, COLD_PAGE, TRY, HINT);
+    advance(batch, COLD, HINT, HINT);
+    advance(batch, COLD_PAGE, HINT, HINT);
     advance(batch, COLD_PAGE, WAIT, HINT);
     advance(batch, COLD, WAIT, WAIT);
     validate(batch, self->open.lock);

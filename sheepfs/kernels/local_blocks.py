@@ -15,11 +15,12 @@ import mmap
 import os
 from array import array
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress, count, pairwise
 from operator import sub
 from queue import SimpleQueue
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from sheepfs import syscalls
 from sheepfs.core import segment_view as layout
@@ -43,8 +44,7 @@ Served: TypeAlias = dict[int, Buffer]
 MOST_RUNS = 32
 """An uncached range that needs more requests to the drive is left to the node. The node spreads
 those requests over time, and learns that the object is worth defragmenting."""
-_CACHED, _TRY, _HINT, _WAIT = range(4)
-"""How to read: only from memory; from memory, or else start the drive; only start it; or wait."""
+_CACHED, _HINT, _WAIT = range(3)
 _COLD_PAGE, _COLD, _GOOD = range(3)
 """How far a range has got: it lacks a page of slots, it lacks data, or it has been read."""
 _PAGE = mmap.PAGESIZE
@@ -67,10 +67,6 @@ def read_cached(fd: int, address: int, offset: int, size: int) -> bytearray | No
     """
     if not is_cached(address + offset, size):
         return None
-    return _read_without_waiting(fd, offset, size)
-
-
-def _read_without_waiting(fd: int, offset: int, size: int) -> bytearray | None:
     data = bytearray(size)
     try:
         return data if syscalls.preadv(fd, (data,), offset, syscalls.RWF_NOWAIT) == size else None
@@ -89,6 +85,9 @@ class Node(NamedTuple):
     """For each file its descriptor, and where it is mapped: 0 if it is not open."""
     wanted: set[int]
     """Gets files that were needed, and are not open."""
+    located: dict[tuple[int, int, int], tuple[int, Any]]
+    """For the cold ranges of the latest `read_ranges`: their record's position, and their slots.
+    A `Reader` then need not read the same pages again."""
 
 
 class _DeclinedError(Exception):
@@ -133,6 +132,24 @@ class _Batch:
         self._data[key] = memoryview(data)[skip : skip + length]
         return _GOOD
 
+    def keep_slots(self) -> None:
+        self._node.located.clear()
+        for key, stage in self._stages.items():
+            if stage == _COLD:
+                self._node.located[self._ranges[key]] = self._shown[key][1], self._slots[key]
+
+    def reuse_slots(self) -> int:
+        """Take the kept slots whose records have not changed; return the batch's requests."""
+        requests = 0
+        for key, (_, position, _) in self._shown.items():
+            kept_at, slots = self._node.located.get(self._ranges[key], (None, []))
+            if kept_at == position:
+                self._slots[key], self._stages[key] = slots, _COLD
+                requests += _split([address for address, _ in slots])[1]
+            else:
+                requests += 1
+        return requests
+
     def validate(self) -> None:
         """Decline the ranges that may have changed while they were read."""
         words = self._node.words
@@ -159,6 +176,7 @@ def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, /) -> Ra
     batch = _Batch(node, epoch, ranges)
     batch.advance(_COLD_PAGE, _CACHED, _CACHED)
     batch.validate()
+    batch.keep_slots()
     return batch.deliver(served)
 
 
@@ -174,9 +192,15 @@ class Reader:
         self._new: SimpleQueue[tuple[int, _Batch] | None] = SimpleQueue()
         self._ended: deque[tuple[int, _Batch]] = deque()
 
-    def start(self, number: int, epoch: int, ranges: Ranges, /) -> None:
-        """Begin a batch. Only `collect` may change `ranges`."""
-        self._new.put((number, _Batch(self._node, epoch, ranges)))
+    def start(self, number: int, epoch: int, ranges: Ranges, /) -> int:
+        """Begin a batch, and return its requests to the drive. Only `collect` may change `ranges`.
+
+        A range whose page of slots is not in memory counts as one request.
+        """
+        batch = _Batch(self._node, epoch, ranges)
+        requests = batch.reuse_slots()
+        self._new.put((number, batch))
+        return requests
 
     def work(self) -> None:
         """Be one of those threads, which reads one batch at a time.
@@ -184,7 +208,8 @@ class Reader:
         The drive gets all pages of a batch at once, and then all its data.
         """
         for number, batch in iter(self._new.get, None):
-            batch.advance(_COLD_PAGE, _TRY, _HINT)
+            batch.advance(_COLD, _HINT, _HINT)
+            batch.advance(_COLD_PAGE, _HINT, _HINT)
             batch.advance(_COLD_PAGE, _WAIT, _HINT)
             batch.advance(_COLD, _WAIT, _WAIT)
             batch.validate()
@@ -230,14 +255,19 @@ def _find(words: memoryview, shelf: layout.Shelf, key: int) -> tuple[int, int, b
     return (word, position, content) if words[word] == position >= words[oldest] else None
 
 
+def _split(addresses: Sequence[int]) -> tuple[list[int], int]:
+    """Return where each run or hole starts, and the number of runs."""
+    is_apart = map((1).__ne__, map(sub, addresses[1:], addresses))
+    starts = [0, *compress(count(1), is_apart)]
+    return starts, len([at for at in starts if addresses[at]])
+
+
 def _read_blocks(
     node: Node, slots: list[tuple[int, int]], mode: int, is_alone: bool
 ) -> Buffer | None:
     """Return the data of slots; None if that needs the disk."""
     addresses, checksums = zip(*slots, strict=True)
-    is_apart = map((1).__ne__, map(sub, addresses[1:], addresses))
-    starts = [0, *compress(count(1), is_apart)]
-    runs = len([at for at in starts if addresses[at]])
+    starts, runs = _split(addresses)
     if mode == _HINT and runs > MOST_RUNS:
         raise _DeclinedError
     if mode == _HINT and runs == 1 and is_alone:
@@ -305,15 +335,12 @@ def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer |
     data: Buffer | None = None
     if mode == _WAIT:
         data = os.pread(fd, size, offset)
-    elif mode == _TRY:
-        with suppress(OSError):
-            data = _read_without_waiting(fd, offset, size)
-    elif mode == _CACHED:
+    elif mode == _HINT:
+        os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
+    else:
         with suppress(OSError):
             data = read_cached(fd, mapped, offset, size)
     if data is None:
-        if mode != _CACHED:
-            os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
         return None
     if len(data) != size or block_digests(memoryview(data)) != checksums:
         raise _DeclinedError

@@ -39,7 +39,7 @@ from sheepfs.scheduler import REQUEST_COST
 log = logging.getLogger(__name__)
 
 DEPTH = 64
-"""While so many reads wait for a node's disk, further ones go to the node."""
+"""While so many requests wait for a node's disk, further reads go to the node."""
 MOST_BYTES = 8 << 20
 """The same for their bytes, so that a hard disk can read them within `PATIENCE_S`."""
 PATIENCE_S = 0.5
@@ -74,7 +74,7 @@ class LocalNode:
         except OSError:
             os.close(fd)
             raise
-        self.open = local_blocks.Node(words, fd, array("Q", bytes(16 * _FILES)), set())
+        self.open = local_blocks.Node(words, fd, array("Q", bytes(16 * _FILES)), set(), {})
         self.overdue = 0
         """Batches that were given back, and still wait for the disk: the node is left alone."""
         self.unreported = 0
@@ -87,11 +87,11 @@ class LocalNode:
         self._poller = poller.current()
         self._readers: list[Thread] = []
         self.waiting = 0
-        """Reads that wait for its disk."""
+        """Requests that wait for its disk. A scattered read makes one for each run."""
         self._waiting_bytes = 0
         self._queue = _Reader(self.open, self.bell)
-        self._batches: dict[int, tuple[Ranges, Answer, int]] = {}
-        """Those that wait for the disk, with their bytes. At the end, served ranges are removed."""
+        self._batches: dict[int, tuple[Ranges, Answer, int, int]] = {}
+        """Those that wait for the disk, with their requests and bytes."""
         self._started = 0
         self._is_watched = self._is_closed = False
 
@@ -144,14 +144,14 @@ class LocalNode:
             self._sample_at = now + SAMPLE_S
             left = dict([cold.popitem()])
         if cold:
-            size_bytes = sum(map(_length_of, cold.values()))
-            cost = len(cold) * REQUEST_COST + size_bytes
-            self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
-            self.waiting += len(cold)
-            self._waiting_bytes += size_bytes
             self._started += 1
-            self._batches[self._started] = cold, answer, size_bytes
-            self._queue.start(self._started, epoch, cold)
+            requests = self._queue.start(self._started, epoch, cold)
+            size_bytes = sum(map(_length_of, cold.values()))
+            cost = requests * REQUEST_COST + size_bytes
+            self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
+            self.waiting += requests
+            self._waiting_bytes += size_bytes
+            self._batches[self._started] = cold, answer, requests, size_bytes
             if not self._is_watched:
                 self._watch(self._poller, 0)
         return left
@@ -188,8 +188,8 @@ class LocalNode:
             answer(served, left)
 
     def _end(self, number: int, served: Served) -> Ended:
-        left, answer, size_bytes = self._batches.pop(number)
-        self.waiting -= len(served) + len(left)
+        left, answer, requests, size_bytes = self._batches.pop(number)
+        self.waiting -= requests
         self._waiting_bytes -= size_bytes
         return answer, served, left
 

@@ -189,12 +189,27 @@ def test_the_drive_gets_all_pages_at_once_and_then_all_data(rig, monkeypatch):
     calls = Mock(wraps=os, POSIX_FADV_WILLNEED=os.POSIX_FADV_WILLNEED)
     monkeypatch.setattr(local_blocks, "os", calls)
     hint, wait = "posix_fadvise", "pread"
-    assert rig.read(offset=290 * BLOCK)
-    assert [name for name, *_ in calls.mock_calls[:-1]] == [wait], "its page is cached"
-    calls.reset_mock()
-    monkeypatch.setattr(local_blocks, "_read_without_waiting", lambda *_: None)
     assert rig.read(offset=290 * BLOCK, length=60 * BLOCK)  # It has two pages, and two runs.
     assert [name for name, *_ in calls.mock_calls[:-1]] == [hint, hint, wait, wait] * 2
+    evict(rig.path / "segments/0")
+    assert rig.read(offset=290 * BLOCK, wait=False) == "cold"
+    calls.reset_mock()
+    assert rig.read(offset=290 * BLOCK)
+    assert [name for name, *_ in calls.mock_calls[:-1]] == [wait], "its slot is known"
+
+
+def test_a_cold_read_counts_its_runs_and_reuses_only_current_slots(rig):
+    for block in 2, 1, 0:
+        rig.write(OID, block * BLOCK, b"a" * BLOCK)
+    rig.show()
+    assert rig.read()
+    evict(rig.path / "segments/0")
+    assert rig.read(length=4 * BLOCK, wait=False) == "cold"
+    reader = rig.module.Reader(rig.node.open, rig.node.bell)
+    assert reader.start(1, EPOCH, {0: (OID, 0, 4 * BLOCK)}) == 3
+    rig.write(OID, 3 * BLOCK, b"b" * BLOCK)
+    rig.show()
+    assert rig.read(length=4 * BLOCK) == b"a" * 3 * BLOCK + b"b" * BLOCK
 
 
 @pytest.mark.parametrize("rig", ["twin"], indirect=True)

@@ -374,6 +374,7 @@ class LocalDrive:
 
     def start(self, *batch):
         self._held.append(batch)
+        return 1
 
     def release(self):
         """Let the held batch go on when trio is idle, so that a run sees it end."""
