@@ -5,7 +5,7 @@ Always holds:
 - When a run has ended, each of its frames in flight is pending on its link and has a turn, as if
   Python had sent it. Either Python or a later run may take the reply.
 - A flight on a local drive is an ordinary batch of its `LocalNode`, which gives it back if it is
-  late. That timer is longer than a run.
+  late. A run may set that timer, because the run ends long before the timer is due.
 Source: docs/internals/read-lane.md.
 """
 

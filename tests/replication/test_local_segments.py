@@ -184,6 +184,11 @@ async def test_a_snapshot_is_read_here_unless_there_is_a_doubt(tmp_path, monkeyp
             with monkeypatch.context() as patch:
                 patch.setattr(reader, *doubt)
                 assert host.at_once(reader) is None
+        assert reader.lease().local
+        reader.token = 1
+        assert not reader.lease().local
+        host.local.overdue = 1
+        assert reader.lease() is None, "the lane would ask the node whose drive hangs"
 
 
 @slow
