@@ -467,6 +467,7 @@ def test_the_nodes_lane_shows_objects_and_charges_for_direct_reads(tmp_path, mon
         host.mount.held.objects._flags = lambda link: FLAG_SHOW
         local = SimpleNamespace(overdue=0, take_unreported=lambda: 9)
         host.mount.held.objects._viewed = {host.link: local}
+        host.reads._lane.switch.turn_off(0)  # Such reads must turn it on again.
         meter = host.node.server.traffic.read
         reads, before = meter.count, sum(party.used for party in scheduler.active)
         await host.read_in_lane(OLD)
