@@ -18,9 +18,11 @@ from functools import partial
 from operator import itemgetter
 from typing import NamedTuple
 
+from sheepfs import kernels
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_WRITES, READS_ROW, Header, Op
+from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_READS, MAX_WRITES, READS_ROW, Header, Op
+from sheepfs.kernels import node_lane
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST, Lane, Party, Scheduler, Turn
 from storaged.client import Client, check_number, dispatch
 from storaged.store.fast_path import Range, RecentMisses
@@ -38,6 +40,7 @@ _READ, _READS, _WRITE, _WRITES = int(Op.READ), int(Op.READS), int(Op.WRITE), int
 _FLUSH, _REMOVALS = int(Op.FLUSH), frozenset({int(Op.PUNCH), int(Op.DELETE)})
 _VDI, _OID = Header._fields.index("vdi"), Header._fields.index("oid")
 _range_of = itemgetter(*map(Header._fields.index, ("oid", "offset", "span")))
+_count_requests = kernels.pick(node_lane.count_requests)
 _Answer = Callable[[SheepError | None], None]
 
 
@@ -113,8 +116,7 @@ class DiskQueues:
             writes = min(header.span, MAX_WRITES, len(payload) // HEADER_SIZE)
             cost = writes * REQUEST_COST + len(payload)
         elif op == _READS:
-            # `span` counts the blocks that a mount on this host has read from the drive itself.
-            cost = (len(payload) // READS_ROW.size + header.span) * (REQUEST_COST + BLOCK_SIZE)
+            cost = _cost_of_reads(header, payload)
         elif op == _READ:
             cost = REQUEST_COST + _reply_bytes(header, payload)
         elif op == _WRITE:
@@ -233,6 +235,14 @@ def _objects(header: Header, payload: memoryview, writes: int) -> set[int]:
     if header.op == _WRITES:
         return {row[_OID] for row in HEADER.iter_unpack(payload[: writes * HEADER_SIZE])}
     return {header.oid} if header.oid else set()
+
+
+def _cost_of_reads(header: Header, payload: memoryview) -> int:
+    """Return the cost of a READS frame, whose handler has yet to check its length."""
+    blocks = min(len(payload) // READS_ROW.size, MAX_READS)
+    requests = _count_requests(bytes(payload[: blocks * READS_ROW.size]), (1 << blocks) - 1)
+    # `span` counts the blocks that a mount on this host has read from the drive itself.
+    return (requests + header.span) * REQUEST_COST + (blocks + header.span) * BLOCK_SIZE
 
 
 def _reply_bytes(header: Header, payload: memoryview) -> int:

@@ -3,6 +3,7 @@
 import os
 from functools import partial
 
+import pytest
 import trio
 from segments.rig import block, oid
 
@@ -11,8 +12,11 @@ from fakes.static_cluster import PG_COUNT
 from replica.cold_reads import make_cold, put_in_place
 from replica.test_segment_changes import holder_of, row
 from sheepfs.core.geometry import BLOCK_SIZE, pg_of
-from sheepfs.core.wire import Op
+from sheepfs.core.traffic import Meter
+from sheepfs.core.wire import READS_ROW, Op
 from sheepfs.scheduler import REQUEST_COST
+from storaged.disk_queues import DiskQueues
+from storaged.replica.batched_reads import BatchedReads
 from storaged.store.segments.files import MOST_RUNS
 from storaged.store.waiting import ask
 
@@ -64,6 +68,7 @@ async def test_scattered_reads_share_a_short_queue_and_pay_for_each_run(tmp_path
             for name in NAMES:
                 nursery.start_soon(read, name)
         assert max(lengths) == MOST_RUNS
+        assert holder.node.store._segments._state.files.now == scheduler.now
         used = sum(party.used for party in scheduler.active) - before
         assert round(used) >= len(NAMES) * BLOCKS * (REQUEST_COST + BLOCK_SIZE)
 
@@ -77,3 +82,36 @@ async def test_neither_small_reads_nor_readahead_are_paced(tmp_path, monkeypatch
         read = partial(holder.node.store._segments.read, ahead=[(NAMES[0], 0, BLOCKS * BLOCK_SIZE)])
         assert await ask(read, small) == [block(n + 1) for n in range(len(small))]
         assert max(lengths) == len(lengths) == len(small) + MOST_RUNS
+
+
+@slow
+@pytest.mark.parametrize("op", [Op.READ, Op.READS])
+async def test_a_cold_read_counts_as_its_requests_to_the_drive(tmp_path, monkeypatch, op):
+    whole, size, turns, read_turn = oid(2, 9), 8 * BLOCK_SIZE, [], DiskQueues.read_turn
+
+    def noting(queues, vdi, requests, size_bytes):
+        turns.append((requests, size_bytes))
+        return read_turn(queues, vdi, requests, size_bytes)
+
+    async def cost_of_reading(name):
+        before, pg = sum(party.used for party in scheduler.active), pg_of(name, PG_COUNT)
+        call = partial(holder.link.call, op, epoch=1, vdi=1, token=2)
+        if op == Op.READ:
+            await call(b"", oid=name, pool=3, pg=pg, span=size)
+        else:
+            await call(b"".join(READS_ROW.pack(name, 3, pg, n * BLOCK_SIZE) for n in range(8)))
+        return round(sum(party.used for party in scheduler.active) - before)
+
+    async with holder_of(tmp_path) as holder:
+        holder.write(*[row(whole, n, offset=n * BLOCK_SIZE) for n in range(8)])
+        await scatter(holder)
+        await holder.node.store.table(whole)
+        make_cold(holder.node, monkeypatch)
+        reads = BatchedReads(holder.node.replica, Meter, holder.node.cluster.nursery)
+        holder.node.server.handlers[Op.READS] = reads.handle
+        monkeypatch.setattr(DiskQueues, "read_turn", noting)
+        scheduler = holder.node.replica.pacer.scheduler
+        scheduler.rank = lambda party, now: scheduler.active.setdefault(party)  # No use fades.
+        assert await cost_of_reading(whole) == REQUEST_COST + size
+        assert await cost_of_reading(NAMES[0]) == 8 * REQUEST_COST + size
+        assert turns == [(1, size), (8, size)]

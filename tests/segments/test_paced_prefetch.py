@@ -5,7 +5,7 @@ from threading import Thread
 from unittest.mock import Mock
 
 from storaged.store.disk import DiskHealth
-from storaged.store.segments.files import MOST_RUNS, Files
+from storaged.store.segments.files import LEAST_RUNS, MOST_RUNS, Files
 
 
 def test_a_waiting_read_gets_the_next_turn():
@@ -24,3 +24,23 @@ def test_a_waiting_read_gets_the_next_turn():
     files.prefetch([[1, 2]] * 2 * MOST_RUNS)
     second.join()
     assert order[:2] == [1, 2]
+
+
+def test_rounds_follow_the_speed_of_the_drive_and_not_of_the_cache():
+    files, times_s = Files(Mock(pread=lambda *_: b""), DiskHealth(), 1024), []
+    files.segments[0] = [0]
+    files.now = lambda: sum(times_s)
+
+    def rounds(runs, request_s):
+        def hint(some):
+            sizes.append(len(some))
+            times_s.append(len(some) * request_s)
+
+        sizes, files.prefetch_at_once = [], hint
+        files.prefetch([[1, 2]] * runs)
+        assert sum(sizes) == runs
+        return sizes
+
+    assert set(rounds(512, 1 / 150)[1:]) == {LEAST_RUNS}
+    assert set(rounds(512, 1e-5)) == {LEAST_RUNS}
+    assert max(rounds(4096, 1 / 3000)) == MOST_RUNS

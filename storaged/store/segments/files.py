@@ -38,7 +38,12 @@ TABLES = 1 << 48
 PIECE = 256
 """Room goes back to the file system in aligned runs of so many blocks."""
 MOST_RUNS = 32
-"""Scattered reads together have at most so many requests at the drive: 0.2 s of a hard disk."""
+"""A read that needs more requests to the drive is *scattered*, and goes in rounds."""
+LEAST_RUNS = 4
+"""A round has from this many requests to `MOST_RUNS`."""
+ROUND_S = 0.025
+"""How long a round should take. A commit may need twenty requests to the drive, one after the
+other, and each of them waits for a round."""
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
@@ -83,6 +88,10 @@ class Files:
         self._scattered = threading.Lock()
         self._next_in_line = threading.Lock()
         """Locks are not fair: without this, a thread would take `_scattered` again at once."""
+        self._round_runs: float = MOST_RUNS
+        """Guarded by `_scattered`."""
+        self.now: Callable[[], float] = lambda: 0.0
+        """Times the rounds. It stands still in a store that serves nobody."""
         self.is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
@@ -164,15 +173,28 @@ class Files:
         if len(runs) <= MOST_RUNS:
             self.prefetch_at_once(runs)
             return
-        for first in range(0, len(runs), MOST_RUNS):
+        while runs:
             with self._next_in_line:
                 self._scattered.acquire()
             try:
-                self.prefetch_at_once(some := runs[first : first + MOST_RUNS])
-                for _, end in some:
-                    self._wait_for(end - 1)
+                count = int(self._round_runs)
+                self._read_round(runs[:count])
             finally:
                 self._scattered.release()
+            runs = runs[count:]
+
+    def _read_round(self, runs: Sequence[list[int]]) -> None:
+        """Read extents into the page cache, and size the next round by the time that this took."""
+        began = self.now()
+        self.prefetch_at_once(runs)
+        for _, end in runs:
+            self._wait_for(end - 1)
+        share = (self.now() - began) / ROUND_S
+        if share > 1:
+            self._round_runs = max(self._round_runs / share, LEAST_RUNS)
+        else:
+            # Grow with the time spent, so that cached rounds do not pass for a fast drive.
+            self._round_runs = min(self._round_runs + share, MOST_RUNS)
 
     def _wait_for(self, address: int) -> None:
         number, block = divmod(address, self.span)
