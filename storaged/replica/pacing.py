@@ -21,7 +21,7 @@ from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler, Turn
 from storaged.disk_queues import PlanPreload, Sharing
 from storaged.replica.pace import Bandwidth
 from storaged.store.fast_path import FastPath
-from storaged.store.workers import LONE_SLICE_S, Chore
+from storaged.store.workers import LONE_ROUND_S, LONE_SLICE_S, Chore
 
 PIECE = 512 << 10
 """How much data is moved at once by work that gives way."""
@@ -35,6 +35,8 @@ SHARED_SLICE_S = 0.1
 """For write-back while several parties are active."""
 CONTENDED_SLICE_S = 0.004
 """The same beside a busy writer. Slices then follow each other, and every request waits for one."""
+SHARED_ROUND_S = 0.005
+"""For scattered reads while several parties are active."""
 _WRITES_PER_PIECE = 8
 """What a piece counts as for the write throttle. Only its scattered blocks go through the log."""
 
@@ -107,8 +109,14 @@ class Pacer(Sharing):
         """Return how long write-back may keep the drive busy at a time."""
         if self.now() < self._gave_way_at + ACTIVE_S:
             return CONTENDED_SLICE_S
-        is_shared = self.scheduler.disks > 1 or self.scheduler.is_contended
-        return SHARED_SLICE_S if is_shared else LONE_SLICE_S
+        return SHARED_SLICE_S if self._is_shared() else LONE_SLICE_S
+
+    def round_s(self) -> float:
+        """Return how long scattered reads may keep the drive busy at a time. Threads call this."""
+        return SHARED_ROUND_S if self._is_shared() else LONE_ROUND_S
+
+    def _is_shared(self) -> bool:
+        return self.scheduler.disks > 1 or self.scheduler.is_contended
 
     def end_when_stored(self, turn: Turn) -> None:
         if not turn.lane.party.is_background:

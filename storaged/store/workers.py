@@ -11,6 +11,9 @@ from sheepfs.core.errors import SheepError
 Done: TypeAlias = Callable[[SheepError | None], None]
 LONE_SLICE_S = 0.4
 """The drive's time for a slice of write-back. Long ones let the kernel merge and sort more."""
+LONE_ROUND_S = 0.05
+"""The drive's time for a round of a scattered read. A commit may need twenty requests to the drive,
+one after the other, and each of them waits for a round."""
 
 
 class Workers(Protocol):
@@ -58,6 +61,7 @@ class Pacing(Protocol):
     @property
     def now(self) -> Callable[[], float]: ...
     def slice_s(self) -> float: ...
+    def round_s(self) -> float: ...
     def take_turn(self, chore: Chore, start: Callable[[Callable[[], None]], None]) -> None: ...
 
 
@@ -69,6 +73,9 @@ class Unpaced:
 
     def slice_s(self) -> float:
         return LONE_SLICE_S
+
+    def round_s(self) -> float:
+        return LONE_ROUND_S
 
     def take_turn(self, chore: Chore, start: Callable[[Callable[[], None]], None]) -> None:
         start(lambda: None)

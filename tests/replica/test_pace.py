@@ -98,3 +98,10 @@ async def test_a_node_pulls_as_much_as_operators_allow(pacer, autojump_clock, li
             pacer.give_back(3 * MIB)
             moved += MIB
     assert 9 * limit <= moved <= 10 * limit + 2 * MIB
+
+
+async def test_a_second_disk_shortens_the_rounds_of_scattered_reads(pacer, autojump_clock):
+    await guest(pacer, requests=1)
+    alone_s = pacer.round_s()
+    await guest(pacer, requests=1)
+    assert pacer.round_s() < alone_s

@@ -68,7 +68,7 @@ async def test_scattered_reads_share_a_short_queue_and_pay_for_each_run(tmp_path
             for name in NAMES:
                 nursery.start_soon(read, name)
         assert max(lengths) == MOST_RUNS
-        assert holder.node.store._segments._state.files.now == scheduler.now
+        assert holder.node.store._segments._state.files.pacing is holder.node.replica.pacer
         used = sum(party.used for party in scheduler.active) - before
         assert round(used) >= len(NAMES) * BLOCKS * (REQUEST_COST + BLOCK_SIZE)
 

@@ -29,7 +29,8 @@ def test_a_waiting_read_gets_the_next_turn():
 def test_rounds_follow_the_speed_of_the_drive_and_not_of_the_cache():
     files, times_s = Files(Mock(pread=lambda *_: b""), DiskHealth(), 1024), []
     files.segments[0] = [0]
-    files.now = lambda: sum(times_s)
+    files.pacing.now = lambda: sum(times_s)
+    files.pacing.round_s = lambda: 0.005
 
     def rounds(runs, request_s):
         def hint(some):
@@ -42,5 +43,5 @@ def test_rounds_follow_the_speed_of_the_drive_and_not_of_the_cache():
         return sizes
 
     assert set(rounds(512, 1 / 150)[1:]) == {LEAST_RUNS}
-    assert set(rounds(512, 1e-5)) == {LEAST_RUNS}
-    assert max(rounds(4096, 1 / 3000)) == MOST_RUNS
+    assert set(rounds(512, 5e-6)) == {LEAST_RUNS}
+    assert max(rounds(4096, 1e-4)) == MOST_RUNS

@@ -33,17 +33,15 @@ from storaged.store.disk import (
     write_all,
 )
 from storaged.store.extent_map import Extent
+from storaged.store.workers import Pacing, Unpaced
 
 TABLES = 1 << 48
 PIECE = 256
 """Room goes back to the file system in aligned runs of so many blocks."""
 MOST_RUNS = 32
 """A read that needs more requests to the drive is *scattered*, and goes in rounds."""
-LEAST_RUNS = 4
+LEAST_RUNS = 2
 """A round has from this many requests to `MOST_RUNS`."""
-ROUND_S = 0.025
-"""How long a round should take. A commit may need twenty requests to the drive, one after the
-other, and each of them waits for a round."""
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
@@ -90,8 +88,7 @@ class Files:
         """Locks are not fair: without this, a thread would take `_scattered` again at once."""
         self._round_runs: float = MOST_RUNS
         """Guarded by `_scattered`."""
-        self.now: Callable[[], float] = lambda: 0.0
-        """Times the rounds. It stands still in a store that serves nobody."""
+        self.pacing: Pacing = Unpaced()
         self.is_btrfs = isinstance(disk, FileDisk) and disk.is_btrfs
         self.health = health
         self.span = span
@@ -185,11 +182,12 @@ class Files:
 
     def _read_round(self, runs: Sequence[list[int]]) -> None:
         """Read extents into the page cache, and size the next round by the time that this took."""
-        began = self.now()
+        pacing = self.pacing
+        began = pacing.now()
         self.prefetch_at_once(runs)
         for _, end in runs:
             self._wait_for(end - 1)
-        share = (self.now() - began) / ROUND_S
+        share = (pacing.now() - began) / pacing.round_s()
         if share > 1:
             self._round_runs = max(self._round_runs / share, LEAST_RUNS)
         else:

@@ -301,8 +301,7 @@ class SegmentStore(StoreReader):
 
     def pace(self, pacing: Pacing) -> None:
         """Share the drive by these rules from now on."""
-        self._state.tasks.pacing = pacing
-        self._state.files.now = pacing.now
+        self._state.tasks.pacing = self._state.files.pacing = pacing
 
     def watch(self, on_accept: OnAccept, on_bequest: Callable[[int], None]) -> None:
         """Have each change of the index reported as it takes effect (keys.py).
