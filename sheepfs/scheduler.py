@@ -26,6 +26,7 @@ from typing import TypeVar
 import trio
 
 from sheepfs import poller
+from sheepfs.core.traffic import Meter, Traffic
 
 REQUEST_COST = 8 << 10
 """Costs are in bytes. A request costs its data and this much more, for the work of handling it."""
@@ -52,6 +53,9 @@ STUCK_S = 1.0
 """A lane that makes no progress for this long forgets its turns: they may wait for a dead node."""
 ACTIVE_S = 1.0
 """Others give way to a disk for this long after its last request."""
+CLAIM_PER_DELAY = 50
+"""Streams give way to a disk for so many times as long as its requests were delayed."""
+LONGEST_CLAIM_S = 10.0
 HALF_LIFE_S = 0.5
 """Past use fades at this rate."""
 RANK_EVERY_S = 0.05
@@ -63,23 +67,80 @@ REST_CREDIT_S = 0.02
 _T = TypeVar("_T")
 
 
+class _Delays:
+    """Follows the times of one disk's requests of one kind."""
+
+    __slots__ = ("_best_s", "_count", "_meter", "_nanoseconds")
+
+    def __init__(self, meter: Meter) -> None:
+        self._meter = meter
+        self._count, self._nanoseconds = meter.count, meter.nanoseconds
+        self._best_s = inf
+
+    def take_s(self) -> float:
+        """Return by how much the requests since the last call exceeded twice the best time."""
+        meter = self._meter
+        if meter.nanoseconds == self._nanoseconds:
+            return 0.0
+        count, took_s = meter.count - self._count, (meter.nanoseconds - self._nanoseconds) / 1e9
+        self._count, self._nanoseconds = self._count + count, meter.nanoseconds
+        best_s, self._best_s = self._best_s, min(self._best_s, took_s / count)
+        if best_s == inf:
+            # The first request may have met a long queue. Shorten it, to learn the true best time.
+            return min(took_s, ACTIVE_S / CLAIM_PER_DELAY)
+        return max(took_s - 2 * best_s * count, 0.0)
+
+
 class Party:
     """A disk, or a kind of background work.
 
     Args:
         price: what each byte of cost counts as. A more expensive party gives way sooner.
         is_background: nobody gives way to it, and it has no window while no disk is active.
+        traffic: has the times of all the disk's requests. Without it, the disk always counts as
+            delayed.
     """
 
-    __slots__ = ("active_at", "gives_way", "is_background", "price", "used", "window")
+    __slots__ = (
+        "_claims_until", "_delays", "_full_at", "_full_since", "active_at", "gives_way",
+        "is_background", "price", "used", "window",
+    )  # fmt: skip
 
-    def __init__(self, price: int = 1, *, is_background: bool = False) -> None:
+    def __init__(
+        self, price: int = 1, *, is_background: bool = False, traffic: Traffic | None = None
+    ) -> None:
         self.price = price
         self.is_background = is_background
         self.used = 0.0
         self.active_at = -inf
         self.gives_way = False
         self.window: float = WIDE_WINDOW
+        meters = (traffic.read, traffic.write, traffic.flush) if traffic else ()
+        self._delays = [_Delays(meter) for meter in meters]
+        self._claims_until = -inf if traffic else inf
+        self._full_since = self._full_at = -inf
+
+    def note_full_window(self, now: float) -> None:
+        """Note that one of its lanes has at least a narrow window in flight."""
+        if now > self._full_at + ACTIVE_S:
+            self._full_since = now
+        self._full_at = now
+
+    def is_stream(self, now: float) -> bool:
+        """Return whether it is a disk that has kept filling a narrow window for `ACTIVE_S`.
+
+        A shorter burst must give way in any case: the delay that it causes would show too late.
+        """
+        has_lasted = self._full_at >= self._full_since + ACTIVE_S
+        return has_lasted and now <= self._full_at + ACTIVE_S and not self.is_background
+
+    def renew_claim(self, now: float) -> bool:
+        """Count the disk's latest delays; return whether streams must give way to it."""
+        for delays in self._delays:
+            if delay_s := delays.take_s():
+                until = max(self._claims_until, now) + CLAIM_PER_DELAY * delay_s
+                self._claims_until = min(until, now + LONGEST_CLAIM_S)
+        return now < self._claims_until
 
 
 class Turn:
@@ -92,6 +153,8 @@ class Turn:
         self.cost = cost
         lane.turns.add(self)
         lane.in_flight += cost
+        if lane.in_flight >= NARROW_WINDOW:
+            lane.party.note_full_window(lane.scheduler.now())
         if lane.party.gives_way and lane.in_flight > SMALL_COST:
             lane.scheduler.fresh[self] = lane.scheduler.now()
 
@@ -253,7 +316,10 @@ class Scheduler:
         self._on_contention = on_contention
 
     def rank(self, newest: Party, now: float) -> None:
-        """Decide who gives way: each party that has used over twice as much as some disk."""
+        """Decide who gives way: each party that has used over twice as much as some disk.
+
+        A stream gives way only to disks that are delayed.
+        """
         self.active[newest] = None
         if now < self.rank_at and len(self.active) > _FEW_PARTIES:
             return
@@ -265,11 +331,13 @@ class Scheduler:
             if now > party.active_at + ACTIVE_S:
                 del self.active[party]
                 party.used, party.gives_way, party.window = 0, False, WIDE_WINDOW
-        disks = [party.used for party in self.active if not party.is_background]
-        fair_use = 2 * min(disks, default=inf) + SMALL_COST
-        most_used = max(disks, default=0)
+        disks = [party for party in self.active if not party.is_background]
+        least_of_all = min([disk.used for disk in disks], default=inf)
+        least_of_delayed = min([disk.used for disk in disks if disk.renew_claim(now)], default=inf)
+        most_used = max([disk.used for disk in disks], default=0)
         for party in self.active:
-            party.gives_way = party.used > fair_use
+            least_used = least_of_delayed if party.is_stream(now) else least_of_all
+            party.gives_way = party.used > 2 * least_used + SMALL_COST
             if party.gives_way:
                 is_busiest = party.used > 0.9 * most_used and not party.is_background
                 party.window = NARROW_WINDOW if is_busiest else MEDIUM_WINDOW

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sheepfs.core.traffic import Traffic
 from sheepfs.scheduler import Lane, Party, Scheduler
 
 LARGE = 32 << 10
@@ -18,8 +19,8 @@ class Lanes:
 
     __slots__ = ("discards", "large_reads", "large_writes", "party", "reads", "writes")
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self.party = party = Party()
+    def __init__(self, scheduler: Scheduler, traffic: Traffic | None = None) -> None:
+        self.party = party = Party(traffic=traffic)
         self.reads = Lane(scheduler, party)
         self.large_reads = Lane(scheduler, party)
         self.writes = Lane(scheduler, party)

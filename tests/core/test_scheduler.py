@@ -9,9 +9,11 @@ import pytest
 import trio
 
 from sheepfs import poller
+from sheepfs.core.traffic import KINDS, Traffic
 from sheepfs.scheduler import (
     ACTIVE_S,
     FRESH_S,
+    LONGEST_CLAIM_S,
     LONGEST_PAUSE_S,
     NARROW_WINDOW,
     STUCK_S,
@@ -95,6 +97,35 @@ async def test_a_disk_gets_its_wide_window_back_when_it_is_alone(host, autojump_
     await trio.sleep(ACTIVE_S + 0.1)
     assert lane.in_flight == WIDE_WINDOW
     assert not host.scheduler.fresh
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_stream_gives_way_only_while_a_quiet_one_is_delayed(host, autojump_clock, kind):
+    traffic = Traffic()
+    busy, quiet = host.lane(), Lane(host.scheduler, Party(traffic=traffic))
+    background = Lane(host.scheduler, Party(is_background=True))
+
+    def seconds_given_way(*times_s):
+        """The quiet disk makes two requests a second, which take so long; 0: none has ended."""
+        seconds = 0
+        for took_s in times_s:
+            if took_s:
+                getattr(traffic, kind).add(int(took_s * 1e9), 0)
+            for lane, cost in (busy, 4 * MIB), (background, MIB), (quiet, SMALL):
+                Turn(lane, cost).end()
+                lane.charge(cost)
+            assert background.party.gives_way
+            seconds += 0.5 * busy.party.gives_way
+            autojump_clock.jump(0.5)
+        return seconds
+
+    assert seconds_given_way(*[0] * 6) == ACTIVE_S, "a burst is no stream yet"
+    assert seconds_given_way(*[0.2, 0.3] * 5) == ACTIVE_S, "a long link is no delay"
+    assert seconds_given_way(*[0.001, 0.002] * 5) == 0
+    assert seconds_given_way(*[0.03, 0.001] * 5) == 5
+    assert seconds_given_way(60, *[0.001] * 30) == LONGEST_CLAIM_S
+    autojump_clock.jump(ACTIVE_S)
+    assert seconds_given_way(*[0.001] * 6) == ACTIVE_S, "each burst begins narrow"
 
 
 async def test_disks_on_a_slow_drive_leave_the_shared_window_to_others(host, autojump_clock):

@@ -30,6 +30,7 @@ class Pair:
 
     def __init__(self, world, quiet, neighbour):
         self.world, self.quiet, self.neighbour = world, quiet, neighbour
+        self.pause_s = PAUSE_S
 
     async def commits(self, seconds):
         """Return how long each commit of the quiet disk takes."""
@@ -38,7 +39,7 @@ class Pair:
             await self.quiet.write(0, b"q" * 4096)
             await self.quiet.fsync()
             waits.append(trio.current_time() - began)
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(self.pause_s)
         return waits
 
     async def check_sharing(self, good_median_s, least_bytes_per_s):
@@ -121,6 +122,17 @@ def test_disks_share_a_slow_link(load):
         await pair.check_sharing(2.5 * MIB / LINK_BYTES_PER_S, LINK_BYTES_PER_S / 2)
 
     tell(story, load)
+
+
+@slow
+def test_a_sleepy_disk_is_protected_on_a_slow_link():
+    async def story(pair):
+        for node in pair.world.nodes:
+            pair.world.network.bytes_per_s["same", node.name] = LINK_BYTES_PER_S
+        pair.pause_s = 0.5
+        await pair.check_sharing(2.5 * MIB / LINK_BYTES_PER_S, LINK_BYTES_PER_S / 2)
+
+    tell(story, "stream")
 
 
 @slow
