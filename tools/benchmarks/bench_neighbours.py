@@ -2,7 +2,8 @@
 
 Exit code 1: a limit is missed. The quiet disk's median may be 8 times its median alone, or on a
 slow drive that of plain files. No request may take over 1 s, or 2 s at 500 IOPS and below. The
-neighbour has to keep half of its rate. Slow drives need root.
+neighbour has to keep half of its rate. A case that misses while an emulated drive stalls is
+repeated, at most twice. Slow drives need root.
 """
 
 from __future__ import annotations
@@ -10,24 +11,26 @@ from __future__ import annotations
 import argparse
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.fio_jobs import MIB
 from benchmarks.neighbours import NEIGHBOURS, Host, PlainFiles
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.quiet_disk import PAUSE_S, PROBES, Span, probing
-from benchmarks.slow_drive import slow_drive
+from benchmarks.slow_drive import slow_drive, watching_stalls
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import argument_type
 from sheepfs.units import parse_count, parse_duration, parse_size
 
 MOST_SLOWDOWN = 8
 LEAST_SHARE = 0.5
+MOST_REPEATS = 2
 HARD_DISK_IOPS = 500
 QUIET_BYTES = 64 * MIB
 MACHINE = "machine"
@@ -42,6 +45,8 @@ class Cell:
         alone_ms, beside_ms: the quiet disk's medians; the second one is of `requests` requests.
         rate_alone, rate_beside: the neighbour's, in `unit`. On plain files it does not run alone.
         plain: the same pair on plain files.
+        drive_stalled: an emulated drive completed nothing for a while, although it had requests.
+        repeats: how many earlier runs were discarded because of such a stall.
     """
 
     iops: int | None
@@ -55,6 +60,8 @@ class Cell:
     rate_beside: float
     unit: str
     plain: Cell | None = None
+    drive_stalled: bool = False
+    repeats: int = 0
 
     def missed(self) -> list[str]:
         """Return the names of the limits that are missed."""
@@ -66,6 +73,17 @@ class Cell:
             "rate": self.rate_beside >= LEAST_SHARE * (self.rate_alone or 0),
         }
         return [name for name, met in is_met.items() if not met]
+
+
+class _Pair(NamedTuple):
+    """A neighbour and a probe of a quiet disk, with what each has reached alone."""
+
+    iops: int | None
+    neighbour: str
+    probe: str
+    disk: Path
+    alone_ms: float
+    rate_alone: float | None
 
 
 def waits_ms(requests: Sequence[Span], during: Sequence[Span] = ()) -> list[float]:
@@ -100,17 +118,35 @@ def _cells(arguments: argparse.Namespace, host: Host, iops: int | None) -> Itera
                 rate_alone = job(arguments.seconds).rate
             say(f"  {name} alone: {rate_alone:,.1f} {neighbour.unit}")
         for probe, disk in disks.items():
-            with neighbour.prepare(host) as job:
-                host.settle()
-                with probing(disk, probe) as requests:
-                    work = job(arguments.seconds)
-            waits, longest_ms = waits_ms(requests, work.spans), max(waits_ms(requests))
-            say(
-                f"  {name} beside {probe}: {work.rate:,.1f} {neighbour.unit}; median"
-                f" {median(waits):.2f} ms ({alone_ms[probe]:.2f} alone), longest {longest_ms:,.0f}"
-            )
-            quiet = alone_ms[probe], median(waits), longest_ms, len(waits)
-            yield Cell(iops, name, probe, *quiet, rate_alone, work.rate, neighbour.unit)
+            pair = _Pair(iops, name, probe, disk, alone_ms[probe], rate_alone)
+            yield repeat_if_stalled(partial(_measure_pair, host, pair, arguments.seconds))
+
+
+def _measure_pair(host: Host, pair: _Pair, seconds: float) -> Cell:
+    iops, name, probe, disk, alone_ms, rate_alone = pair
+    neighbour = NEIGHBOURS[name]
+    with neighbour.prepare(host) as job:
+        host.settle()
+        with watching_stalls(host.slow_drives) as stalled, probing(disk, probe) as requests:
+            work = job(seconds)
+    waits, longest_ms = waits_ms(requests, work.spans), max(waits_ms(requests))
+    say(
+        f"  {name} beside {probe}: {work.rate:,.1f} {neighbour.unit}; median"
+        f" {median(waits):.2f} ms ({alone_ms:.2f} alone), longest {longest_ms:,.0f}"
+    )
+    quiet = alone_ms, median(waits), longest_ms, len(waits)
+    rates = rate_alone, work.rate, neighbour.unit
+    return Cell(iops, name, probe, *quiet, *rates, drive_stalled=bool(stalled))
+
+
+def repeat_if_stalled(measure: Callable[[], Cell]) -> Cell:
+    """Measure a case, and again if it missed a limit while an emulated drive stalled."""
+    cell = measure()
+    is_judged = cell.rate_alone is not None  # Plain files have no limits.
+    while is_judged and cell.drive_stalled and cell.missed() and cell.repeats < MOST_REPEATS:
+        say("  an emulated drive has stalled, so this case is repeated")
+        cell = replace(measure(), repeats=cell.repeats + 1)
+    return cell
 
 
 def _measure_drive(arguments: argparse.Namespace, directory: Path, iops: int | None) -> list[Cell]:
@@ -158,6 +194,8 @@ def table(results: dict[str, Any]) -> str:
             *(f"{cell['rate_alone']:,.1f} {cell['unit']}", f"{cell['rate_beside']:,.1f}"),
             f"MISSED: {', '.join(cell['missed'])}" if cell["missed"] else "ok",
         ]
+        if cell.get("repeats"):
+            columns[-1] += f" (run {cell['repeats'] + 1})"
         lines.append(f"| {' | '.join(columns)} |")
     return "\n".join(lines)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import sheepfs
@@ -20,6 +21,7 @@ from benchmarks.quiet_disk import Span
 from benchmarks.workloads import Testbed
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
+from sheepfs.core.geometry import OBJECT_SIZE
 
 GIB = 1 << 30
 THIN_BYTES = 100 * GIB
@@ -65,6 +67,30 @@ class Host(Testbed):
         if self._connection:
             self._connection.close()
 
+    @property
+    def api(self) -> sheepfs.Connection:
+        """For work that is timed, because the start of sheepctl would count as part of it."""
+        assert self._connection, "the cluster has not been started"
+        return self._connection
+
+    @property
+    def slow_drives(self) -> list[Path]:
+        """The drives that are emulated."""
+        return [drive for drive in self._drives if drive.is_mount()]
+
+    @contextmanager
+    def temporary(self, size_bytes: int, how: str) -> Iterator[sheepfs.Vdi]:
+        """Yield a new disk that fio has filled with the options `how`, and that a VM holds."""
+        objects = self.total("objects")
+        path = self.make(self.busy_mount / f"temporary{next(self._numbers)}.raw", size_bytes)
+        self.attach(path)
+        _fio(path, f"{how} --refill_buffers --end_fsync=1")
+        yield self.api.vdi(path.name)
+        self.detach_all()
+        wait_for(lambda: not self.api.vdi(path.name).held_by, PATIENCE_S, "the disk to be released")
+        self.api.delete_vdi(path.name, now=True, with_snapshots=True)
+        wait_for(lambda: self.total("objects") <= objects, PATIENCE_S, "the space to be freed")
+
     def busy(self, name: str = "busy") -> Path:
         """Return a full disk of the neighbour."""
         return self.full(name, mount=self.busy_mount)
@@ -80,7 +106,7 @@ class Host(Testbed):
         for drive in set(self._drives):
             subprocess.run(["sync", "--file-system", drive], check=True)
         # The machine's own drive may never be idle: other programs use it too.
-        slow = [drive for drive in self._drives if drive.is_mount()]
+        slow = self.slow_drives
 
         def is_idle() -> bool:
             before = [read_counters(drive).written_bytes for drive in slow]
@@ -107,7 +133,7 @@ class Work(NamedTuple):
 
 
 Job = Callable[[float], Work]
-"""Works for so many seconds; a trim and a deletion take as long as they need."""
+"""Works for so many seconds, or as long as it needs if its amount of work is fixed."""
 
 
 def _fio(path: Path, options: str) -> dict[str, Any]:
@@ -274,6 +300,39 @@ def _deletion(host: Host) -> Iterator[Job]:
     yield job
 
 
+def _whole(work: Callable[[], object], size_bytes: int, seconds: float) -> Work:
+    """Time work that moves so many bytes, however long it takes."""
+    began = time.monotonic()
+    work()
+    ended = time.monotonic()
+    return Work(size_bytes / 1e6 / (ended - began), [(began, ended)])
+
+
+@contextmanager
+def _scattered_backup(host: Host) -> Iterator[Job]:
+    """Each run needs a new disk, because the nodes defragment what a backup has read."""
+    size_bytes = max(host.size_bytes // 4, OBJECT_SIZE)
+    with (
+        # A backup's data leaves the host, so it must not load the machine's drive.
+        TemporaryDirectory(dir="/dev/shm") as far,
+        host.temporary(size_bytes, "--rw=randwrite --bs=8k --iodepth=32") as disk,
+    ):
+        host.sheepctl("backup", "target", "add", "far", f"{far}/data", "--key-file", f"{far}/key")
+        yield partial(_whole, partial(disk.back_up, "far"), size_bytes)
+        host.sheepctl("backup", "target", "remove", "far")
+
+
+@contextmanager
+def _move(host: Host) -> Iterator[Job]:
+    """From the class `any` to `ssd`, so that the quiet disk's drives both read and write."""
+    for node in host.api.nodes():
+        host.api.set_node_class(node.node, "ssd")
+    # The first disk of a class creates its pool, which is no part of a move.
+    host.api.create_vdi("first.raw", OBJECT_SIZE, device_class="ssd").delete(now=True)
+    with host.temporary(host.size_bytes, "--rw=write --bs=1M --iodepth=8") as disk:
+        yield partial(_whole, partial(disk.set_class, "ssd"), host.size_bytes)
+
+
 @contextmanager
 def _rebuild(host: Host) -> Iterator[Job]:
     """Replace the last node by an empty one. The cluster is left degraded."""
@@ -327,6 +386,8 @@ NEIGHBOURS = {
     "mirror": Neighbour(partial(_block_job, "mirror")),
     "trim": Neighbour(_trim, "GiB/s"),
     "deletion": Neighbour(_deletion, "objects/s", needs_cluster=True),
+    "scattered-backup": Neighbour(_scattered_backup, needs_cluster=True),
+    "move": Neighbour(_move, needs_cluster=True),
     "rebuild": Neighbour(_rebuild, needs_cluster=True),
 }
 """In the order in which they run. The rebuild has to be the last."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
+import threading
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -17,6 +18,9 @@ from sheepctl.quickstart.processes import ManagedProcess
 
 SIZE_BYTES = 32 << 30
 """Large enough for a node to choose its largest log. The image is sparse."""
+LOOK_EVERY_S = 0.05
+STALL_LOOKS = 5
+"""A drive has stalled if it had requests at so many looks in a row, and completed none."""
 
 
 @contextmanager
@@ -48,6 +52,42 @@ def slow_drive(directory: Path, iops: int) -> Iterator[Path]:
         stack.callback(unmount_lazily, mounted)
         _run("mount", "-o", "noatime,noinit_itable", device, mounted)
         yield mounted
+
+
+@contextmanager
+def watching_stalls(drives: Sequence[Path]) -> Iterator[set[Path]]:
+    """Watch mounted drives while the block runs. Afterwards, the set has those that stalled."""
+    stats: dict[Path, list[str]] = {drive: [] for drive in drives}
+    stalled, is_over = set[Path](), threading.Event()
+    devices = {drive: drive.stat().st_dev for drive in drives}
+
+    def watch() -> None:
+        while not is_over.wait(LOOK_EVERY_S):
+            for drive, device in devices.items():
+                path = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+                stats[drive].append(path.read_text())
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        yield stalled
+    finally:
+        is_over.set()
+        watcher.join()
+    stalled.update(drive for drive in drives if has_stalled(stats[drive]))
+
+
+def has_stalled(stats: Sequence[str]) -> bool:
+    """Judge successive readings of a drive's `stat` file (Linux, Documentation/block/stat.rst)."""
+    looks, before = 0, None
+    for fields in map(str.split, stats):
+        completed = fields[0], fields[4], fields[11], fields[15]  # Reads, writes, discards, flushes
+        in_flight = int(fields[8])
+        looks = looks + 1 if in_flight and completed == before else 0
+        if looks >= STALL_LOOKS:
+            return True
+        before = completed
+    return False
 
 
 def _serve_in_order(export: Path) -> None:
