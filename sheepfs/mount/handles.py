@@ -239,7 +239,7 @@ class Handles:
     def _add(self, fh: int, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
         node = self._alive.get(vdi)
         if node is None or node.volume is not volume:
-            lanes = Lanes(self.scheduler)
+            lanes = Lanes(self.scheduler, volume.traffic)
             node = self._alive[vdi] = Node(vdi, volume, lanes, partial(self._locked, vdi))
             node.askers = Askers(vdi, self.processes)
             node.holder = Holder(

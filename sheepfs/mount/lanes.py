@@ -19,7 +19,7 @@ class Lanes:
 
     __slots__ = ("discards", "large_reads", "large_writes", "party", "reads", "writes")
 
-    def __init__(self, scheduler: Scheduler, traffic: Traffic | None = None) -> None:
+    def __init__(self, scheduler: Scheduler, traffic: Traffic) -> None:
         self.party = party = Party(traffic=traffic)
         self.reads = Lane(scheduler, party)
         self.large_reads = Lane(scheduler, party)
