@@ -11,6 +11,8 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
+import trio
+
 from sheepfs.core.errors import ObjectNotFoundError, ProtocolError, SheepError
 from sheepfs.core.geometry import index_of, is_map_object, layer_of, pool_of_layer
 from sheepfs.core.wire import USAGE
@@ -25,6 +27,11 @@ log = logging.getLogger(__name__)
 PARALLEL_LISTS = 8
 PARALLEL_OPENS = 32
 """A detach right after a large trim leaves thousands of orphans."""
+SILENT_S = 5.0
+"""How long silent nodes are waited for once a member of each group has listed its objects.
+
+Snapshots wait for the search. Until then nodes get longer, since a list may need many reads.
+"""
 
 
 async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> dict[int, int]:
@@ -81,12 +88,19 @@ async def _list(
     cluster_map = router.map
     pools = set(map(pool_of_layer, layers))
     member_sets = {group.sync for pool in pools for group in cluster_map.pools[pool]}
+    unlisted = set(filter(None, member_sets))
     found: dict[int, int] = {}
     problems: dict[int, SheepError] = {}
+    patience = trio.CancelScope()
+
+    def note_progress() -> None:
+        if not unlisted:
+            patience.deadline = trio.current_time() + SILENT_S
 
     async def ask(node: int) -> None:
         try:
             async for records in usage_of(router, node, layers):
+                note_progress()
                 for oid, version, _, _ in USAGE.iter_unpack(records):
                     if is_wanted(oid, version) and node in cluster_map.group(oid).sync:
                         found[oid] = max(version, found.get(oid, 0))
@@ -94,10 +108,13 @@ async def _list(
             raise
         except SheepError as error:
             problems[node] = error
+        else:
+            unlisted.difference_update([members for members in unlisted if node in members])
+            note_progress()
 
     nodes = sorted(set[int]().union(*member_sets))
-    await for_each(ask, nodes, min(PARALLEL_LISTS, len(nodes)))
-    for members in filter(None, member_sets):
-        if problems.keys() >= set(members):
-            raise problems[members[0]]
+    with patience:
+        await for_each(ask, nodes, min(PARALLEL_LISTS, len(nodes)))
+    if unlisted:
+        raise problems[min(unlisted)[0]]
     return found
