@@ -101,6 +101,7 @@ class Cluster:
         self.volumes = OpenVolumes(catalog, router, owner, nursery, journal, self._listing.forget)
         self.attachments = self.volumes.attachments
         self.on_change = self.volumes.on_change
+        self.scheduler = self.volumes.scheduler
         self.sharing = HostSharing(catalog, self.volumes, owner, nursery)
         catalog.claims.client, catalog.claims.owner = router.client, owner
         catalog.claims.ask = asking(router)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 
 import trio
 
@@ -20,6 +21,7 @@ from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
+from sheepfs.scheduler import Scheduler
 from sheepfs.tasks import sleep_about
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
@@ -42,6 +44,7 @@ class OpenVolumes:
     Attributes:
         attachments: of the VDIs that this mount may write to.
         on_change: called with the id of each VDI changed elsewhere.
+        scheduler: gives turns to the requests of programs, and to copies between pools.
     """
 
     def __init__(
@@ -54,6 +57,7 @@ class OpenVolumes:
         on_record: Callable[[], None],
     ) -> None:
         self.on_change: list[OnChange] = []
+        self.scheduler = Scheduler(nursery, partial(setattr, journal.writes, "is_contended"))
         self.attachments = Attachments(
             catalog, router, owner, nursery, self.vdis, on_record, journal
         )
@@ -96,7 +100,7 @@ class OpenVolumes:
             else:
                 volume = Volume(
                     item.name, item.record, self._router, self.attachments, self._nursery,
-                    self.attachments.reader_token,
+                    self.attachments.reader_token, self.scheduler,
                 )  # fmt: skip
                 volume.on_fenced = lambda: self.attachments.on_lost(vdi)
                 volume.on_attached = lambda held: self.changed(held.record.id)

@@ -2,6 +2,7 @@
 
 Always holds:
 - An interrupted rewrite leaves a working VDI, possibly partly rewritten, and can be retried.
+- The VDI may be released between any two steps, so each step runs through `Volume.as_holder`.
 - A VDI changes its pool for one request at a time.
 - `VdiRecord.is_moving` is set before the first write goes to another class, and cleared only when
   the stored map names nothing outside that class.
@@ -39,8 +40,10 @@ from sheepfs.core.names import check_copies, check_size_in
 from sheepfs.core.pools import ANY, class_of_pool, copies_in, describe_pool, make_pool
 from sheepfs.core.quoting import command
 from sheepfs.core.records import VdiRecord
+from sheepfs.metadata.attach import DraftMore
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
+from sheepfs.metadata.vdi_records import VdiChange
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured
 from sheepfs.volume.copyonwrite import can_copy_in_place
@@ -75,15 +78,16 @@ class Rewriting:
             await room.admit()
             await rewrite(held, lambda layer: layer not in own, on_progress, room.before_copy)
 
-        try:
-            await volume.as_holder(copy)
-        except NoSpaceError as error:
-            raise NoSpaceError(
-                f"{volume.name} was not flattened: {error}. It keeps working as a clone."
-                " Add drives or free space, and try again"
-            ) from error
-        await completion(volume.flush)
-        await self._transactions.commit(volume, lambda r: dataclasses.replace(r, parent=0))
+        with volume.rewriting():
+            try:
+                await volume.as_holder(copy)
+            except NoSpaceError as error:
+                raise NoSpaceError(
+                    f"{volume.name} was not flattened: {error}. It keeps working as a clone."
+                    " Add drives or free space, and try again"
+                ) from error
+            await volume.as_holder(_flush)
+            await self._commit(volume, lambda r: dataclasses.replace(r, parent=0))
 
     async def change_copies(self, volume: Volume, copies: int, on_progress: OnProgress) -> None:
         """Change a VDI's number of replicas by rewriting all its data.
@@ -109,10 +113,19 @@ class Rewriting:
             pool = make_pool(volume.record.copies, device_class)
             check_size_in(pool, volume.size)
             async with self._within_room(volume, pool) as allowance:
-                await self._transactions.commit(
-                    volume, lambda r: dataclasses.replace(r, is_moving=True)
-                )
+                await self._commit(volume, lambda r: dataclasses.replace(r, is_moving=True))
                 await self._move(volume, pool, allowance, on_progress)
+
+    async def _commit(
+        self, volume: Volume, change: VdiChange, more: DraftMore | None = None
+    ) -> None:
+        """Change the record of a VDI that may have been released since the previous step."""
+
+        async def commit(held: Attached) -> None:
+            async with held.whole_map():
+                await self._transactions.commit(volume, change, more)
+
+        await volume.as_holder(commit)
 
     def _pool_lock(self, volume: Volume) -> trio.Lock:
         return self._pool_locks.setdefault(volume.record.id, trio.Lock())
@@ -125,9 +138,10 @@ class Rewriting:
         allowance = await allowance_for(self._catalog, record, pool)
         has_begun = record.pool == pool and origin != pool
         try:
-            await _admit(volume, pool, allowance)
-            has_begun = True
-            yield allowance
+            with volume.rewriting():
+                await _admit(volume, pool, allowance)
+                has_begun = True
+                yield allowance
         except SheepError as error:
             # A node refuses a copy itself if its drive has filled up between two checks.
             if error.errno != errno.ENOSPC:
@@ -199,11 +213,11 @@ class Rewriting:
         await self._redirect(volume, pool)
         await volume.as_holder(copy)
         # Flushing first keeps the pause short in which the map moves.
-        await volume.as_holder(lambda held: completion(held.flush))
+        await volume.as_holder(_flush)
         if pool_of_layer(volume.record.map) != pool:
             await self._move_map(volume, pool)
         if volume.record.is_moving or volume.record.pool != pool:
-            await self._transactions.commit(volume, finished, reclaim)
+            await self._commit(volume, finished, reclaim)
 
     async def _move_map(self, volume: Volume, pool: int) -> None:
         """Write the map to map objects of another pool."""
@@ -224,6 +238,10 @@ class Rewriting:
                 )
 
             await volume.as_holder(lambda held: move_map(held, target, commit))
+
+
+async def _flush(held: Attached) -> None:
+    await completion(held.flush)
 
 
 def _outside(pool: int) -> Callable[[int], bool]:

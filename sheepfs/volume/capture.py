@@ -63,7 +63,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
         SheepError: what `begin` or `commit` raised; or the data could not be made durable.
     """
     async with held.whole_map(after=held.crash_resync.ended):
-        if held.rewrites:
+        if held.copies.is_drafting:
             await _keep_drafts(held)
         # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
         # snapshot had frozen, so the stored map must name that first.
@@ -92,10 +92,12 @@ async def _keep_drafts(held: Attached) -> None:
     """Have the map name a rewrite's copies, which a new open layer would make useless.
 
     Otherwise a rewrite never ends under frequent snapshots. It begins no copy while the caller has
-    the map's lock, and the guest's writes go on.
+    the map's lock, and the guest's writes go on. One unfinished copy is enough for progress, and
+    on a slow drive each takes seconds.
     """
+    held.copier.interrupt_all(keeps_oldest=True)
     for index in list(held.copies.waiting):
-        await held.copies.wait(index)
+        await held.copies.wait(index, interrupts=False)
     if drafts := list(held.copies.drafts.values()):
         await held.flusher.flush_data()
         held.copies.adopt(drafts, held.open_layer)

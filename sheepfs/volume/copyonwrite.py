@@ -6,7 +6,7 @@ Always holds:
 - The frozen object is never changed; its replicas are equal before they are copied.
 - The first attempt needs no task. At any disagreement a task begins anew.
 - A copy that no program has asked for is a *draft*: the map names it only once it is durable. So an
-  outage that takes it loses nothing. Nobody waits for a draft; a program's change replaces it.
+  outage that takes it loses nothing. A program's change interrupts a draft, and replaces it.
 - Of a program's copy between pools, only the last step counts as a write: the program's own change.
   After an outage before that is complete, the copy begins again.
 """
@@ -24,20 +24,12 @@ import trio
 
 from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import CorruptError, SheepError, to_errno
-from sheepfs.core.geometry import (
-    BLOCK_SIZE,
-    data_object,
-    describe_oid,
-    layer_of,
-    pool_of_layer,
-    tag_of,
-)
-from sheepfs.core.runs import bit_ranges
-from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
-from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.core.geometry import data_object, describe_oid, layer_of, pool_of_layer, tag_of
+from sheepfs.core.wire import Buffer
 from sheepfs.replication.object_writes import EQUAL, Housekeeping, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
+from sheepfs.volume.pool_copies import PoolCopier
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import WriteGate
 
@@ -73,7 +65,7 @@ class CopyOnWrite:
     def __init__(
         self,
         replicator: Replicator,
-        reader: ObjectReader,
+        copier: PoolCopier,
         vdi_map: VdiMap,
         nursery: trio.Nursery,
         gate: WriteGate,
@@ -82,7 +74,7 @@ class CopyOnWrite:
         self.copied = 0
         """Number of frozen objects dropped from this VDI's map since the attach."""
         self._replicator = replicator
-        self._reader = reader
+        self._copier = copier
         self._map = vdi_map
         self._nursery = nursery
         self._gate = gate
@@ -94,18 +86,25 @@ class CopyOnWrite:
         self._drafters = 0
 
     def wait_for(self, index: int, again: Callable[[], None]) -> bool:
-        """If the object is being copied, have `again` called after that; else False."""
+        """If the object is being copied, have a change begin `again` after that; else False."""
         waiting = self.waiting.get(index)
         if waiting is None:
             return False
+        self._copier.interrupt(index)
         waiting.append(again)
         return True
 
-    async def wait(self, index: int) -> None:
-        """If the object is being copied, wait until that is over."""
+    async def wait(self, index: int, *, interrupts: bool = True) -> None:
+        """If the object is being copied, wait until that is over.
+
+        Args:
+            interrupts: give up the copy if it is a draft.
+        """
         while index in self.waiting:
+            if interrupts:
+                self._copier.interrupt(index)
             copied = trio.Event()
-            self.wait_for(index, copied.set)
+            self.waiting[index].append(copied.set)
             await copied.wait()
 
     def change(
@@ -117,8 +116,8 @@ class CopyOnWrite:
         The map's page must be loaded, and the object not already being copied (`wait_for`).
 
         Args:
-            kind: `Housekeeping` makes a draft, within `drafting`. After an outage there may be none
-                although `done` gets 0.
+            kind: `Housekeeping` makes a draft, within `drafting`. After an outage or an
+                interruption there may be none although `done` gets 0.
         """
         self.waiting[index] = []
         self._gate.enter()
@@ -130,6 +129,8 @@ class CopyOnWrite:
         )  # fmt: skip
         self.drafts.pop(copy.oid, None)
         if not copy.is_in_place:
+            if kind.is_housekeeping and not span:
+                self._copier.expect_draft(index)
             self._nursery.start_soon(self._run, copy)
         elif replicator.look_up(base := replicator.state(copy.base)):
             self._send(copy, base, None)
@@ -160,7 +161,8 @@ class CopyOnWrite:
                 await self._copy_over(state, copy)
         except SheepError as error:
             code = to_errno(error)
-            log.warning("disk %d: object %d: %s", self._replicator.vdi, copy.index, error)
+            if code != errno.ECANCELED:
+                log.warning("disk %d: object %d: %s", self._replicator.vdi, copy.index, error)
         if self._must_repeat(copy):
             copy.housekeeping_losses = self._replicator.unflushed.housekeeping_losses
             self._nursery.start_soon(self._run, copy)
@@ -178,7 +180,7 @@ class CopyOnWrite:
             code = errno.EIO  # The map goes back to what it named before.
         if code:
             self._failed(state.oid, state.version)
-            if copy.kind.is_housekeeping and self._may_be_lost(copy):
+            if copy.kind.is_housekeeping and (code == errno.ECANCELED or self._may_be_lost(copy)):
                 code = 0
         elif copy.kind.is_housekeeping:
             copy.version = state.version
@@ -199,6 +201,11 @@ class CopyOnWrite:
 
     def _may_be_lost(self, copy: _Copy) -> bool:
         return self._replicator.unflushed.housekeeping_losses != copy.housekeeping_losses
+
+    @property
+    def is_drafting(self) -> bool:
+        """Whether anybody is in a block of `drafting`."""
+        return self._drafters > 0
 
     @contextmanager
     def drafting(self) -> Iterator[None]:
@@ -228,7 +235,8 @@ class CopyOnWrite:
                 self._failed(draft.oid, draft.version)
 
     def drop_drafts(self) -> None:
-        """Have all drafts deleted."""
+        """Have all drafts deleted, the unfinished ones too."""
+        self._copier.interrupt_all()
         while self.drafts:
             oid, draft = self.drafts.popitem()
             self._failed(oid, draft.version)
@@ -249,21 +257,11 @@ class CopyOnWrite:
 
     async def _copy_over(self, state: ObjectState, copy: _Copy) -> None:
         """The old object lies on other nodes (in another pool): read and write it."""
-        replicator, base = self._replicator, copy.base
+        replicator = self._replicator
         op, within, span, data = copy.change
         # Without a change to follow them, the first steps have to count as the write.
         kind = Housekeeping if span else copy.kind
-        state.make_anew()
-
-        async def write(offset: int, payload: Buffer, length: int, flags: int = 0) -> None:
-            change = partial(replicator.change, state, Op.WRITE, offset, length, payload)
-            await completion(lambda done: change(done, flags, kind))
-
-        await write(0, b"", 0, FLAG_CREATE)
-        extents = int.from_bytes(await self._reader.extents(base), "little")
-        for first, end in bit_ranges(extents):
-            start, length = first * BLOCK_SIZE, (end - first) * BLOCK_SIZE
-            await write(start, await self._reader.fetch(base, start, length), length)
+        await self._copier.copy(copy.base, state, kind)
         if span and not self._must_repeat(copy):
             await completion(
                 partial(replicator.change, state, op, within, span, data, kind=copy.kind)

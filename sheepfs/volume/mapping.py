@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 
 import trio
@@ -31,6 +31,7 @@ from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured
+from sheepfs.volume.copyonwrite import can_copy_in_place
 from sheepfs.volume.crash_resync import resync_all
 from sheepfs.volume.flusher import store_pages
 from sheepfs.volume.vdimap import VdiMap
@@ -154,7 +155,7 @@ async def rewrite(
 ) -> None:
     """Copy to the open layer every object whose layer is chosen.
 
-    The copies are drafts (copyonwrite.py), and are made again after an outage.
+    The copies are drafts (copyonwrite.py), and are made again after an outage or an interruption.
 
     Args:
         before_copy: gets an object's index, and may raise to stop the rewrite.
@@ -182,27 +183,26 @@ async def rewrite(
     async def copy_up(index: int) -> None:
         if before_copy:
             await before_copy(index)
-        await let_detach_pass()
-        async with held.gate.passing():
-            targets.add(held.open_layer)
-            await completion(partial(_copy_up, held, index))
+        # A copy between pools takes a turn for each of its pieces instead.
+        is_in_place = can_copy_in_place(held.map.get(index) or 0, held.open_layer)
+        async with held.copier.turn_in_place() if is_in_place else nullcontext():
+            await let_detach_pass()
+            async with held.gate.passing():
+                targets.add(held.open_layer)
+                await completion(partial(_copy_up, held, index))
 
-    held.rewrites += 1
-    try:
-        while done < len(indexes):
-            # Batches begin small, so that there is progress soon.
-            end = min(done + max(done, PARALLEL_COPIES), done + COPIES_PER_FLUSH, len(indexes))
-            batch = indexes[done:end]
-            while batch:
-                with held.copies.drafting():
-                    await for_each(copy_up, batch, PARALLEL_COPIES)
-                    await _adopt_drafts(held)
-                batch = list(filter(is_left, batch))
-            done = end
-            progress(done, len(indexes))
-        await let_detach_pass()
-    finally:
-        held.rewrites -= 1
+    while done < len(indexes):
+        # Batches begin small, so that there is progress soon.
+        end = min(done + max(done, PARALLEL_COPIES), done + COPIES_PER_FLUSH, len(indexes))
+        batch = indexes[done:end]
+        while batch:
+            with held.copies.drafting():
+                await for_each(copy_up, batch, PARALLEL_COPIES)
+                await _adopt_drafts(held)
+            batch = list(filter(is_left, batch))
+        done = end
+        progress(done, len(indexes))
+    await let_detach_pass()
 
 
 async def _adopt_drafts(held: Attached) -> None:
@@ -221,7 +221,10 @@ def _copy_up(held: Attached, index: int, done: Completed) -> None:
         held.first_writes.wait_for(index, partial(_copy_up, held, index, done), done)
     elif not layer or layer == held.open_layer or has_draft:
         done(0)
-    elif not held.copies.wait_for(index, partial(_copy_up, held, index, done)):
+    elif index in held.copies.waiting:
+        # Two rewrites must not interrupt each other. If that copy fails, the batch is repeated.
+        held.copies.waiting[index].append(partial(done, 0))
+    else:
         held.copies.change(index, held.open_layer, Op.WRITE, 0, 0, b"", done, Housekeeping)
 
 

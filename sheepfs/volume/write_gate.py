@@ -36,11 +36,16 @@ class LetGoError(RetryableError):
 
 
 class WriteGate:
-    """The gate of one attach. It opens and closes by itself when writes are lost and repaired."""
+    """The gate of one attach. It opens and closes by itself when writes are lost and repaired.
 
-    def __init__(self, replicator: Replicator) -> None:
+    Args:
+        interrupt: gives up the slow changes that no program waits for.
+    """
+
+    def __init__(self, replicator: Replicator, interrupt: Callable[[], None]) -> None:
         self.state = OPEN
         self._replicator = replicator
+        self._interrupt = interrupt
         self._is_held = False
         self._is_over = False
         self._kept: list[Callable[[], None]] = []
@@ -110,6 +115,7 @@ class WriteGate:
     async def settle(self) -> None:
         """Wait until no change is in flight."""
         while self.is_busy:
+            self._interrupt()
             await self._replicator.settle()
             if self._passing:
                 await self._turned.wait()

@@ -22,7 +22,7 @@ pytestmark = slow
 
 LOCK_ENDS_S = 12.0
 """Before any idle mount resyncs the disk."""
-OFFSETS = [0, 2 * BLOCK, 4 * MIB, 8 * MIB]
+OFFSETS = [0, MIB, 4 * MIB, 8 * MIB]
 
 
 @asynccontextmanager
@@ -90,7 +90,7 @@ LAST_CHANGES = {
     "flatten-map": partial(is_page, copies=3),
     "move-empty copy": partial(is_data, offset=0, span=0),
     "move-half a copy": partial(is_data, offset=0, span=BLOCK),
-    "move-copy": partial(is_data, offset=2 * BLOCK, span=BLOCK),
+    "move-copy": partial(is_data, offset=MIB, span=BLOCK),
     "move-map": partial(is_page, copies=3),
     "move-moved map": partial(is_page, copies=2),
 }
@@ -124,7 +124,7 @@ def test_a_rewrite_ends_although_one_snapshot_follows_another(how):
             pytest.fail("the rewrite makes its copies again and again")
 
         file, has_ended = await filled_clone(mount, tool), trio.Event()
-        for block in range(4, 44, 2):  # Copying so many extents takes longer than a snapshot.
+        for block in range(4, 1024, 20):  # Copying so many pieces takes longer than a snapshot.
             await file.write(12 * MIB + block * BLOCK, b"b" * BLOCK)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(take_snapshots)
@@ -150,7 +150,7 @@ def test_an_outage_during_a_guests_copy_between_pools_fails_nothing(step, monkey
             await commit(file, b"z", BLOCK)
         await close(file)
         again = await other.open("clone.raw")
-        assert b"".join([await again.read(block * BLOCK, 1) for block in range(3)]) == b"aza"
+        assert b"".join([await again.read(offset, 1) for offset in (0, BLOCK, MIB)]) == b"aza"
 
 
 @gate_cases("open")
