@@ -182,7 +182,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
-        self.scheduler = Scheduler(nursery, partial(setattr, journal.writes, "is_contended"))
+        self.scheduler: Scheduler = getattr(namespace, "scheduler", None) or Scheduler(nursery)
         self.holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over

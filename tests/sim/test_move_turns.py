@@ -218,7 +218,7 @@ def test_flattening_and_moving_are_charged_beside_the_guests(monkeypatch):
     @on_two_hosts
     async def story(mount, other, tool):
         async def noted(lane, cost):
-            if lane.scheduler is mount.cluster.scheduler:
+            if lane.scheduler is mount.process.handles.scheduler:
                 costs.append(cost)
             return await turn(lane, cost)
 
