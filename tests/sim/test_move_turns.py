@@ -140,6 +140,24 @@ def test_a_vm_starts_while_a_move_copies_nothing(monkeypatch, step):
         assert await disk.check_no_leak(tool) == {2}
 
 
+def test_a_detach_between_two_steps_leaves_the_disk_to_a_migration(monkeypatch):
+    redirect = Rewriting._redirect
+
+    @on_two_hosts
+    async def story(mount, other, tool):
+        async def then_detach(*arguments):
+            await redirect(*arguments)
+            await disk.file.unlock()
+            brake.is_reached.set()
+
+        disk, brake = await Disk().fill(mount), Brake(monkeypatch, 0)
+        monkeypatch.setattr(Rewriting, "_redirect", then_detach)
+        async with brake.during_move(mount.cluster, disk):
+            await trio.sleep(0.5)
+            assert mount.cluster.volumes.get(disk.file.vdi).attached is None
+        assert await disk.check_no_leak(tool) == {2}
+
+
 def test_a_snapshot_waits_for_one_draft_only(monkeypatch):
     copy, oldest = PoolCopier._copy_pieces, []
 
