@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from typing import NamedTuple
 
 import trio
@@ -24,6 +25,7 @@ from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, index_of
 from sheepfs.core.runs import bit_ranges
+from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
@@ -38,6 +40,9 @@ PIECES_PER_OBJECT = 4
 """How many pieces of one object are copied at the same time."""
 MOST_PIECES = 32
 """The same for all drafts of a VDI."""
+PROGRAM_LANES = 4
+"""For copies that a program waits for. One piece fills a narrow window, so a single lane would use
+only one drive at a time."""
 SLOW_PIECE_S = 0.2
 """If a piece takes longer, fewer are copied at the same time."""
 IN_PLACE_COST = 128 << 10
@@ -93,9 +98,12 @@ class PoolCopier:
     def __init__(self, replicator: Replicator, reader: ObjectReader, scheduler: Scheduler) -> None:
         self._replicator = replicator
         self._reader = reader
-        party = Party()
+        party = Party(traffic=Traffic())  # It reports no delays, so it slows no VM's stream.
         self._draft_lanes = _Lanes(Lane(scheduler, party), Lane(scheduler, party))
-        self._program_lanes = _Lanes(Lane(scheduler, party), Lane(scheduler, party))
+        self._program_lanes = [
+            _Lanes(Lane(scheduler, party), Lane(scheduler, party)) for _ in range(PROGRAM_LANES)
+        ]
+        self._program_copies = count()
         self._drafts: dict[int, trio.CancelScope] = {}
         """The unfinished drafts by index, the oldest first."""
         self._draft_pieces = trio.CapacityLimiter(1)
@@ -148,7 +156,8 @@ class PoolCopier:
         if is_draft:
             copy_piece = partial(self._copy_draft_piece, base, target)
         else:
-            copy_piece = partial(self._copy_piece, self._program_lanes, base, target)
+            lanes = self._program_lanes[next(self._program_copies) % PROGRAM_LANES]
+            copy_piece = partial(self._copy_piece, lanes, base, target)
         await for_each(copy_piece, pieces_of(extents), PIECES_PER_OBJECT)
 
     async def _copy_draft_piece(self, base: int, target: _Target, piece: Piece) -> None:

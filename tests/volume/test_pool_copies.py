@@ -66,15 +66,24 @@ async def test_the_drives_speed_decides_the_pieces_in_flight(autojump_clock, nur
     assert max(nodes.queued) == most
 
 
-async def test_a_move_gives_way_to_a_quiet_disk(autojump_clock, nursery):
-    async def commit_often():
-        lane = Lane(nodes.scheduler, Party())
-        while True:
-            (await lane.turn(REQUEST_COST)).end()
-            await trio.sleep(0.01)
+async def commit_often(nodes):
+    lane = Lane(nodes.scheduler, Party())
+    while True:
+        (await lane.turn(REQUEST_COST)).end()
+        await trio.sleep(0.01)
 
+
+async def test_a_guests_own_copies_overlap_while_they_give_way(autojump_clock, nursery):
+    nodes = Nodes(nursery, 0.02)
+    nursery.start_soon(commit_often, nodes)
+    bases = [data_object(1, 4 * index) for index in range(16)]
+    await for_each(lambda base: nodes.copier.copy(base, Mock(), Housekeeping), bases, 8)
+    assert max(nodes.queued[64:]) == 4
+
+
+async def test_a_move_gives_way_to_a_quiet_disk(autojump_clock, nursery):
     nodes = Nodes(nursery, 0.005)
-    nursery.start_soon(commit_often)
+    nursery.start_soon(commit_often, nodes)
     await for_each(nodes.draft, range(16), 8)
     assert max(nodes.queued[64:]) <= 2
 
