@@ -9,7 +9,7 @@ from fakes.static_cluster import PG_COUNT, Credulous, static_cluster
 from fakes.waiting import wait_until
 from sheepfs import poller, turns
 from sheepfs.core.errors import Status, UsageError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, pg_of
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of, make_layer, pg_of
 from sheepfs.core.wire import (
     FLAG_BEHIND,
     FLAG_COPY,
@@ -34,11 +34,14 @@ class Holder:
         self.link.pending[request] = lambda _, got, __: self.statuses.update({request: got.status})
         return request
 
+    def header(self, base_layer=0, **fields):
+        """In a frame of writes, the place of the checksum names a copy's base."""
+        header = encode(0, Op.WRITE, self.request(), **fields)
+        return header[:8] + base_layer.to_bytes(8, "little") + header[16:]
+
     def write(self, *rows):
         frame = next_request()
-        writes = [
-            (encode(0, Op.WRITE, self.request(), **row), block(row["version"])) for row in rows
-        ]
+        writes = [(self.header(**row), block(row["version"])) for row in rows]
         self.link.connection.send_prepared(*prepare_writes(frame, writes))
 
     def flush(self):
@@ -54,6 +57,10 @@ def row(name, prev, **changes):
     holder = {"flags": flags, "epoch": 1, "vdi": 1, "token": 2}
     place = {"oid": name, "pool": 3, "pg": pg_of(name, PG_COUNT), "span": BLOCK_SIZE}
     return holder | place | {"prev": prev, "version": prev + 1} | changes
+
+
+def copy(name, base, **changes):
+    return row(name, 1, flags=FLAG_COPY, base_layer=layer_of(base)) | changes
 
 
 @asynccontextmanager
@@ -82,6 +89,17 @@ async def test_creations_holes_and_overwrites_need_no_request_and_show_in_lists(
         assert await ask(store._segments.read, [(name, 0, len(wanted))]) == [wanted]
 
 
+async def test_the_copies_of_a_frame_share_a_draft(tmp_path):
+    async with holder_of(tmp_path) as holder:
+        segments = holder.node.store._segments
+        drafts = segments._journal.accepted
+        holder.write(*[copy(oid(2, index), oid(1), offset=512) for index in range(8)])
+        assert not any(await holder.answers())
+        assert segments._journal.accepted == drafts + 1
+        ranges = [(oid(serial, 7), 0, BLOCK_SIZE) for serial in (1, 2)]
+        assert await ask(segments.read, ranges) == [block(1), block(1)[:512] + block(2)[:-512]]
+
+
 async def test_an_unusual_row_leaves_the_others_of_its_frame_in_the_batch(tmp_path):
     async with holder_of(tmp_path) as holder:
         handlers = holder.node.replica.handlers
@@ -106,6 +124,13 @@ async def test_each_write_of_a_frame_is_checked_like_any_other(tmp_path, monkeyp
         (row(oid(2), 0, flags=FLAG_EARLY), Status.STALE_OBJECT),
         (row(oid(2), 0, pg=pg_of(oid(2), PG_COUNT) ^ 1), Status.BAD_REQUEST),
         (row(oid(3), 0), UsageError.status),
+        (copy(oid(3), oid(1)), UsageError.status),
+        (copy(oid(1), oid(1)), Status.BAD_REQUEST),
+        (copy(oid(2), oid(1), prev=5, version=6), Status.STALE_OBJECT),
+        (copy(oid(2, 99), oid(1)), Status.STALE_OBJECT),
+        (copy(oid(2), oid(1), pg=pg_of(oid(2), PG_COUNT) ^ 1), Status.BAD_REQUEST),
+        (copy(oid(2), oid(1), base_layer=make_layer(1, 1, 2)), Status.BAD_REQUEST),
+        (copy(oid(2), oid(1), base_layer=(1 << 64) - 1), Status.BAD_REQUEST),
     ]
     async with holder_of(tmp_path) as holder:
         for index, (bad, status) in enumerate(refusals, 10):

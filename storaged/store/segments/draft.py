@@ -69,8 +69,8 @@ class Draft(Effects):
     is_cleanup = False
     """It leads to free space, and may use the last pages for that (I14)."""
     has_retired = False
-    borrower = 0
-    """The record that it gives addresses of another."""
+    borrowers: tuple[int, ...] = ()
+    """The records that it gives addresses of others."""
     bases: tuple[int, ...] | None = None
     """Of writes, the layers that they copy. None: it may depend on any record."""
     versions: dict[int, int] | None = None
@@ -155,7 +155,7 @@ class Draft(Effects):
 
     def lend(self, record: Record, borrower: int, mask: int = -1) -> None:
         """Let another record name the addresses at some positions of this one."""
-        self.borrower = borrower
+        self.borrowers = (borrower,)
         if record.private & mask:
             record.shared |= record.private & mask
             record.private &= ~mask

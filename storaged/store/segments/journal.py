@@ -169,10 +169,10 @@ class Journal:
         state.cache.unwritten |= draft.logged
         state.objects += draft.objects
         state.may_have_retired |= draft.has_retired
-        if draft.borrower:
-            self._on_borrow(draft.borrower)
-            if place_of(draft.borrower) == state.surveyed:
-                state.newcomers.add(draft.borrower)
+        for borrower in draft.borrowers:
+            self._on_borrow(borrower)
+            if place_of(borrower) == state.surveyed:
+                state.newcomers.add(borrower)
         if draft.taken or draft.freed:
             self._accept_space(draft)
         self._unplaced += len(draft.logged)

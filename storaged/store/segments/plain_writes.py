@@ -2,7 +2,7 @@
 
 Always holds:
 - A row has the effects that `planning` would give it. The first for which that takes more than
-  replacing slots ends the batch, and leaves no trace in the draft.
+  copying a record and replacing slots ends the batch, and leaves no trace in the draft.
 - Each row sees the earlier ones. Slots spill only after the last, since no lookup finds new pages.
 """
 
@@ -13,7 +13,14 @@ from typing import TypeAlias
 
 from sheepfs import kernels
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, layer_of, map_object
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    OBJECT_SIZE,
+    data_object,
+    layer_of,
+    map_object,
+    place_of,
+)
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_writes
 from storaged.store.rows import NOTHING, SHELF
@@ -25,6 +32,7 @@ from storaged.store.segments.record import (
     NEW,
     PAGES,
     Record,
+    forked,
 )
 
 Fields: TypeAlias = tuple[int, int, Buffer | int, int, int, int]
@@ -49,6 +57,7 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
     in_runs, in_gaps = (space.pool, logged, draft.taken, None), (space.gap_pool, logged, gaps, None)
     count, changes, overfull, append = 0, index.changes, {}, sizes.append
     versions: dict[int, int] = {}
+    bases: dict[int, int] = {}
     try:
         for name, offset, data, prev, version, parent in rows:
             if isinstance(data, int) or not 0 < (size := len(data)) < large:
@@ -59,8 +68,12 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
                 break
             key = name.to_bytes(KEY.size)  # `record_key`, without a call.
             old = puts.get(key) or changes.get(key) or index.get(key)
+            lent = None
             if parent != (0 if old else NOTHING):
-                break
+                # A base that this batch has written may have slots that are yet to spill.
+                if old or parent in versions or not (copy := _copy(draft, name, parent)):
+                    break
+                old, lent = copy
             if (old or NEW)[:_VERSION_BYTES] != prev.to_bytes(_VERSION_BYTES, "little"):
                 break
             if (offset | size) % BLOCK_SIZE:
@@ -80,6 +93,9 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
             versions[name] = version
             if parent:
                 draft.add_name(name)
+            if lent is not None:
+                puts |= lent
+                bases[name] = parent
             if slots > most:
                 overfull[key] = name
             count += 1
@@ -94,9 +110,22 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
         draft.versions = versions
     for key, name in overfull.items():
         draft.save_encoded(name, puts[key])
-    if count:
+    if bases:
+        draft.borrowers, draft.bases = tuple(bases), tuple(map(layer_of, bases.values()))
+    elif count:
         draft.bases = ()
     return count
+
+
+def _copy(draft: Draft, name: int, base: int | None) -> tuple[bytes, dict[bytes, bytes]] | None:
+    """Return a new heir's record, and the change of its base. None: there is no such base."""
+    if base is None or not 0 < base < SHELF or place_of(base) != place_of(name):
+        return None
+    key = base.to_bytes(KEY.size)
+    if not (before := draft.puts.get(key) or draft.state.index.get(key)):
+        return None
+    after, heir = forked(before)
+    return heir, {} if after == before else {key: after}
 
 
 def _count_new_blocks(draft: Draft, gaps: list[int]) -> None:

@@ -263,7 +263,7 @@ def _move(draft: Draft, row: Move) -> None:
         _name_packs(record, record.columns(draft.state.cache))
     draft.remove_name(row.name)
     draft.add_name(row.to)
-    draft.borrower = row.to
+    draft.borrowers = (row.to,)
     draft.puts[record_key(row.to)] = record.encode()
 
 

@@ -61,6 +61,29 @@ def decode_slots(slots: bytes) -> tuple[tuple[int, ...], tuple[int, ...], tuple[
     return fields[::3], fields[1::3], fields[2::3]
 
 
+def forked(value: bytes) -> tuple[bytes, bytes]:
+    """Return an encoded record with all its addresses shared, and an heir at the same version.
+
+    The slots stay encoded, because nearly every write after a snapshot comes here.
+    """
+    low, high, lineage, changed, private, shared, packs, inherited = HEAD.unpack_from(value)
+    shared_at = HEAD.size + private
+    packs_at = shared_at + shared
+    inherited_at = packs_at + packs
+    slots_at = inherited_at + inherited
+    owned = int.from_bytes(value[HEAD.size : shared_at], "little")
+    owned |= int.from_bytes(value[shared_at:packs_at], "little")
+    filled = (owned | int.from_bytes(value[inherited_at:slots_at], "little")) & BLOCK_BITS
+
+    mask = owned.to_bytes((owned.bit_length() + 7) // 8, "little")
+    head = HEAD.pack(low, high, lineage, changed, 0, len(mask), packs, inherited)
+    base = head + mask + value[packs_at:]
+
+    mask = filled.to_bytes((filled.bit_length() + 7) // 8, "little")
+    head = HEAD.pack(low, high, 0, 0, 0, 0, packs, len(mask))
+    return base, head + value[packs_at:inherited_at] + mask + value[slots_at:]
+
+
 class Record:
     """A decoded record; changing it changes nothing else. Methods with a cache raise ColdError."""
 
