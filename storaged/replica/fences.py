@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
+import trio
+
 from sheepfs.core.errors import Status
 from sheepfs.core.features import UPGRADE
 from sheepfs.core.fence_table import FenceTable, digest, key_of
@@ -34,6 +36,7 @@ class Fences:
         self.tokens = self.table.tokens
         self.holders: dict[int, str] = {}
         self._unsaved: dict[int, int] = {}
+        self._saving = trio.Lock()
         self._local = local
         self._requests = requests
         self._hearsay = hearsay
@@ -60,7 +63,11 @@ class Fences:
         # In memory first, so that no stale write passes while the token is being synced.
         self.table.learn({key: header.token})
         self.holders[key] = client.name
-        await self._local.disk.write(self._local.directory.set_token, key, header.token)
+        self._unsaved[key] = max(header.token, self._unsaved.get(key, 0))
+        # A mount that restarts fences all its disks. Those that wait here share the next sync.
+        async with self._saving:
+            if key in self._unsaved:
+                await self._save_once()
         log.info(
             "disk %d has a new holder: older ones are refused", header.vdi,
             extra=fields(event="fence", vdi=header.vdi, token=header.token),
@@ -95,8 +102,11 @@ class Fences:
     async def save(self) -> None:
         """Make learned fences durable. Raises DiskError, NoSpaceError: they stay unsaved."""
         while self._unsaved:
-            learned = dict(self._unsaved)
-            await self._local.disk.write(self._local.directory.set_tokens, learned)
-            for vdi, token in learned.items():
-                if self._unsaved.get(vdi) == token:
-                    del self._unsaved[vdi]
+            await self._save_once()
+
+    async def _save_once(self) -> None:
+        tokens = dict(self._unsaved)
+        await self._local.disk.write(self._local.directory.set_tokens, tokens)
+        for vdi, token in tokens.items():
+            if self._unsaved.get(vdi) == token:
+                del self._unsaved[vdi]

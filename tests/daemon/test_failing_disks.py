@@ -26,7 +26,7 @@ async def test_a_take_over_waits_until_a_node_whose_disk_fails_is_voted_out(
 ) -> None:
     async with holding(tmp_path) as (cluster, router, _), trio.open_nursery() as nursery:
         failing = cluster.nodes[3]
-        failing.directory.set_token = failed
+        failing.directory.set_tokens = failed
         nursery.start_soon(fence_everywhere, router, VDI, 5)
         await wait_until(lambda: failing.disk_errors)
         failing.clean = False

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from fakes.static_cluster import PG_COUNT, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.object_lists import TIMEOUT_S, learn_fences
+from sheepfs.tasks import gather
 from storaged.server import Client
 
 
@@ -87,3 +90,26 @@ async def test_fences_that_are_learned_are_saved_together(
         await replica.fences.save()
         assert replica.directory.tokens() == learned
         assert len(synced) == 2, "one for each of the two files"
+
+
+async def test_fences_that_wait_for_the_drive_share_its_next_sync(tmp_path, nursery):
+    async with static_cluster(tmp_path, 1, 1) as (cluster, router):
+        node, vdis, have_arrived = cluster.nodes[1], list(range(1, 21)), threading.Event()
+        set_tokens = node.directory.set_tokens
+
+        def slow_drive(tokens):
+            have_arrived.wait(DEADLINE_S)
+            set_tokens(tokens)
+
+        async def release_drive():
+            await wait_until(lambda: len(node.replica.fences.holders) == len(vdis))
+            have_arrived.set()
+
+        async def fence(vdi):
+            await router.link(1).call(Op.FENCE, vdi=vdi, token=7, timeout_s=DEADLINE_S)
+            assert node.directory.tokens()[vdi] == 7
+
+        node.directory.set_tokens = Mock(wraps=slow_drive)
+        nursery.start_soon(release_drive)
+        await gather(fence, vdis)
+        assert node.directory.set_tokens.call_count in (1, 2)
