@@ -163,8 +163,8 @@ def split_options(value: str) -> list[str]:
 
 def files_of_unit(host_file: str, unit: str) -> list[str]:
     """Return the settings files of a unit. A later file overrides an earlier one."""
-    drive = re.fullmatch(r"sheepfs-storaged@(.+)\.service", unit)
-    return [host_file, f"{host_file}-storaged-{drive[1]}"] if drive else [host_file]
+    own = re.fullmatch(r"sheepfs-(storaged|mount)@(.+)\.service", unit)
+    return [host_file, f"{host_file}-{own[1]}-{own[2]}"] if own else [host_file]
 
 
 def correct_service(

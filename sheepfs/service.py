@@ -107,8 +107,8 @@ def watch_settings(*names: str) -> Callable[[], bool]:
     """Return a function that tells whether a restart would give this service other settings."""
 
     def read() -> object:
-        file = read_file(SETTINGS_FILE)
-        return file.errors, [file.values.get(name) for name in names]
+        files = map(read_file, files_of_unit(SETTINGS_FILE, own_unit()))
+        return [(file.errors, [file.values.get(name) for name in names]) for file in files]
 
     if not own_unit():
         return lambda: False

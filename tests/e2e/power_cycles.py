@@ -57,12 +57,14 @@ class Writer:
         unit: the service that stands for it.
     """
 
-    def __init__(self, system: System, unit: str, copies: int = 3) -> None:
+    def __init__(
+        self, system: System, unit: str, copies: int = 3, mount: str = "/mnt/vdis"
+    ) -> None:
         self.system = system
         self._unit = unit
         self._files = system.root / "root/guest"
         self._files.mkdir()
-        (self._files / "program").write_text(_PROGRAM)
+        (self._files / "program").write_text(_PROGRAM.replace("/mnt/vdis", mount))
         (self._files / "committed").write_text("0")
         (system.root / f"etc/systemd/system/{unit}.service").write_text(_UNIT)
         system.type(f"sheepctl vdi create {system.name} 64M --copies {copies}")

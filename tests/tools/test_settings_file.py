@@ -119,6 +119,19 @@ def test_a_service_gets_the_line_that_a_byte_order_mark_hides_from_systemd(file)
     assert start("csi", ["sheepfs-csi", "/mnt"], EBS_MOUNT="/mnt") == ["/mnt"]
 
 
+def test_the_own_file_of_a_mount_is_used_watched_and_checked(file, capsys):
+    file.write_text("MOUNT_OPTIONS=--metrics :9800  # Prometheus\n")
+    own = Path(f"{file}-mount-m")
+    own.write_text("MOUNT_OPTIONS=-v\n")
+    assert start("mount@m", ["sheepfs", "/m", "-v"], MOUNT_OPTIONS="-v") == ["/m", "-v"]
+    has_changed = service.watch_settings("MOUNT_OPTIONS")
+    assert not has_changed()
+    own.write_text("MOUNT_OPTIONS=--metircs\n")
+    assert has_changed()
+    assert main(["host", "check-settings"]) == 1
+    assert f"{own}: MOUNT_OPTIONS" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_secret_is_read_as_an_editor_has_saved_it(monkeypatch, encoding):
     saved = io.BytesIO("süß # 1\r\n".encode(encoding))

@@ -124,9 +124,9 @@ AREA = Area(
 
           sheepctl host check-settings
 
-        Reads /etc/default/sheepfs and the file of each storage daemon. Exits with 1
-        if a name is misspelt, or a value or an option is not valid. It does not
-        contact the cluster.
+        Reads /etc/default/sheepfs and the file of each storage daemon and mount.
+        Exits with 1 if a name is misspelt, or a value or an option is not valid. It
+        does not contact the cluster.
         """,
         module="host_settings",
         asks_cluster=False,

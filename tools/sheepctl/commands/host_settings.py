@@ -31,7 +31,9 @@ _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi"
 
 def host_check_settings(arguments: Namespace) -> int:
     host_file = Path(service.SETTINGS_FILE)
-    paths = [host_file, *sorted(host_file.parent.glob(f"{host_file.name}-storaged-*"))]
+    paths = [host_file]
+    for kind in ("storaged", "mount"):
+        paths += sorted(host_file.parent.glob(f"{host_file.name}-{kind}-*"))
     problems = [problem for path in paths for problem in _problems(path)]
     files = [str(path) for path in paths if path.exists()]
     all_well = f"found no mistake in {', '.join(files)}" if files else f"there is no {host_file}"
