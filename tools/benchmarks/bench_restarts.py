@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.machine_counters import peak_mib, processor_s
+from benchmarks.other_version import unpack
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, process_start, wait_for
@@ -128,9 +129,11 @@ def _restart(
     }
 
 
-def measure(count: int, size_bytes: int, directory: Path) -> dict[str, Any]:
-    """Return the kind of restart -> its figures."""
+def measure(count: int, size_bytes: int, directory: Path, commit: str = "") -> dict[str, Any]:
+    """Return the kind of restart -> its figures, for this version or that of a commit."""
     cluster, mount = LocalCluster(directory / "data", 3), directory.resolve() / "mnt"
+    if commit:
+        cluster.env["PYTHONPATH"] = str(unpack(commit, directory.resolve() / "source"))
     disks = [mount / f"vm{number}.raw" for number in range(count)]
     with ExitStack() as stack:
         stack.callback(cluster.destroy)
@@ -158,11 +161,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tools/bench restarts", description=__doc__)
     parser.add_argument("--disks", type=int, default=300, help="how many (default 300)")
     parser.add_argument("--gib", type=int, default=50, help="the size of each (default 50)")
+    parser.add_argument("--commit", default="", help="measure the mount and nodes of this commit")
     parser.add_argument("--directory", help="for the cluster's data (default: the temporary one)")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     arguments = parser.parse_args()
     if min(arguments.disks, arguments.gib) < 1:
         parser.error("--disks and --gib must be at least 1")
     place = place_for(parser, arguments.directory, 5 * GIB, "make room")
-    run = partial(measure, arguments.disks, arguments.gib * GIB)
+    run = partial(measure, arguments.disks, arguments.gib * GIB, commit=arguments.commit)
     return run_in(place, run, table, arguments.json)
