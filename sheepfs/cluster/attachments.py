@@ -38,6 +38,7 @@ from sheepfs.metadata.attach import Attachment, attach, let_go_unused
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import held_by
 from sheepfs.metadata.history import WentBackError
+from sheepfs.metadata.merged_calls import shared
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock, unlock_silent
@@ -92,6 +93,8 @@ class Attachments:
         self.on_lease_lost: Callable[[], None] = lambda: None
         self._keeper: LeaseKeeper | None = None
         self._keeper_lock = trio.Lock()
+        # The lock alone would spread out a burst of attaches, which could then share no calls.
+        self._shared_lease = shared(self._confirm_or_grant_lease)
         self._pending_detaches: dict[int, Callable[[], Awaitable[None]]] = {}
         """VDI -> its pending detach, deferred because etcd did not answer."""
 
@@ -385,6 +388,9 @@ class Attachments:
 
     async def lease(self) -> LeaseKeeper:
         """One lease for all VDIs that this mount holds. Raises UnreachableError."""
+        return await self._shared_lease()
+
+    async def _confirm_or_grant_lease(self) -> LeaseKeeper:
         async with self._keeper_lock:
             if self._keeper is None or not await self._keeper.confirm():
                 lease = await self._former_lease()

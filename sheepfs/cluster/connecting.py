@@ -21,6 +21,7 @@ from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
+from sheepfs.metadata.merged_calls import shared
 from sheepfs.metadata.older_programs import refuse_older_daemons
 from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.store import Store
@@ -59,8 +60,9 @@ async def join(
     config = await catalog.config()
     journal = journal or Journal()
     refuse_other_cluster(journal, config.cluster, cluster)
+    # Each attach reads the map, and a mount that restarts attaches all its disks at once.
     router: Router = Router(
-        config.cluster, lambda: fetch_map(store, keys, router.map), network=network
+        config.cluster, shared(lambda: fetch_map(store, keys, router.map)), network=network
     )
     first = await fetch_map(store, keys)
     if first is not None:

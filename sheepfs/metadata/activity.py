@@ -20,6 +20,7 @@ from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.file_times import next_time, shown_time
 from sheepfs.core.records import HolderRecord, Record, VdiRecord
 from sheepfs.metadata.followed import Followed
+from sheepfs.metadata.merged_calls import shared
 from sheepfs.metadata.transactions import Draft, Records
 
 PATIENCE_S = 5.0
@@ -85,12 +86,13 @@ class ActivityRecords:
         self._followed = Followed(
             records, records.keys.activity, lambda kv: ActivityRecord.decode(kv.value).reported()
         )
+        self._read_reports = shared(self._followed.all)
         self._reports: list[Reported] = []
         self._merged: Reported = {}
 
     async def all(self) -> Reported:
         """Return what the latest holder of each VDI has reported."""
-        reports = await self._followed.all()
+        reports = await self._read_reports()
         if reports != self._reports:
             merged: dict[int, Activity] = {}
             for report in reports:

@@ -114,7 +114,11 @@ class Attachment:
             OutcomeUnknownError: it may or may not have been changed.
             SheepError: what `more` raised.
         """
-        return await self._change(change, more, patience_s)
+        async with self._changing:
+            self.record = await self.catalog.records.commit(
+                lambda draft: self._draft(draft, change, more), patience_s
+            )
+            return self.record
 
     async def commit(
         self, change: VdiChange, more: DraftMore | None = None, patience_s: float = PATIENCE_S
@@ -179,7 +183,15 @@ class Attachment:
             )
 
         self._is_released = True
-        await self._change(last, more, releases=True)
+        backoff = Backoff()
+        async with self._changing:
+            while True:
+                draft = Draft(self.catalog.store)
+                record = await self._draft(draft, last, more, releases=True)
+                if await _commit(self.catalog, draft, is_restart=keep) is not None:
+                    self.record = record
+                    return
+                await backoff.wait()
 
     async def use(self) -> None:
         """Change the lock's purpose to `USE`: programs now use the VDI.
@@ -250,19 +262,6 @@ class Attachment:
         """
         ours = await self._read_ours(Draft(self.catalog.store))
         return ours is not None and ours[2] is not None
-
-    async def _change(
-        self,
-        change: VdiChange,
-        more: DraftMore | None,
-        patience_s: float = PATIENCE_S,
-        releases: bool = False,
-    ) -> VdiRecord:
-        async with self._changing:
-            self.record = await self.catalog.records.commit(
-                lambda draft: self._draft(draft, change, more, releases), patience_s
-            )
-            return self.record
 
     async def _draft(
         self, draft: Draft, change: VdiChange, more: DraftMore | None, releases: bool = False
@@ -369,7 +368,7 @@ async def attach(
         held.journal = journal or held.journal
         held.put_holder(catalog.claims.client, draft)
         async with _given_back_on_failure(held, on_left, keep=goes_on):
-            attached = await catalog.store.commit(draft.transaction)
+            attached = await _commit(catalog, draft, is_restart=goes_on)
             if attached is not None:
                 held.token = fencing.token(attached)
                 await fence(held.vdi, held.token)
@@ -377,6 +376,17 @@ async def attach(
                 if await held.is_locked() and not lease.lost.is_set():
                     return held
         await backoff.wait()
+
+
+async def _commit(catalog: Catalog, draft: Draft, *, is_restart: bool) -> int | None:
+    """Commit an attach or a detach, as `Store.commit` does.
+
+    A mount that restarts does both for all its disks at once. It stays their holder throughout, so
+    repeating either step does no harm.
+    """
+    if is_restart:
+        return await catalog.records.commit_repeatable(draft.transaction)
+    return await catalog.store.commit(draft.transaction)
 
 
 @asynccontextmanager

@@ -35,7 +35,6 @@ from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.identity.files import refuse_byte_order_mark
 from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
-from sheepfs.metadata.etcd_gets import MergedGets
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_ranges import Pages, end_of, key_value, read_history
@@ -49,6 +48,7 @@ from sheepfs.metadata.etcd_transaction import (
 )
 from sheepfs.metadata.etcd_watch import WatchStream, reason_of
 from sheepfs.metadata.history import History, WentBackError
+from sheepfs.metadata.merged_calls import MergedCalls
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
 from sheepfs.metadata.store import (
     PATIENCE_S,
@@ -140,7 +140,7 @@ class Etcd:
         self._calls = trio.CapacityLimiter(16)
         self._leases = trio.CapacityLimiter(8)
         self._watches = trio.CapacityLimiter(math.inf)
-        self._gets = MergedGets(self._get_one, lambda keys: self.read(keys, (), 0))
+        self._gets = MergedCalls(self._get_one, self._get_many)
         self._outcomes = Outcomes(self, self._send, _role(identity), deadline_s)
 
     async def __aenter__(self) -> Self:
@@ -174,7 +174,7 @@ class Etcd:
         """Read one key, linearizably (see Store)."""
         # A read is repeated if its merged call fails, and must not take twice the deadline then.
         with trio.move_on_after(self.deadline_s + 1):
-            return await self._gets.get(key)
+            return await self._gets.call(key)
         raise self._unreachable(f"no answer in {self.deadline_s:g} s")
 
     async def _get_one(self, key: str) -> KeyValue | None:
@@ -183,6 +183,11 @@ class Etcd:
             return key_value(reply.kvs[0]) if reply.kvs else None
 
         return await self._run(call)
+
+    async def _get_many(self, keys: Sequence[str]) -> Sequence[KeyValue | None]:
+        reading = await self.read(sorted(set(keys)), (), 0)
+        found = {each.key: each for each in reading.found}
+        return [found.get(key) for key in keys]
 
     async def list(self, prefix: str) -> tuple[list[KeyValue], int]:
         """Read all keys below `prefix` in one snapshot (see Store).

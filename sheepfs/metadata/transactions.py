@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 import trio
@@ -19,6 +20,7 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, Usa
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.records import Record
+from sheepfs.metadata.merged_calls import MergedCalls
 from sheepfs.metadata.store import PATIENCE_S, Store
 from sheepfs.tasks import wall_clock
 from sheepfs.turns import in_turns
@@ -31,6 +33,8 @@ FIRST_BACKOFF_S = 0.002
 MAX_BACKOFF_S = 0.1
 AWAY_PATIENCE_S = 30.0
 AWAY_POLL_S = 0.2
+_MOST_MERGED = 30
+"""Transactions in one. Each has about four conditions, and etcd takes 128 without nesting."""
 
 _R = TypeVar("_R", bound=Record)
 _T = TypeVar("_T")
@@ -101,6 +105,21 @@ class Draft:
 Decide = Callable[[Draft], Awaitable[_T]]
 
 
+def merge(transactions: Sequence[Transaction]) -> Transaction | None:
+    """Return one transaction with the effect of all, or None if their order would matter."""
+    conditions = list(dict.fromkeys(each for txn in transactions for each in txn.conditions))
+    changes = list(dict.fromkeys(each for txn in transactions for each in txn.changes))
+    changed = {each.key for each in changes}
+    if len(changed) < len(changes):
+        return None  # Two of them give a key different values.
+    users: Counter[str] = Counter()
+    for txn in transactions:
+        users.update({each.key for each in txn.conditions} | {each.key for each in txn.changes})
+    if any(each.key in changed and users[each.key] > 1 for each in conditions):
+        return None  # One depends on a key that another changes, such as a counter.
+    return Transaction(conditions, changes)
+
+
 class Records:
     """Reads the records of one cluster, and changes them by compare-and-swap.
 
@@ -113,6 +132,7 @@ class Records:
         self.keys = keys
         self.clock = clock
         self._complained: set[str] = set()
+        self._repeatable = MergedCalls(self._commit_one, self._commit_many, _MOST_MERGED)
 
     async def get(self, key: str, kind: type[_R]) -> _R | None:
         """Read one record. Raises ProtocolError."""
@@ -138,6 +158,22 @@ class Records:
         if key not in self._complained:
             self._complained.add(key)
             log.warning("etcd key %r is left out: %s", key, error)
+
+    async def commit_repeatable(self, txn: Transaction) -> int | None:
+        """Like `Store.commit`, but the transactions of a burst share calls, and so revisions.
+
+        If the outcome of a shared call is unknown, each is sent again by itself. So it must depend
+        on a key that it changes, and it may have happened even if this raises or returns None.
+        """
+        return await self._repeatable.call(txn)
+
+    async def _commit_one(self, txn: Transaction) -> int | None:
+        return await self.store.commit(txn)
+
+    async def _commit_many(self, transactions: Sequence[Transaction]) -> Sequence[int | None]:
+        merged = merge(transactions)
+        revision = None if merged is None else await self.store.commit(merged)
+        return [] if revision is None else [revision] * len(transactions)
 
     async def commit(self, decide: Decide[_T], patience_s: float = PATIENCE_S) -> _T:
         """Have `decide` draft a transaction, and retry until one commits or is empty.

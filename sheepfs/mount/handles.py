@@ -46,6 +46,7 @@ from sheepfs.mount.lanes import Lanes
 from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, denies_writers, means_writing
 from sheepfs.mount.processes import Processes
 from sheepfs.scheduler import Scheduler
+from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
 
@@ -386,8 +387,11 @@ class Handles:
 
         Raises: SheepError.
         """
-        for fh, (vdi, writable, _) in list(self._journal.document.get(FILES, {}).items()):
-            if volume := await self._reopen(vdi):
+        files = dict(self._journal.document.get(FILES, {}))
+        # All at once, so that their reads of etcd are merged.
+        for fh, volume in await gather(lambda fh: self._reopen(files[fh][0]), list(files)):
+            vdi, writable, _ = files[fh]
+            if volume:
                 self._add(int(fh), vdi, volume, writable=writable)
             else:
                 self._journal.change({FILES: {fh: None}})

@@ -11,6 +11,9 @@ from sheepfs.metadata.attach import Attachment
 class Attacher(Protocol):
     """The etcd side of holding a VDI (sheepfs.cluster.cluster)."""
 
+    is_leaving: bool
+    """The process is handing the mount over to the next one."""
+
     async def attach(self, vdi: int, purpose: Purpose) -> Attachment:
         """Become the one holder; every node refuses the former one on return."""
         ...

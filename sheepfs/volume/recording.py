@@ -71,7 +71,8 @@ class LiveRecord:
         self.modified = 0.0
         self._stamps = Stamps(attachment)
         self._changes = 0
-        self._counted = 0 if attachment.was_clean else -1
+        is_resumed = attachment.journal.holds[attachment.vdi].resumes
+        self._counted = 0 if attachment.was_clean and not is_resumed else -1
         """The value of `_changes` for which `space` is exact."""
         self.take(attachment.record)
         self._counting = trio.Lock()
@@ -194,6 +195,8 @@ class LiveRecord:
 
     async def measure(self) -> None:
         """Count the data that the map names, if that may have changed; best effort."""
+        if self._attacher.is_leaving:
+            return  # All VMs of the host are waiting. The next process counts instead.
         async with self._counting:
             self._notice_change()
             changes, space, record = self._changes, self.space, self._attachment.record

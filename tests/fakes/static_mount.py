@@ -65,6 +65,7 @@ class StaticMount:
         self.journal: Journal = Journal(former.journal.file if former else create_file())
         self.cluster = cluster
         self.etcd = etcd
+        self.is_leaving = False
         self.saves: list[VdiRecord] = []
         self.router = Router(cluster.uuid, cluster.fetch)
         self.volume: Volume

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 
 import pytest
 import trio
@@ -19,12 +20,15 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.core.records import ClusterConfig, LockRecord, Purpose, VdiRecord
+from sheepfs.metadata import merged_calls
 from sheepfs.metadata.attach import Attachment, attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd, LeaseGoneError, LeaseKeeper
+from sheepfs.metadata.transactions import merge
 from sheepfs.metadata.unlock import force_unlock
+from sheepfs.tasks import gather
 
 KEYS = Keys("test")
 TTL_S = 10
@@ -612,3 +616,64 @@ async def test_attach_and_take_over_on_a_real_etcd(etcd_process: EtcdProcess) ->
             await held.save(grow)
         await usurper.detach(keep)
         nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+async def held_disks(world, monkeypatch):
+    """Ten disks of one mount, whose restart may merge all their transactions."""
+    monkeypatch.setattr(merged_calls, "MOST_SINGLE", 0)
+    made = [await world.catalog.vdis.create(f"vm{number}", 1 << 30) for number in range(10)]
+    return [await world.one.attach(record.id) for record in made]
+
+
+async def go_on_with(mount, disks):
+    """Return the new attachments of those disks that were not taken over."""
+
+    async def go_on(held):
+        with suppress(FencedError):
+            return await attach(
+                mount.catalog, held.vdi, mount.owner, mount.lease, mount.nodes.fence, goes_on=True
+            )
+
+    return [new for _, new in await gather(go_on, disks) if new]
+
+
+async def test_the_disks_of_a_restart_share_transactions(world, held_disks, autojump_clock):
+    before = world.server.revision
+    await gather(lambda held: held.detach(keep, keep=True), held_disks)
+    again = await go_on_with(world.one, held_disks)
+    assert world.server.revision == before + 2
+    assert [held.was_clean and world.nodes.takes(held) for held in again] == [True] * 10
+    assert not any(map(world.nodes.takes, held_disks))
+
+
+@pytest.mark.parametrize("mishap", ["one is taken", "unknown but done", "unknown and not done"])
+async def test_each_disk_goes_on_alone_if_a_shared_transaction_fails(
+    world, held_disks, autojump_clock, mishap
+):
+    commit = world.one.etcd.commit
+
+    async def commit_with_mishap(txn):
+        world.one.etcd.commit = commit
+        if mishap == "one is taken":
+            await force_unlock(world.catalog, held_disks.pop().vdi, world.nodes.fence)
+            return await commit(txn)
+        if mishap == "unknown but done":
+            await commit(txn)
+        raise OutcomeUnknownError("no answer")
+
+    world.one.etcd.commit = commit_with_mishap
+    again = await go_on_with(world.one, held_disks.copy())
+    assert [held.vdi for held in again] == [held.vdi for held in held_disks]
+    assert all([await held.is_locked() and world.nodes.takes(held) for held in again])
+    assert not any(map(world.nodes.takes, held_disks))
+
+
+def test_only_transactions_whose_order_does_not_matter_are_merged():
+    marks = Transaction([Unchanged("fencing", 1)], [Put("reclaim", b"")])
+    counts = Transaction([Unchanged("counter", 1)], [Put("counter", b"2")])
+    assert merge([marks, marks]) == marks
+    assert merge([marks, counts])
+    assert not merge([counts, counts])
+    assert not merge([marks, Transaction([], [Put("reclaim", b"other")])])
+    assert not merge([marks, Transaction([], [Put("fencing", b"")])])

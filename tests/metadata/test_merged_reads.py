@@ -10,9 +10,10 @@ import trio
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
-from sheepfs.metadata import etcd_gets
-from sheepfs.metadata.etcd_gets import MOST_KEYS, MOST_SINGLE, MergedGets
+from sheepfs.metadata import merged_calls
+from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.followed import Followed
+from sheepfs.metadata.merged_calls import MOST_MERGED, MOST_SINGLE, MergedCalls
 from sheepfs.metadata.store import Reading
 from sheepfs.metadata.transactions import Records
 from sheepfs.tasks import gather
@@ -41,16 +42,20 @@ class SlowStore:
         return (await self.read([prefix])).found, 1
 
 
+def merged_get(store):
+    return MergedCalls(store.get, lambda keys: Etcd._get_many(store, keys)).call
+
+
 @pytest.fixture
 def merging(monkeypatch):
-    monkeypatch.setattr(etcd_gets, "MOST_SINGLE", 0)
+    monkeypatch.setattr(merged_calls, "MOST_SINGLE", 0)
     store = SlowStore()
-    return SimpleNamespace(store=store, get=MergedGets(store.get, store.read).get)
+    return SimpleNamespace(store=store, get=merged_get(store))
 
 
 async def test_a_burst_takes_few_calls_and_each_reader_gets_its_key():
-    store, keys = SlowStore(), [*map(str, range(2 * MOST_KEYS)), "50"]
-    found = await gather(MergedGets(store.get, store.read).get, [*keys, "absent"])
+    store, keys = SlowStore(), [*map(str, range(2 * MOST_MERGED)), "50"]
+    found = await gather(merged_get(store), [*keys, "absent"])
     assert [each and each.key for _, each in found] == [*keys, None]
     assert store.calls == MOST_SINGLE + 2
 
@@ -62,16 +67,24 @@ async def test_a_read_joins_no_call_that_was_sent_before(merging, nursery):
     assert (await merging.get("key")).value == b"new"
 
 
-@pytest.mark.parametrize("patience_s", [etcd_gets.GATHER_S / 2, 0.5, 9])
+@pytest.mark.parametrize("patience_s", [merged_calls.GATHER_S / 2, 0.5, 9])
 async def test_a_reader_that_fails_or_gives_up_harms_no_other(merging, nursery, patience_s):
     async def first():
         with pytest.raises((UnreachableError, trio.TooSlowError)), trio.fail_after(patience_s):
             await merging.get("denied")
 
     nursery.start_soon(first)
-    await trio.sleep(etcd_gets.GATHER_S / 4)
+    await trio.sleep(merged_calls.GATHER_S / 4)
     assert (await merging.get("key")).key == "key"
     await trio.sleep(1)
+
+
+async def test_callers_of_one_read_share_it():
+    store = SlowStore()
+    read = merged_calls.shared(lambda: store.get("map"))
+    found = await gather(lambda _: read(), list(range(50)))
+    assert {each.key for _, each in found} == {"map"}
+    assert store.calls == MOST_SINGLE + 1
 
 
 async def test_listings_that_queue_share_the_next_read(nursery):

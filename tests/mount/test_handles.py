@@ -55,3 +55,24 @@ async def test_a_program_loses_its_file_only_if_the_vdi_is_lost(
         assert (handle.fh not in handles.by_fh) == is_lost
         assert handle.node.attached != is_lost
         await handles.shut_down()
+
+
+async def test_the_next_process_reopens_all_files_in_one_round_trip(nursery, autojump_clock):
+    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
+        journal, open_volume = Journal(), namespace.open
+        former = Handles(namespace, nursery, journal)
+        for number in range(5):
+            vdi = (await namespace.create(f"vm{number}.raw", 0o600, 0, 0)).id
+            for flags in (os.O_RDWR, os.O_RDONLY):
+                former.opened((await former.open(vdi, flags)).fh, 0)
+
+        async def open_after_a_round_trip(vdi, again):
+            await trio.sleep(100)
+            return await open_volume(vdi, again=again)
+
+        namespace.open = open_after_a_round_trip
+        handles = Handles(namespace, nursery, journal)
+        with trio.fail_after(150):
+            await handles.restore()
+        assert handles.by_fh.keys() == former.by_fh.keys()
+        assert [node.handles for node in handles.nodes.values()] == [2] * 5
