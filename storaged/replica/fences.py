@@ -36,6 +36,9 @@ class Fences:
         self.tokens = self.table.tokens
         self.holders: dict[int, str] = {}
         self._unsaved: dict[int, int] = {}
+        """Fences learned from peers or etcd. On a full drive, there may be too many to save."""
+        self._requested: dict[int, int] = {}
+        """The unsaved fences of FENCE requests."""
         self._saving = trio.Lock()
         self._local = local
         self._requests = requests
@@ -63,11 +66,11 @@ class Fences:
         # In memory first, so that no stale write passes while the token is being synced.
         self.table.learn({key: header.token})
         self.holders[key] = client.name
-        self._unsaved[key] = max(header.token, self._unsaved.get(key, 0))
+        self._requested[key] = max(header.token, self._requested.get(key, 0))
         # A mount that restarts fences all its disks. Those that wait here share the next sync.
         async with self._saving:
-            if key in self._unsaved:
-                await self._save_once()
+            if key in self._requested:
+                await self._save_once(self._requested)
         log.info(
             "disk %d has a new holder: older ones are refused", header.vdi,
             extra=fields(event="fence", vdi=header.vdi, token=header.token),
@@ -102,11 +105,11 @@ class Fences:
     async def save(self) -> None:
         """Make learned fences durable. Raises DiskError, NoSpaceError: they stay unsaved."""
         while self._unsaved:
-            await self._save_once()
+            await self._save_once(self._unsaved)
 
-    async def _save_once(self) -> None:
-        tokens = dict(self._unsaved)
+    async def _save_once(self, unsaved: dict[int, int]) -> None:
+        tokens = dict(unsaved)
         await self._local.disk.write(self._local.directory.set_tokens, tokens)
         for vdi, token in tokens.items():
-            if self._unsaved.get(vdi) == token:
-                del self._unsaved[vdi]
+            if unsaved.get(vdi) == token:
+                del unsaved[vdi]

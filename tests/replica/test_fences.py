@@ -10,6 +10,7 @@ import pytest
 
 from fakes.static_cluster import PG_COUNT, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
+from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.object_lists import TIMEOUT_S, learn_fences
@@ -113,3 +114,19 @@ async def test_fences_that_wait_for_the_drive_share_its_next_sync(tmp_path, nurs
         nursery.start_soon(release_drive)
         await gather(fence, vdis)
         assert node.directory.set_tokens.call_count in (1, 2)
+
+
+async def test_a_fence_needs_no_room_for_those_learned_from_peers(tmp_path):
+    async with static_cluster(tmp_path, 1, 1) as (cluster, router):
+        node = cluster.nodes[1]
+        set_tokens = node.directory.set_tokens
+
+        def nearly_full_drive(tokens):
+            if len(tokens) > 10:
+                raise NoSpaceError("the drive is full")
+            set_tokens(tokens)
+
+        node.directory.set_tokens = nearly_full_drive
+        node.replica.fences.learn(dict.fromkeys(range(1, 1000), 5))
+        await router.link(1).call(Op.FENCE, vdi=1, token=7, timeout_s=DEADLINE_S)
+        assert node.directory.tokens() == {1: 7}
