@@ -100,6 +100,18 @@ async def test_the_copies_of_a_frame_share_a_draft(tmp_path):
         assert await ask(segments.read, ranges) == [block(1), block(1)[:512] + block(2)[:-512]]
 
 
+async def test_the_reply_to_a_copy_waits_for_no_flush_behind_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(turns, "TURN_S", 60)  # Both frames are handled together.
+    async with holder_of(tmp_path) as holder:
+        holder.node.replica.handlers[Op.FLUSH] = flush = Mock()
+        holder.write(copy(oid(2), oid(1)))
+        holder.flush()
+        await wait_until(lambda: flush.called)
+        client, _, _ = flush.call_args.args
+        assert not client._acks
+        await wait_until(lambda: list(holder.statuses.values()) == [Status.OK, None])
+
+
 async def test_an_unusual_row_leaves_the_others_of_its_frame_in_the_batch(tmp_path):
     async with holder_of(tmp_path) as holder:
         handlers = holder.node.replica.handlers
