@@ -40,6 +40,8 @@ MEDIUM_WINDOW = 2 * NARROW_WINDOW
 """For others that give way. It lets small requests catch up with ones that exceed their window."""
 SHARED_WINDOW = 3 * NARROW_WINDOW
 """The cost that all parties that give way may have in flight together."""
+SLOW_TURN_S = 0.008
+"""A longer turn has probably queued at a drive. See `Lane.adapt`."""
 FRESH_S = 0.03
 """An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
 LONGEST_PAUSE_S = 0.007
@@ -121,7 +123,7 @@ class Party:
         self._full_since = self._full_at = -inf
 
     def note_full_window(self, now: float) -> None:
-        """Note that one of its lanes has at least a narrow window in flight."""
+        """Note that one of its lanes has filled a narrow window, or a shrunken one."""
         if now > self._full_at + ACTIVE_S:
             self._full_since = now
         self._full_at = now
@@ -146,14 +148,16 @@ class Party:
 class Turn:
     """Work in flight. It takes room in its lane's window from its creation until `end`."""
 
-    __slots__ = ("cost", "lane")
+    __slots__ = ("began", "cost", "lane")
 
     def __init__(self, lane: Lane, cost: int) -> None:
         self.lane = lane
         self.cost = cost
         lane.turns.add(self)
         lane.in_flight += cost
-        if lane.in_flight >= NARROW_WINDOW:
+        self.began = lane.scheduler.now() if lane.party.gives_way and lane.least_limit else None
+        """Set if its time adapts the lane's limit."""
+        if lane.in_flight >= NARROW_WINDOW or lane.in_flight >= lane.limit:
             lane.party.note_full_window(lane.scheduler.now())
         if lane.party.gives_way and lane.in_flight > SMALL_COST:
             lane.scheduler.fresh[self] = lane.scheduler.now()
@@ -163,6 +167,8 @@ class Turn:
         lane, scheduler = self.lane, self.lane.scheduler
         cost = self.cost if part is None or part > self.cost else part
         self.cost -= cost
+        if self.began is not None:
+            lane.adapt(cost, scheduler.now() - self.began)
         if not self.cost:
             lane.turns.discard(self)
         if self in scheduler.fresh or lane.waiting:
@@ -175,7 +181,8 @@ class Lane:
     """One party's queue for one kind of request."""
 
     __slots__ = (
-        "in_flight", "moved_at", "party", "rests_until", "scheduler", "turns", "unready", "waiting",
+        "in_flight", "least_limit", "limit", "moved_at", "party", "rests_until", "scheduler",
+        "turns", "unready", "waiting",
     )  # fmt: skip
 
     def __init__(self, scheduler: Scheduler, party: Party) -> None:
@@ -189,6 +196,23 @@ class Lane:
         self.rests_until = -inf
         self.moved_at = -inf
         """While requests wait: when they began to, or when a turn last began or ended."""
+        self.limit = MEDIUM_WINDOW
+        """Caps its window while the party gives way."""
+        self.least_limit = 0
+        """How far slow turns may shrink `limit`; 0: they leave it alone."""
+
+    def window(self) -> float:
+        """Return the cost that it may have in flight."""
+        party = self.party
+        return min(party.window, self.limit) if party.gives_way else party.window
+
+    def adapt(self, cost: int, took_s: float) -> None:
+        """Shrink the limit after slow work, and let it grow back after fast work.
+
+        It grows more slowly, so that some cached reads do not hide a queue at the drive.
+        """
+        change = -cost if took_s > SLOW_TURN_S else cost // 4
+        self.limit = min(max(self.limit + change, self.least_limit), MEDIUM_WINDOW)
 
     def admit(self, cost: int) -> bool:
         """Charge for a request that may start now, or return False if it has to `wait`.
@@ -199,7 +223,7 @@ class Lane:
         now = party.active_at = scheduler.now()
         if now >= scheduler.rank_at or party not in scheduler.active:
             scheduler.rank(party, now)
-        if self.waiting or self.in_flight >= party.window or now < self.rests_until:
+        if self.waiting or self.in_flight >= self.window() or now < self.rests_until:
             return False
         needs_shared = party.gives_way and self.in_flight + cost > SMALL_COST
         if needs_shared and (scheduler.is_full or scheduler.shared_room_at(party, now) > now):
@@ -217,7 +241,7 @@ class Lane:
             return None
         window = WIDE_WINDOW
         if party.gives_way:
-            now, share = scheduler.now(), min(party.window, SHARED_WINDOW / len(scheduler.active))
+            now, share = scheduler.now(), min(self.window(), SHARED_WINDOW / len(scheduler.active))
             is_open = scheduler.shared_room_at(party, now) <= now
             window = max(SMALL_COST, int(share) if is_open else 0)
         return window - self.in_flight
@@ -429,7 +453,7 @@ class Scheduler:
             cost, start = lane.waiting[0]
             if cost and now < lane.rests_until:
                 return lane.rests_until
-            if (cost and lane.in_flight >= party.window) or start in lane.unready:
+            if (cost and lane.in_flight >= lane.window()) or start in lane.unready:
                 return lane.moved_at + STUCK_S
             needs_shared = cost and party.gives_way and lane.in_flight + cost > SMALL_COST
             if needs_shared and (room_at := self.shared_room_at(party, now)) > now:

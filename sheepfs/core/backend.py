@@ -116,6 +116,9 @@ class OpenVolume(Protocol):
     def read_many(self, reads: Reads, answer: ReadsDone) -> None:
         """Begin a batch. It gives back the reads that must wait or may fail, which need `read`."""
 
+    def count_drives(self) -> int:
+        """Return over how many drives its reads may spread, at most."""
+
     def lease_reads(self) -> tuple[Any, Any] | None:
         """Return the `MapLease` and `ObjectLease` for one run of the read lane, or refuse."""
 

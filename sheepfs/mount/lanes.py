@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from sheepfs.core.traffic import Traffic
-from sheepfs.scheduler import Lane, Party, Scheduler
+from sheepfs.scheduler import SMALL_COST, Lane, Party, Scheduler
 
 LARGE = 32 << 10
 """Reads and writes of more bytes have lanes of their own. Such writes are never batched."""
+_COST_PER_DRIVE = 64 << 10
+"""About five small reads. With fewer, a drive idles whenever the mount is late."""
 
 
 class Lanes:
@@ -26,6 +28,10 @@ class Lanes:
         self.writes = Lane(scheduler, party)
         self.large_writes = Lane(scheduler, party)
         self.discards = Lane(scheduler, party)
+
+    def set_drives(self, count: int) -> None:
+        """Let the window of small reads shrink to what keeps so many drives busy."""
+        self.reads.least_limit = max(count * _COST_PER_DRIVE, SMALL_COST)
 
     def for_reads(self, is_large: bool) -> Lane:
         """Return the queue of large reads, or that of small ones."""

@@ -23,6 +23,7 @@ from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, LOCAL, READ, READS, FileLease
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle
+from sheepfs.mount.lanes import LARGE
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import Link
 from sheepfs.poller import Poller
@@ -133,6 +134,7 @@ class ReadLane:
             link, _, turn = adopted.pop(number)
             if link:
                 del link.pending[number]
+            turn.began = None  # It ended at some time during the run; `done` has its true time.
             turn.end()
         for number, flight in flights.items():
             if number not in adopted:
@@ -144,8 +146,12 @@ class ReadLane:
                 adopted[number] = link, handle, Turn(lane, _cost(flight[READS], flight[LEFT]))
         costs: dict[int, int] = {}
         for fh, count, size, took_ns in self._shared.done:
-            self._files[fh].node.traffic.read.add_many(count, took_ns, size)
-            costs[fh] = costs.get(fh, 0) + count * REQUEST_COST + size
+            node, cost = self._files[fh].node, count * REQUEST_COST + size
+            node.traffic.read.add_many(count, took_ns, size)
+            costs[fh] = costs.get(fh, 0) + cost
+            if node.lanes.party.gives_way and size <= count * LARGE:
+                node.lanes.set_drives(node.volume.count_drives())
+                node.lanes.reads.adapt(cost, took_ns / 1e9)
         for fh, cost in costs.items():
             self._files[fh].node.lanes.reads.charge(cost)
         self._shared.done.clear()

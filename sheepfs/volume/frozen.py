@@ -40,6 +40,7 @@ class FrozenVolume:
         self.handles = 0
         self.traffic = Traffic()
         self.on_idle: Callable[[FrozenVolume], None] = lambda volume: None
+        self._router = router
         objects = ObjectReader(router, record.vdi, reads_files=True)
         vdi_map = VdiMap(record.map, record.maps, objects)
         self._reads = MapReader(name, nursery, vdi_map, objects)
@@ -79,6 +80,10 @@ class FrozenVolume:
     def read_many(self, reads: Reads, answer: ReadsDone) -> None:
         """See `OpenVolume`."""
         self._reads.read_many(reads, self.record.size, (), answer)
+
+    def count_drives(self) -> int:
+        """See `OpenVolume`."""
+        return len(self._router.map.nodes)
 
     def lease_reads(self) -> tuple[MapLease, ObjectLease] | None:
         """See `OpenVolume`."""

@@ -237,6 +237,9 @@ class MemoryVolume:
     def read_many(self, reads, answer) -> None:
         answer({}, reads)
 
+    def count_drives(self) -> int:
+        return 1
+
     def lease_reads(self) -> None:
         return None
 
