@@ -139,7 +139,7 @@ class Resyncer:
             for node in group.sync:
                 by_node[node] += by_group[place]
         told = dict(await gather(lambda node: self._stat_many(node, by_node[node]), list(by_node)))
-        equal = {}
+        equal: dict[int, int] = {}
         for (pool, pg), group in groups.items():
             if self._router.map.pools[pool][pg] == group:
                 equal |= _agreed(by_group[pool, pg], [told[node] for node in group.sync])
@@ -356,7 +356,7 @@ class Resyncer:
     async def _call_stat(self, link: Link, oid: int) -> tuple[Header, bytes]:
         """Ask a member for a version, after a flush if one is due. Raises as `Link.call`."""
         await self._flush_if_due(link)
-        return await link.call(Op.STAT, timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
+        return await link.call(Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
 
     async def _flush_if_due(self, link: Link) -> None:
         if self._must_flush(link.node):
