@@ -327,6 +327,11 @@ def _move(host: Host) -> Iterator[Job]:
     """From the class `any` to `ssd`, so that the quiet disk's drives both read and write."""
     for node in host.api.nodes():
         host.api.set_node_class(node.node, "ssd")
+    wait_for(
+        lambda: all(node.device_class == "ssd" for node in host.api.nodes()),
+        PATIENCE_S,
+        "the cluster map to show the new classes",
+    )
     # The first disk of a class creates its pool, which is no part of a move.
     host.api.create_vdi("first.raw", OBJECT_SIZE, device_class="ssd").delete(now=True)
     with host.temporary(host.size_bytes, "--rw=write --bs=1M --iodepth=8") as disk:
