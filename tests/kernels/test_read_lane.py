@@ -31,6 +31,11 @@ def mostly(rng, usual, *others):
     return rng.choice(others) if rng.random() < 0.06 else usual
 
 
+def is_same(data, wanted):
+    """For `==`, pytest would spend a minute on the diff of each planted bug."""
+    return data == wanted
+
+
 def blocks_of(rows, mask):
     return b"".join(rows[16 * i :][:16] * 256 for i in range(64) if mask >> i & 1)
 
@@ -89,7 +94,8 @@ def fuzz_mount(module, is_sealed=False, keeps=False, has_local=False):
                     sent[header.request] = peer, rows
             for reply in drain(rig.kernel):
                 size, code, unique = protocol.OUT_HEADER.unpack_from(reply)
-                assert (size, code, reply[16:]) == (len(reply), 0, wanted.pop(unique, None))
+                assert (size, code) == (len(reply), 0)
+                assert is_same(reply[16:], wanted.pop(unique, None))
                 answered += 1
     return answered, rig.log
 
@@ -121,7 +127,8 @@ def fuzz_node(module, is_sealed=False):
                 for header, data in frames:
                     owner, rows = wanted.get(header.request, (None, b""))
                     assert owner is peer.owner
-                    assert data == blocks_of(rows, header.version) != b""
+                    assert data
+                    assert is_same(data, blocks_of(rows, header.version))
                     answered += 1
     return answered, rig.log
 

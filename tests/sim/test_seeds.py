@@ -11,9 +11,11 @@ SHORT = (
     " --only kill_node_within_a_call,cut_power,cut_power_of_all,fail_sync,fill_disk,rot,spoil_write"
 )
 LARGE = "--nodes 6 --peers 4 --splitting"
+HALF = len(PROMISES) // 2
 SEEDS = {
-    # Each fault comes once before any comes again.
-    "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
+    # Each fault comes once before any comes again. As one test, it times out on a busy machine.
+    "single": (f"0-{HALF - 1} --faults 1", "0-999"),
+    "single-rest": (f"{HALF}-{len(PROMISES) - 1} --faults 1", "1000-1999"),
     "harsh": ("h0", "h0-499"),
     "writethrough": ("100 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0 --packing", "0-499 h0-99 --packing"),
