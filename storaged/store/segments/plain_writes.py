@@ -103,17 +103,7 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
         state.write_misses.note()
     except CorruptError:
         pass  # The row meets it again when it is planned alone.
-    if gaps or draft.taken:
-        _count_new_blocks(draft, gaps)
-    else:
-        # `_store` has refused zeros and shared blocks, so no object has gained or lost a block.
-        draft.versions = versions
-    for key, name in overfull.items():
-        draft.save_encoded(name, puts[key])
-    if bases:
-        draft.borrowers, draft.bases = tuple(bases), tuple(map(layer_of, bases.values()))
-    elif count:
-        draft.bases = ()
+    _finish(draft, gaps, versions, bases, overfull)
     return count
 
 
@@ -128,11 +118,28 @@ def _copy(draft: Draft, name: int, base: int | None) -> tuple[bytes, dict[bytes,
     return heir, {} if after == before else {key: after}
 
 
-def _count_new_blocks(draft: Draft, gaps: list[int]) -> None:
+def _finish(
+    draft: Draft,
+    gaps: list[int],
+    versions: dict[int, int],
+    bases: dict[int, int],
+    overfull: dict[bytes, int],
+) -> None:
+    """Note what the rows of a batch have taken and copied, and spill their surplus slots."""
     if gaps:
         draft.taken += gaps
         draft.from_gaps = len(gaps)
-    draft.new_blocks = len(draft.taken)
+    if draft.taken:
+        draft.new_blocks = len(draft.taken)
+    else:
+        # `_store` has refused zeros and shared blocks, so no object has gained or lost a block.
+        draft.versions = versions
+    for key, name in overfull.items():
+        draft.save_encoded(name, draft.puts[key])
+    if bases:
+        draft.borrowers, draft.bases = tuple(bases), tuple(map(layer_of, bases.values()))
+    elif versions:
+        draft.bases = ()
 
 
 def save_large(draft: Draft, record: Record, version: int, first: int, data: Buffer) -> bool:
