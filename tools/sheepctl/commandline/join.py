@@ -24,6 +24,7 @@ def _network(text: str) -> str:
 
 DRY_RUN = flag("--dry-run", "show the steps, and change nothing")
 YES = flag("--yes", "do not ask before anything is erased or removed", generation=2)
+ACCEPT_LOSS = flag("--accept-loss", "go on even if that gives up a last copy", generation=3)
 HOST = (
     Argument(
         "--drive",
