@@ -69,7 +69,10 @@ class Keys:
         self._name_secrets(f"/sheepfs-secrets/{cluster}/")
 
     def _name_secrets(self, secrets: str) -> None:
-        """Kept apart, because whoever can read them can impersonate anybody."""
+        """Kept apart, and read and written only by `sheepfs.metadata.secret_records`."""
+        self.secrets = secrets
+        self.seal = secrets + "seal"
+        self.key_copies = secrets + "key-copies/"
         self.authority = secrets + "authority"
         self.next_authority = secrets + "next-authority"
         self.ebs_keys = secrets + "ebs-keys/"

@@ -127,6 +127,7 @@ class Etcd:
         self._is_refused = False
         if identity is None and TCP.identity is not None:
             identity = TCP.identity.directory
+        self.identity = identity
         found = parse_endpoints(endpoints)
         if any(endpoint.is_secure for endpoint in found):
             if identity is None:

@@ -15,6 +15,7 @@ import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import trio
@@ -89,6 +90,9 @@ class Store(Protocol):
     answer (`commit` may take longer). From the detection of a rollback until the store is vouched
     for, the error is `sheepfs.metadata.history.WentBackError`, and watches only poll.
     """
+
+    identity: Path | None
+    """The directory of the certificate that this client acts with, if it has one."""
 
     def trust(self, key: str) -> None:
         """Name the record of `fencing` that vouches for a store that went back.

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from itertools import count
+from pathlib import Path
 from typing import NamedTuple, Self
 
 import trio
@@ -173,6 +174,7 @@ class FakeEtcd:
     def __init__(self, server: FakeServer | None = None, deadline_s: float = 5.0) -> None:
         self.server = server or FakeServer()
         self.deadline_s = deadline_s
+        self.identity: Path | None = None
         self.calls = 0
         """Calls made so far, for tests that count round trips."""
         self._guard = RevisionGuard("etcd (fake)")
