@@ -1,5 +1,7 @@
 """CERTIFY: renew or revoke a client's certificate, or issue the first one to a host that joins.
 
+The same request passes the cluster key (`sheepfs.metadata.key_transfer`).
+
 Always holds:
 - A client keeps its role and its id. Only a client with a token gets a new id and chooses its name.
 """
@@ -12,6 +14,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.identity.authority import new_id
 from sheepfs.identity.credentials import TOKEN
+from sheepfs.identity.key_holder import ROLES
 from sheepfs.identity.private_key import load_public
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
@@ -37,6 +40,11 @@ class Certification:
         if asked.get("revoke"):
             await self._identities.resign(peer.id)
             client.reply_json(header, {})
+            return
+        if "cluster_key" in asked:
+            if peer.role not in ROLES:
+                raise UsageError(f"the role {peer.role.value} does not get the cluster key")
+            client.reply_json(header, await self._identities.secrets.answer_transfer(asked))
             return
         addresses = asked.get("addresses", [])
         if not isinstance(addresses, list) or (addresses and peer.role is not Role.NODE):

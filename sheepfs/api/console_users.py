@@ -82,7 +82,7 @@ async def create_user(
         key = catalog.keys.console_users + name
         if await draft.read(key) is not None:
             raise VdiExistsError(f"there is a user {name} already")
-        draft.put(key, record)
+        await catalog.secrets.put(draft, key, record)
 
     await catalog.records.commit(decide)
     return password, record
@@ -91,12 +91,7 @@ async def create_user(
 @with_catalog
 async def all_users(catalog: Catalog) -> dict[str, UserRecord]:
     """Return all users by name."""
-    prefix = catalog.keys.console_users
-    return dict(
-        await catalog.records.read_all(
-            prefix, lambda kv: (kv.key.removeprefix(prefix), UserRecord.decode(kv.value))
-        )
-    )
+    return await catalog.secrets.read_all(catalog.keys.console_users, UserRecord.decode)
 
 
 @with_catalog

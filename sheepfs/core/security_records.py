@@ -23,6 +23,8 @@ class SecurityRecord(Record):
     Empty: the cluster has only ever had one."""
     rotation: str = field(default="", metadata=LATER)
     """The current `Rotation` step; empty if no rotation is in progress."""
+    endorsement: str = field(default="", metadata=LATER)
+    """Of the newest authority, by the one before it (`sheepfs.identity.succession`)."""
 
     @property
     def trusted(self) -> str:

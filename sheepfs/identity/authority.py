@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from sheepfs.core.errors import UsageError
+from sheepfs.identity import succession
 from sheepfs.identity.credentials import ETCD_PEER, common_name, role_of
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, read_pem, write, write_identity
 from sheepfs.identity.private_key import PrivateKey, PublicKey, load_private, make_key, private_pem
@@ -105,6 +106,10 @@ class Authority:
         """Write it into a directory that has none. Raises UsageError: there is one, or OSError."""
         write(directory / AUTHORITY_KEY, private_pem(self._key), 0o600)
         write(directory / AUTHORITY, self.certificate.encode(), 0o644)
+
+    def endorse(self, successor: Authority) -> str:
+        """Return the signature by which those who trust this authority trust its successor."""
+        return succession.endorse(self._key, successor.certificate)
 
     def issue(
         self,

@@ -54,6 +54,7 @@ class AuthorityRotation:
         self._keys = keys
         self._records = Records(store, keys)
         self._identities = Identities(store, keys)
+        self._secrets = self._identities.secrets
         self._me = me
 
     async def begin(self, cluster: str) -> bool:
@@ -64,15 +65,32 @@ class AuthorityRotation:
         old, new = await self._identities.authority(), Authority.create(cluster)
 
         async def decide(draft: Draft, security: SecurityRecord) -> SecurityRecord:
-            is_made = await draft.read(self._keys.next_authority) is not None
+            is_made = await self._secrets.read(self._keys.next_authority, draft) is not None
             # Metadata exports omit the next authority, so an import needs a new one.
             if security.rotation and (is_made or security.rotation != Rotation.TRUST):
                 return security
-            draft.put(self._keys.next_authority, json.dumps(new.pack()).encode())
+            packed = json.dumps(new.pack()).encode()
+            await self._secrets.put(draft, self._keys.next_authority, packed)
             both = {one.id: one.certificate for one in (old, new)}
-            return replace(security, authorities=both, rotation=Rotation.TRUST)
+            return replace(
+                security, authorities=both, rotation=Rotation.TRUST, endorsement=old.endorse(new)
+            )
 
         return await self._change(decide, old.id)
+
+    async def endorse(self) -> None:
+        """Add the endorsement to a rotation that an earlier release has begun without one."""
+        key = self._keys.setting("security")
+
+        async def decide(draft: Draft) -> None:
+            security = await draft.get(key, SecurityRecord)
+            if security is None or security.rotation != Rotation.TRUST or security.endorsement:
+                return
+            if found := await self._secrets.read(self._keys.next_authority, draft):
+                old, new = await self._identities.authority(), Authority.unpack(json.loads(found))
+                draft.put(key, replace(security, endorsement=old.endorse(new)))
+
+        await self._records.commit(decide)
 
     async def behind(self) -> Sequence[IdentityRecord]:
         """Return the unexpired identities that have not completed the current step."""
@@ -101,7 +119,7 @@ class AuthorityRotation:
             if step is Rotation.RENEW:
                 newest = dict([*found.authorities.items()][-1:])
                 return replace(found, authorities=newest, rotation=Rotation.FORGET)
-            return replace(found, rotation="")
+            return replace(found, rotation="", endorsement="")
 
         return await self._change(decide)
 
@@ -131,13 +149,13 @@ class AuthorityRotation:
 
     async def _let_sign(self, draft: Draft) -> None:
         """Put the new authority, with its key, in the place of the old one."""
-        new = await draft.read(self._keys.next_authority)
+        new = await self._secrets.read(self._keys.next_authority, draft)
         if new is None:
             raise TerminalError(
                 "the key of the new authority is lost: `sheepctl identity rotate --begin` makes"
                 " another one"
             )
-        draft.put(self._keys.authority, new.value)
+        await self._secrets.put(draft, self._keys.authority, new)
         draft.delete(self._keys.next_authority)
 
     async def _check_etcd(self, security: SecurityRecord) -> None:
@@ -146,10 +164,10 @@ class AuthorityRotation:
         Etcd reads its trusted authorities only at startup. Without this check, everybody who renews
         a certificate would be locked out.
         """
-        found = await self._store.get(self._keys.next_authority)
+        found = await self._secrets.read(self._keys.next_authority)
         if found is None or self._me is None:
             return
-        new = Authority.unpack(json.loads(found.value))
+        new = Authority.unpack(json.loads(found))
         with tempfile.TemporaryDirectory() as directory:
             trusted = "".join(security.authorities.values())
             new.issue(self._me.id, self._me.name, Path(directory), days=1, trusted=trusted)

@@ -19,6 +19,7 @@ from sheepfs.metadata.loss_records import LossRecords
 from sheepfs.metadata.node_places import Places
 from sheepfs.metadata.reclaim_requests import ReclaimRequests
 from sheepfs.metadata.roots import RootReader
+from sheepfs.metadata.secret_records import Secrets
 from sheepfs.metadata.snapshot_records import SnapshotRecords
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Draft, Records
@@ -75,6 +76,7 @@ class Catalog:
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
         self.roots = RootReader(store, keys)
         self.reclaim = ReclaimRequests(self.records)
+        self.secrets = Secrets(store, keys, self.records)
         self.losses = LossRecords(self.records)
 
     async def config(self) -> ClusterConfig:

@@ -16,14 +16,17 @@ from pathlib import Path
 
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
+from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.identity.authority import DAYS, Authority
 from sheepfs.identity.credentials import TOKEN, role_of
+from sheepfs.identity.key_holder import ROLES, KeyHolder
 from sheepfs.identity.private_key import PublicKey
 from sheepfs.identity.roles import Role
+from sheepfs.identity.succession import checked_authorities
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.etcd_users import EtcdUsers
+from sheepfs.metadata.secret_records import Secrets
 from sheepfs.metadata.transactions import Draft, Records
 
 DAY_S = 86400.0
@@ -36,16 +39,17 @@ class Identities:
         self._store = store
         self._keys = keys
         self._records = Records(store, keys)
+        self.secrets = Secrets(store, keys, self._records)
         self._users = EtcdUsers(store, keys)
 
     async def authority(self) -> Authority:
         """Read the authority. Raises TerminalError: the cluster keeps none."""
-        found = await self._store.get(self._keys.authority)
+        found = await self.secrets.read(self._keys.authority)
         if found is None:
             raise TerminalError(
                 "this cluster's authority is not in etcd: `sheepctl identity adopt` puts it there"
             )
-        return Authority.unpack(json.loads(found.value))
+        return Authority.unpack(json.loads(found))
 
     async def adopt(self, authority: Authority) -> None:
         """Store the signing authority. Raises TerminalError if there is a different one."""
@@ -56,10 +60,15 @@ class Identities:
             raise TerminalError(
                 f"this is {authority.id}, but the certificates were signed by {signs}"
             )
-        await self._store.commit(Transaction([Unchanged(key, 0)], [Put(key, content)]))
-        found = await self._store.get(key)
-        if found is None or found.value != content:
-            raise TerminalError("this cluster has another authority already")
+
+        async def decide(draft: Draft) -> None:
+            found = await self.secrets.read(key, draft)
+            if found is None:
+                await self.secrets.put(draft, key, content)
+            elif found != content:
+                raise TerminalError("this cluster has another authority already")
+
+        await self._records.commit(decide)
 
     async def all(self) -> list[IdentityRecord]:
         """Return all identities, sorted by name."""
@@ -78,12 +87,18 @@ class Identities:
     ) -> None:
         """Write an identity into a directory; see `Authority.issue`. Raises as `certify`."""
         authority, security = await self.authority(), await self.security()
+        if self._store.identity is not None:
+            checked_authorities(security, self._store.identity)
+        key = await self.secrets.key()
         # A person may be an admin for just a week. Hosts must be able to renew.
         is_brief = days < DAYS and role_of(id_) is Role.ADMIN
         until = time.time() + days * DAY_S
         await self.register(id_, name, until, authority.id, security.trusted, is_brief=is_brief)
         trusted = "".join(security.authorities.values())
         authority.issue(id_, name, directory, days, addresses, trusted)
+        # A token must be harmless once it has expired, so it does not contain the cluster key.
+        if key and role_of(id_) in ROLES and name != TOKEN:
+            KeyHolder(directory).pin(self._keys.cluster_name, key)
 
     async def certify(
         self,
@@ -163,7 +178,11 @@ class Identities:
         if (await self._records.commit(decide)).etcd_users:
             await self._users.remove(who.id)
         # Delete the record last, so that an interrupted revocation can be retried.
-        await self._store.commit(Transaction([], [Delete(self._keys.identity(who.id))]))
+        await self._forget(who.id)
+
+    async def _forget(self, id_: str) -> None:
+        gone = self._keys.identity(id_), self._keys.key_copies + id_
+        await self._store.commit(Transaction([], [Delete(key) for key in gone]))
 
     async def resign(self, id_: str) -> None:
         """Revoke an identity at its own request. Idempotent."""
@@ -179,7 +198,7 @@ class Identities:
         for who in await self.all():
             is_host = who.role == Role.NODE.value and who.name != TOKEN
             if who.until < time.time() and not is_host:
-                await self._store.commit(Transaction([], [Delete(self._keys.identity(who.id))]))
+                await self._forget(who.id)
                 await self._users.remove(who.id)
 
     async def limit_etcd(self) -> None:

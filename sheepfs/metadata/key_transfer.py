@@ -46,15 +46,15 @@ class KeyTransfer:
         self._revoked = revoked
         self.failures: dict[int, str] = {}
 
-    async def fetch(self, key_id: str) -> ClusterKey | None:
-        """Return the key with this id from the first daemon that has it."""
+    async def fetch(self, key_id: str = "") -> ClusterKey | None:
+        """Return the key with this id, or any key, from the first daemon that has it."""
         found: list[ClusterKey] = []
 
         async def get(link: Link) -> None:
             reply = await self._call(link, "get")
             shared = self._holder.shared_with(str(reply["certificate"]), self._revoked)
             key = shared.unwrap(str(reply["wrapped"]).encode())
-            if key is None or key.id != key_id:
+            if key is None or key_id not in ("", key.id):
                 raise UsageError("it has another key")
             found.append(key)
             nursery.cancel_scope.cancel()

@@ -4,8 +4,8 @@ Etcd's roles are not trusted: `monitor` and `mount` certificates may be able to 
 
 Always holds:
 - A key is used only if this identity wrapped it itself, or a checked certificate sent it.
-- An identity that has pinned a key accepts no plain secret and no key of an earlier generation,
-  whatever etcd says. Without a cluster key, as without certificates, secrets are plain.
+- An identity that has pinned a key accepts no plain secret and other keys only of a later
+  generation, whatever etcd says. Without a cluster key, as without certificates, secrets are plain.
 - One transaction changes the key, all secrets and the holders' copies of the key.
 Source: docs/internals/secrets.md.
 """
@@ -75,12 +75,14 @@ class Secrets:
         self._records = records or Records(store, keys)
 
     async def read(self, path: str, draft: Draft | None = None) -> bytes | None:
-        """Return a secret; `draft` then depends on it. Raises SealError: it is not authentic."""
+        """Return a secret; `draft` then depends on it. A forged one is logged and left out."""
         snapshot = await self._snapshot()
         found = snapshot.secrets.get(path)
         if draft is not None:
             draft.unchanged(path, found.mod_revision if found else 0)
-        return None if found is None else self._open(await self._key(snapshot), found)
+        if found is None:
+            return None
+        return self._records.parsed(found, partial(self._open, await self._key(snapshot)))
 
     async def get(self, path: str, kind: type[_R], draft: Draft | None = None) -> _R | None:
         """Like `read`, for a record. Raises ProtocolError too."""
@@ -133,7 +135,7 @@ class Secrets:
             snapshot = await self._snapshot()
             if (current := snapshot.seal.key_id) not in ("", key.id):
                 raise UsageError(f"this is the key {key.id}, but the cluster's key is {current}")
-            is_sealed = current or self._holder().pinned(self._keys.cluster_name) == key
+            is_sealed = current or any(map(_is_sealed, snapshot.secrets.values()))
             self._draft_sealing(draft, snapshot, key if is_sealed else None, key, exported or {})
 
         await self._records.commit(decide)
@@ -159,6 +161,13 @@ class Secrets:
         await self._records.commit(decide)
         self._pin(new)
 
+    async def recall_key(self) -> bool:
+        """Pin a key that etcd has forgotten, if a daemon still has one. Raises UsageError."""
+        transfer = await self.transfer()
+        if key := await transfer.fetch():
+            self._holder().pin(self._keys.cluster_name, key)
+        return key is not None
+
     async def transfer(self) -> KeyTransfer:
         """Return the means to pass a key to and from the storage daemons."""
         from sheepfs.metadata.key_transfer import KeyTransfer
@@ -173,6 +182,7 @@ class Secrets:
 
         holder = self._holder()
         key = self._own_key(holder, await self._snapshot())
+        key = key or holder.pinned(self._keys.cluster_name)
         return answer(holder, key, await self._revoked(), asked)
 
     @property
@@ -215,7 +225,7 @@ class Secrets:
         if not wanted or (pinned and pinned.id == wanted):
             return pinned
         key = self._own_key(holder, snapshot) or await self._fetch(holder, snapshot)
-        if pinned and key.generation < pinned.generation:
+        if pinned and key.generation <= pinned.generation:
             raise NoKeyError(
                 "etcd names a cluster key that was replaced. If you have restored etcd from older"
                 f" data, delete {holder.pin_file(self._keys.cluster_name)}. If not, somebody has"
@@ -279,10 +289,10 @@ class Secrets:
     def _open(self, key: ClusterKey | None, kv: KeyValue) -> bytes:
         if key is not None:
             return key.open(self._label(kv.key), kv.value)
-        if kv.value.startswith(b'{"format": 3, "sealed_by"'):
+        if _is_sealed(kv):
             raise NoKeyError(
-                "the secrets are sealed, but etcd no longer names their key. On a host that has"
-                " the key, run: sheepctl cluster key | sheepctl cluster key --install -"
+                "the secrets are sealed, but etcd no longer names their key. Give the saved key:"
+                " sheepctl cluster key --install FILE"
             )
         return kv.value
 
@@ -292,3 +302,8 @@ class Secrets:
     async def _revoked(self) -> Collection[str]:
         security = await self._records.get(self._keys.setting("security"), SecurityRecord)
         return security.revoked if security else ()
+
+
+def _is_sealed(kv: KeyValue) -> bool:
+    """Like `cluster_key.sealed_by`, without loading the cryptography library."""
+    return kv.value.startswith(b'{"format": 3, "sealed_by"')

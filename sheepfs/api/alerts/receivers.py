@@ -98,7 +98,7 @@ async def add(client: Client, url: str, name: str | None = None) -> Receiver:
         chosen = name or next(each for each in numbered if each not in known)
         if await draft.read(catalog.keys.alert_receivers + chosen) is not None:
             raise VdiExistsError(f"there is a receiver {chosen} already: choose another name")
-        draft.put(catalog.keys.alert_receivers + chosen, record)
+        await catalog.secrets.put(draft, catalog.keys.alert_receivers + chosen, record)
         return chosen
 
     return Receiver(await catalog.records.commit(decide), record.shown, record.created)
@@ -141,10 +141,7 @@ async def send_test(client: Client, name: str | None = None) -> list[Receiver]:
 
 async def read_all(catalog: Catalog) -> dict[str, ReceiverRecord]:
     """Return the receivers by name, with their secrets. Raises DeniedError: the role may not."""
-    prefix = catalog.keys.alert_receivers
-    found, _ = await catalog.store.list(prefix)
-    records = {kv.key: catalog.records.parsed(kv, lambda kv: decode(kv.value)) for kv in found}
-    return {key.removeprefix(prefix): record for key, record in records.items() if record}
+    return await catalog.secrets.read_all(catalog.keys.alert_receivers, decode)
 
 
 def decode(data: bytes) -> ReceiverRecord:

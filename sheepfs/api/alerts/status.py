@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from sheepfs.api.alerts import receivers
 from sheepfs.api.alerts.ledger import Alert, Ledger, Progress
@@ -10,6 +10,7 @@ from sheepfs.api.alerts.receivers import Receiver
 from sheepfs.api.client import Client
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.record_format import LATER
 from sheepfs.core.records import Record
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
@@ -20,6 +21,8 @@ class ServiceRecord(Record):
     """`alerts/services/<id>`, leased: a running service. The oldest key is the sender's."""
 
     host: str
+    level: int = field(default=0, metadata=LATER)
+    """The service's protocol level; releases up to 0.4 do not tell it."""
 
 
 def state_key(keys: Keys) -> str:

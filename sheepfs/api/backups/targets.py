@@ -71,7 +71,7 @@ async def add(
     known = await list_all(client)
     url = locations.parse(url, may_be_new=all(each.url != url for each in known))
     slot = client.catalog.keys.backup_targets + name
-    _check_same(name, url, await client.catalog.records.get(slot, TargetRecord))
+    _check_same(name, url, await client.catalog.secrets.get(slot, TargetRecord))
     if url.startswith("s3://"):
         from sheepfs.api.backups.s3 import resolve_access
 
@@ -96,8 +96,8 @@ async def add(
     record = TargetRecord(url, key.text, {k: text for k, text in asdict(access).items() if text})
 
     async def decide(draft: Draft) -> None:
-        _check_same(name, url, await draft.get(slot, TargetRecord))
-        draft.put(slot, record)
+        _check_same(name, url, await client.catalog.secrets.get(slot, TargetRecord, draft))
+        await client.catalog.secrets.put(draft, slot, record)
 
     await client.catalog.records.commit(decide)
     return _public(name, record), is_new
@@ -161,9 +161,8 @@ async def read_key(path: str) -> Key:
 async def list_all(client: Client) -> list[Target]:
     """Return all targets, by name."""
     prefix = client.catalog.keys.backup_targets
-    return await client.catalog.records.read_all(
-        prefix, lambda kv: _public(kv.key.removeprefix(prefix), TargetRecord.decode(kv.value))
-    )
+    found = await client.catalog.secrets.read_all(prefix, TargetRecord.decode)
+    return [_public(name, record) for name, record in found.items()]
 
 
 async def get(client: Client, name: str) -> Target:
@@ -221,7 +220,7 @@ async def opened_at(
 
 async def _record(client: Client, name: str) -> TargetRecord:
     key = client.catalog.keys.backup_targets + name
-    if (found := await client.catalog.records.get(key, TargetRecord)) is None:
+    if (found := await client.catalog.secrets.get(key, TargetRecord)) is None:
         raise VdiNotFoundError(f"there is no backup target {name!r}: sheepctl backup target list")
     return found
 

@@ -41,7 +41,7 @@ async def create_key(
     async def decide(draft: Draft) -> None:
         if await draft.read(catalog.keys.ebs_keys + ident) is not None:
             raise VdiExistsError(f"there is a key {ident} already")
-        draft.put(catalog.keys.ebs_keys + ident, record)
+        await catalog.secrets.put(draft, catalog.keys.ebs_keys + ident, record)
 
     await catalog.records.commit(decide)
     return ident, record
@@ -54,12 +54,7 @@ def _new_id() -> str:
 @with_catalog
 async def all_keys(catalog: Catalog) -> dict[str, KeyRecord]:
     """Return all keys by id."""
-    prefix = catalog.keys.ebs_keys
-    return dict(
-        await catalog.records.read_all(
-            prefix, lambda kv: (kv.key.removeprefix(prefix), KeyRecord.decode(kv.value))
-        )
-    )
+    return await catalog.secrets.read_all(catalog.keys.ebs_keys, KeyRecord.decode)
 
 
 @with_catalog

@@ -34,7 +34,7 @@ async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
             raise UsageError(
                 f"{name} is this cluster's own region: give the other one a different name"
             )
-        draft.put(catalog.keys.ebs_regions + name, region)
+        await catalog.secrets.put(draft, catalog.keys.ebs_regions + name, region)
 
     await catalog.records.commit(decide)
 
@@ -42,18 +42,13 @@ async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
 @with_catalog
 async def all_regions(catalog: Catalog) -> dict[str, RegionRecord]:
     """Return all regions by name."""
-    prefix = catalog.keys.ebs_regions
-    return dict(
-        await catalog.records.read_all(
-            prefix, lambda kv: (kv.key.removeprefix(prefix), RegionRecord.decode(kv.value))
-        )
-    )
+    return await catalog.secrets.read_all(catalog.keys.ebs_regions, RegionRecord.decode)
 
 
 @with_catalog
 async def find_region(catalog: Catalog, name: str) -> RegionRecord | None:
     """Return a region; None: there is none of that name."""
-    return await catalog.records.get(catalog.keys.ebs_regions + name, RegionRecord)
+    return await catalog.secrets.get(catalog.keys.ebs_regions + name, RegionRecord)
 
 
 @with_catalog
@@ -61,7 +56,7 @@ async def remove_region(catalog: Catalog, name: str) -> RegionRecord:
     """Forget a region; what was copied stays. Raises VdiNotFoundError: there is none."""
 
     async def decide(draft: Draft) -> RegionRecord:
-        found = await draft.get(catalog.keys.ebs_regions + name, RegionRecord)
+        found = await catalog.secrets.get(catalog.keys.ebs_regions + name, RegionRecord, draft)
         if found is None:
             raise VdiNotFoundError(f"there is no region {name!r}: sheepctl ebs region list")
         draft.delete(catalog.keys.ebs_regions + name)

@@ -143,6 +143,8 @@ class HostRecord(Record):
     """Leased: `schedule-runs/claims/<name>`, a runner; `services/<id>` and `freezers/<id>`."""
 
     host: str
+    level: int = field(default=0, metadata=LATER)
+    """The service's protocol level; releases up to 0.4 do not tell it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.services import alert_checks
 from sheepfs.api.session import Session, Where, open_store
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.features import LEVEL
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
@@ -180,7 +181,8 @@ class Service:
             for rank, (kv, _) in enumerate(services):
                 if kv.key == self._key and kv.lease == self._keeper.lease:
                     return kv.mod_revision, [record.host for _, record in services[:rank]]
-            put = Put(self._key, status.ServiceRecord(self._host).encode(), self._keeper.lease)
+            record = status.ServiceRecord(self._host, LEVEL)
+            put = Put(self._key, record.encode(), self._keeper.lease)
             await store.commit(Transaction([], [put]), POLL_S)
 
     async def _daemons_on(self, session: Session, hosts: list[str]) -> tuple[str, ...]:

@@ -28,6 +28,7 @@ from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys
 from sheepfs.api.schedules.status import Status
 from sheepfs.cluster.holder_requests import RequestServer
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.features import LEVEL
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.monitoring.exposition import family, labels
@@ -101,7 +102,7 @@ class Scheduler:
             await sleep_about(POLL_S)
 
     async def _register(self, prefix: str, lease: int) -> None:
-        put = Put(prefix + self._id, HostRecord(socket.gethostname()).encode(), lease)
+        put = Put(prefix + self._id, HostRecord(socket.gethostname(), LEVEL).encode(), lease)
         await self._client.session.store.commit(Transaction([], [put]))
 
     async def _thaw(self) -> None:

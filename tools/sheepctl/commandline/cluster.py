@@ -55,6 +55,24 @@ AREA = Area(
         module="cluster_setup",
     ),
     Command(
+        "key",
+        """
+        Print or save the cluster key, which seals the cluster's secrets.
+
+          sheepctl cluster key --out /media/stick/cluster.key
+
+        Keep it away from the cluster: you need it if all hosts lose their systems.
+        Keep it secret too, since it opens the authority and the backups' keys.
+        `sheepctl identity rotate --begin` replaces it, so save it again then.
+
+        Storage hosts and admins get the key by themselves. --install is needed only
+        if no running storage daemon has it.
+        """,
+        Argument("--out", metavar="FILE", help="write it to a new file that only you can read"),
+        Argument("--install", metavar="FILE", help="give this host the saved key; - is stdin"),
+        module="cluster_key",
+    ),
+    Command(
         "status",
         """
         Show health, nodes, placement groups and counters.
@@ -234,6 +252,9 @@ AREA = Area(
         as the cluster can spare it, and continues once its storage daemons are back
         with the new version. Ctrl-C is safe at any time. Releases from 0.3 on work
         side by side, so there is no hurry. For earlier ones, see docs/operation/upgrade.md.
+
+        With certificates, run it again once all mounts and services are restarted. It
+        then seals the secrets in etcd, which releases up to 0.4 cannot read.
         """,
         module="cluster_upgrade",
     ),

@@ -127,7 +127,8 @@ AREA = Area(
         Use this if the authority expires soon or its key may have leaked. There are
         three steps: all hosts also trust the new authority; all get a certificate
         from it; old certificates are refused. A step begins when all have finished
-        the one before.
+        the one before. --begin also replaces the cluster key, so revoke a stolen host
+        first, and save the new key afterwards (`sheepctl cluster key`).
 
         Hosts that joined do this automatically within a few days. To do it now, run
         `sheepctl host upkeep` on each host, once per step. Without --begin this

@@ -31,6 +31,7 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.sealing import SAVE_THE_KEY
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
@@ -78,6 +79,7 @@ async def cluster_init(arguments: Namespace) -> int:
             await expect_exports(session)
         token = await make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
+        print(SAVE_THE_KEY)
         print(
             "Other hosts join with the line below for a day; `sheepctl cluster token` prints more."
         )

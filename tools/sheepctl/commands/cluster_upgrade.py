@@ -7,9 +7,11 @@ from argparse import Namespace
 import trio
 
 from sheepctl.output import answer, say
+from sheepctl.setup.sealing import keep_sealed
 from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.metadata.identities import Identities
@@ -43,10 +45,13 @@ async def cluster_upgrade(arguments: Namespace) -> int:
             await _lead_through(session, *next(iter(left.items())))
             left = await _behind(session)
         await identities.finish_upgrade()
+        sealing = await keep_sealed(session)
     print(
         f"All storage daemons have version {__version__}. Now the mounts, on each host, in any"
         " order; VMs go on meanwhile:\n  systemctl restart 'sheepfs-mount@*'"
     )
+    for line in sealing:
+        print(printable(line))
     return 0
 
 

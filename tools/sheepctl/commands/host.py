@@ -10,6 +10,7 @@ from sheepctl.setup.enrollment import keep_renewed, refuse_expired
 from sheepctl.setup.host_etcd import endpoints
 from sheepctl.setup.host_plan import change_settings
 from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.sealing import keep_sealed
 from sheepfs.api.analysis.hosts import Host, metadata_hosts
 from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
 from sheepfs.api.nodes import StopCheck
@@ -108,9 +109,11 @@ async def host_upkeep(arguments: Namespace) -> int:
         is_renewed = False
         if TCP.identity is not None:
             is_renewed = await keep_renewed(session, TCP.identity, now=arguments.renew)
+        sealing = await keep_sealed(session)
     return answer(
         arguments,
         {"renewed": is_renewed, "metadata": hosts},
         "this host's certificate is renewed" if is_renewed else "no certificate needs renewal",
         *([f"metadata is on {', '.join(hosts)} now"] if has_moved else []),
+        *sealing,
     )

@@ -7,9 +7,10 @@ from argparse import Namespace
 from collections.abc import Iterable
 from pathlib import Path
 
-from sheepctl.output import answer, print_facts, print_json, print_table
+from sheepctl.output import answer, print_facts, print_json, print_table, say
 from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
 from sheepctl.setup.host_etcd import DATA
+from sheepctl.setup.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
 from sheepctl.setup.stored_authority import stored_authority
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.api.text import moment
@@ -51,6 +52,9 @@ async def identity_adopt(arguments: Namespace) -> int:
     authority = Authority.load(Path(arguments.directory))
     async with open_session(arguments) as session:
         identities = Identities(session.store, session.keys)
+        # First, so that the authority's key is never in etcd as plain text.
+        for line in await seal(session):
+            say(line)
         await identities.adopt(authority)
         if TCP.identity is not None:
             me = TCP.identity.me
@@ -111,6 +115,8 @@ async def identity_renew(arguments: Namespace) -> int:
         TCP.use_identity(directory)
         async with open_session(arguments) as session:
             is_renewed = await renew(session, directory, now=arguments.force)
+            if is_renewed and session.catalog.secrets.may_hold_key:
+                await session.catalog.secrets.key()  # Pins the key that a rotation has made.
     until = describe(directory).until
     what = "has a new certificate, valid" if is_renewed else "is not renewed yet: it is valid"
     return answer(
@@ -143,7 +149,10 @@ async def identity_rotate(arguments: Namespace) -> int:
         rotation = AuthorityRotation(session.store, session.keys, me)
         if arguments.begin:
             await _refuse_unknown(session)
+            await _replace_key(session)
             await rotation.begin(arguments.cluster)
+            for line in await drop_history(session):
+                say(line)
         while await rotation.go_on():
             pass
         behind = await rotation.behind()
@@ -166,6 +175,14 @@ async def identity_rotate(arguments: Namespace) -> int:
         ends = f" This one ends on {moment(TCP.identity.trusts_until)}." if TCP.identity else ""
         print(f"No other authority is about to take over.{ends}")
     return 0
+
+
+async def _replace_key(session: Session) -> None:
+    """Replace the cluster key before a rotation, or a stolen key would open the new authority."""
+    identities = Identities(session.store, session.keys)
+    await identities.authority()  # Without one, no rotation can follow.
+    if not (await identities.security()).rotation and await replace_key(session):
+        say(f"The cluster has a new key. {SAVE_THE_KEY}")
 
 
 async def _refuse_unknown(session: Session) -> None:

@@ -39,6 +39,7 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
+from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step, ask_first, perform
 from sheepctl.setup.token import Token
 from sheepfs.api.session import open_session
@@ -49,6 +50,7 @@ from sheepfs.identity.credentials import Peer, describe, is_early
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
 from sheepfs.identity.private_key import make_key, private_pem, public_pem
 from sheepfs.identity.roles import Role
+from sheepfs.identity.succession import checked_authorities
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
@@ -100,6 +102,7 @@ async def join(arguments: Namespace) -> int:
     if plan.keeps_data:
         print(where_data_goes(plan.disk))
     if not arguments.dry_run:
+        await take_key(token, IDENTITY)
         _report(plan, cluster, node)
     return 0
 
@@ -243,7 +246,8 @@ async def _certificate(
             session, public_pem(key), host_name(), addresses(address), security.trusted
         )
     # The authority may have been rotated since the token was made.
-    authorities = "".join(security.authorities.values()) or token.files[AUTHORITY]
+    assert session.store.identity is not None
+    authorities = checked_authorities(security, session.store.identity) or token.files[AUTHORITY]
     return partial(_replace, private_pem(key), certificate, authorities.encode())
 
 

@@ -22,10 +22,12 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
+from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import TOKEN, Identity, Peer, describe, is_early, read_certificate
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, read_pem, replace
 from sheepfs.identity.private_key import PrivateKey, load_private, load_public, public_pem
 from sheepfs.identity.roles import REVOKED, Role
+from sheepfs.identity.succession import checked_authorities
 from sheepfs.identity.verification import CertificateError, verify, verify_for
 from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.etcd import Etcd
@@ -116,6 +118,8 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
 
 async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
     identities = Identities(store, keys)
+    if await identities.secrets.key() is None:
+        await identities.secrets.install(ClusterKey.generate())
     await identities.adopt(authority)
 
     async def require(draft: Draft) -> None:
@@ -147,7 +151,7 @@ async def ask_for_certificate(
     security = await session.setting("security", SecurityRecord())
     authorities = read_pem(identity.directory / AUTHORITY)
     if identity.me.is_token and security.authorities:
-        authorities = "".join(security.authorities.values()).encode()
+        authorities = checked_authorities(security, identity.directory).encode()
     # A signer on this host would share its wrong clock.
     offsets = {} if identity.me.is_token else clock_offsets(await session.statuses(cluster_map))
     if abs(usual_s := cluster_offset(offsets)) > MARGIN_S:
@@ -244,7 +248,7 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
     if not (now or is_behind or is_renewal_due(directory)):
         return False
     if security.authorities and (known is None or known.trusts != security.trusted):
-        authorities = "".join(security.authorities.values()).encode()
+        authorities = checked_authorities(security, directory).encode()
         verify_for(directory, read_pem(directory / CERTIFICATE), authorities)
         replace(directory / AUTHORITY, authorities)
         if EtcdRestart.is_needed(directory):
@@ -268,6 +272,8 @@ async def keep_renewed(session: Session, identity: Identity, *, now: bool = Fals
     """
     me = identity.me
     rotation = AuthorityRotation(session.store, session.keys, me)
+    if me.role in (Role.NODE, Role.ADMIN):
+        await rotation.endorse()
     is_renewed = False
     while True:
         is_renewed |= await renew(session, identity.directory, now=now and not is_renewed)

@@ -1,0 +1,61 @@
+"""`sheepctl cluster key`: the one key that the administrator saves."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from pathlib import Path
+
+from sheepctl.output import answer
+from sheepfs.api.session import Session, open_session
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.identity.cluster_key import ClusterKey, sealed_by
+from sheepfs.identity.files import write
+
+_MOST_BYTES = 1 << 16
+
+
+async def cluster_key(arguments: Namespace) -> int:
+    if arguments.install and arguments.out:
+        raise UsageError("--install and --out: choose one")
+    if arguments.install:
+        saved = read_cluster_key(arguments.install)
+        async with open_session(arguments) as session:
+            await _install(session, saved)
+        return answer(arguments, {"id": saved.id}, f"this host has the cluster key {saved.id} now")
+    async with open_session(arguments) as session:
+        key = await session.catalog.secrets.key()
+    if key is None:
+        raise TerminalError(
+            "this cluster has no key. It needs certificates (docs/operation/security.md); if it has"
+            " them, `sheepctl cluster upgrade` makes the key"
+        )
+    if not arguments.out:
+        return answer(arguments, {"id": key.id, "key": key.text}, key.text)
+    heading = f"# The key of the sheepfs cluster {arguments.cluster}. It opens all its secrets."
+    write(Path(arguments.out), f"{heading}\n{key.text}\n".encode(), 0o600)
+    return answer(
+        arguments,
+        {"id": key.id, "file": arguments.out},
+        f"{arguments.out} has the cluster key. Keep it secret, and away from the cluster.",
+    )
+
+
+async def _install(session: Session, key: ClusterKey) -> None:
+    found, _ = await session.store.list(session.keys.secrets)
+    if not any(sealed_by(kv.value) == key.id for kv in found):
+        raise UsageError(
+            f"no secret here is sealed with the key {key.id}: it is another cluster's, or a"
+            " rotation of the authority has replaced it"
+        )
+    await session.catalog.secrets.install(key)
+
+
+def read_cluster_key(path: str) -> ClusterKey:
+    """Read a saved key from a file, or with `-` from standard input. Raises UsageError."""
+    try:
+        with sys.stdin.buffer if path == "-" else open(path, "rb") as file:
+            return ClusterKey.parse(file.read(_MOST_BYTES).decode("ascii", "replace"))
+    except OSError as error:
+        # The path is not quoted: it may be the key itself, given in the file's place.
+        raise UsageError(f"cannot read the key's file: {error.strerror}") from error

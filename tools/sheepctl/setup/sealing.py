@@ -1,0 +1,133 @@
+"""When a cluster gets its key or a new one, and what must follow that."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from sheepctl.setup.token import Token
+from sheepfs.api.alerts.status import ServiceRecord, service_key
+from sheepfs.api.schedules.records import HostRecord, ScheduleKeys
+from sheepfs.api.session import Session
+from sheepfs.core.errors import TerminalError
+from sheepfs.core.keys import Keys
+from sheepfs.core.records import SecurityRecord
+from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.key_holder import ROLES, KeyHolder
+from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.older_programs import name_some
+from sheepfs.metadata.secret_records import SealRecord, Secrets
+from sheepfs.metadata.transactions import Draft, patiently
+from sheepfs.net.transport import TCP
+
+SAVE_THE_KEY = "Save the cluster key away from the cluster: sheepctl cluster key --out FILE"
+_SEALING_LEVEL = 4
+"""The protocol level of release 0.5, the first that opens sealed secrets."""
+
+
+async def keep_sealed(session: Session) -> list[str]:
+    """Do what is left of sealing a cluster that manages certificates; return lines to show.
+
+    This also fetches and pins the key, if this identity lacks it.
+    """
+    if not session.catalog.secrets.may_hold_key:
+        return []
+    security = await session.setting("security", SecurityRecord())
+    if not (security.etcd_users or await session.store.get(session.keys.authority)):
+        return []
+    return [*await seal(session), *await drop_history(session)]
+
+
+async def seal(session: Session) -> list[str]:
+    """Give a cluster its first key, unless a program needs plain secrets; return lines to show."""
+    secrets = session.catalog.secrets
+    if not secrets.may_hold_key or await secrets.key() or await secrets.recall_key():
+        return []
+    key, transfer = ClusterKey.generate(), await secrets.transfer()
+    waiting = await _older_programs(session)
+    copies = [] if waiting else await transfer.hand_out(key)
+    waiting += [f"node {node}" for node in sorted(transfer.failures)]
+    if waiting:
+        return [
+            "The secrets in etcd are not sealed yet, because these are older, down or without a"
+            f" certificate: {name_some(waiting)}. Once all run this version, run:",
+            "  sheepctl cluster upgrade",
+        ]
+    await secrets.change_key(None, key, copies)
+    return ["The secrets in etcd are sealed now.", SAVE_THE_KEY]
+
+
+async def take_key(token: Token, identity: Path) -> None:
+    """Give a host that has joined the cluster key, in place of any that it had before."""
+    holder = KeyHolder(identity)
+    if holder.me.role not in ROLES:
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        # The host may have pinned a key from before a restore, and then refuses the current one.
+        token.unpack(Path(directory))
+        asking = identity if describe(Path(directory)).is_over else Path(directory)
+        TCP.use_identity(identity)
+        async with Etcd(token.etcd, identity=asking) as store:
+            key = await patiently(Secrets(store, Keys(token.cluster)).key)
+    if key is not None:
+        holder.pin(token.cluster, key)
+
+
+async def replace_key(session: Session) -> bool:
+    """Seal the secrets with a new key, which revoked hosts do not get. False: they are plain.
+
+    Raises TerminalError: no daemon takes the key, so only this identity would have it.
+    """
+    secrets = session.catalog.secrets
+    if (old := await secrets.key()) is None:
+        return False
+    new, transfer = ClusterKey.generate(old.generation + 1), await secrets.transfer()
+    if not (copies := await transfer.hand_out(new)):
+        raise TerminalError("no storage daemon takes a new cluster key: start them, and try again")
+    await secrets.change_key(old, new, copies)
+    return True
+
+
+async def drop_history(session: Session) -> list[str]:
+    """Rid etcd's database of the secrets from before the current key; return lines to show."""
+    records, path = session.catalog.records, session.keys.seal
+    found = await records.get(path, SealRecord)
+    if found is None or not found.has_history:
+        return []
+    if (await session.setting("security", SecurityRecord())).etcd_users:
+        await session.store.make_room()
+        members = await session.store.members()
+        if absent := [one.name for one in members if one.is_asked and not one.answers]:
+            return [f"etcd on {name_some(absent)} is down: a later upkeep cleans its database."]
+        lines = []
+    else:
+        # Other programs may share this etcd, and need its history.
+        lines = ["etcd's history still has the secrets. Drop it: sheepctl metadata compact"]
+
+    async def decide(draft: Draft) -> None:
+        if await draft.get(path, SealRecord) == found:
+            draft.put(path, replace(found, has_history=False))
+
+    await records.commit(decide)
+    return lines
+
+
+async def _older_programs(session: Session) -> list[str]:
+    """Name the running clients that may need plain secrets."""
+    found = await session.cluster_map()
+    names = {
+        f"a mount or service on {host or found.nodes[node].zone}"
+        for node, status in (await session.statuses(found)).items()
+        if not isinstance(status, str)
+        for host, level in status.get("older_clients", ())
+        if level < _SEALING_LEVEL
+    }
+    # These two services connect to daemons only now and then.
+    read_all, keys = session.catalog.records.read_all, session.keys
+    schedulers = await read_all(ScheduleKeys(keys).services, lambda kv: HostRecord.decode(kv.value))
+    alerters = await read_all(service_key(keys), lambda kv: ServiceRecord.decode(kv.value))
+    names |= {f"the scheduler on {one.host}" for one in schedulers if one.level < _SEALING_LEVEL}
+    names |= {f"the alert service on {one.host}" for one in alerters if one.level < _SEALING_LEVEL}
+    return sorted(names)
