@@ -1,0 +1,318 @@
+"""After a restore of metadata: giving records to all that the nodes have and the metadata lacks.
+
+Always holds:
+- Only records change, and only while the restore keeps space from being freed.
+- Each map is adopted in one transaction, so a run can be interrupted and repeated.
+- A disk whose map changes gets a new open layer, because other maps may name its former ones. It is
+  also marked unclean, so that its next holder resyncs it (I2).
+Source: docs/internals/restore.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import trio
+
+from sheepfs.api.analysis.later_maps import Known, LaterMap, MapSummary, identify
+from sheepfs.api.analysis.map_survey import MapSurvey
+from sheepfs.api.client import with_cluster
+from sheepfs.api.names import find_vdi
+from sheepfs.cluster.cluster import Cluster
+from sheepfs.core.errors import (
+    ConflictError,
+    CorruptError,
+    HeldElsewhereError,
+    ObjectNotFoundError,
+    UsageError,
+    VdiExistsError,
+)
+from sheepfs.core.file_times import next_time
+from sheepfs.core.geometry import OBJECT_SIZE, most_bytes_in, pool_of_layer, serial_of, tag_of
+from sheepfs.core.names import snapshot_file
+from sheepfs.core.pools import class_of_pool, copies_in
+from sheepfs.core.records import FencingRecord, LayerRecord, Purpose, SnapshotRecord, VdiRecord
+from sheepfs.feedback import progress
+from sheepfs.metadata.roots import RootMap
+from sheepfs.metadata.transactions import Decide, Draft
+
+FOUND = "found-"
+BRIEF_HOLD_S = 120.0
+"""How long to wait for a mount that resyncs a disk, or takes its snapshot."""
+POLL_S = 0.5
+_OBSTACLES = (ConflictError, CorruptError, HeldElsewhereError, ObjectNotFoundError, VdiExistsError)
+"""These concern one map, and do not stop the others."""
+
+
+@dataclass(frozen=True, slots=True)
+class FoundDisk:
+    """A new disk. `relative` is the disk with which it shares data; empty if there is none."""
+
+    name: str
+    size: int
+    relative: str
+
+
+@dataclass(frozen=True, slots=True)
+class Adoption:
+    """What was brought back, by name.
+
+    Attributes:
+        extended: disks that had data which their records did not cover.
+        moved: disks that had changed their class or their number of copies.
+        gone: disks and snapshots whose maps no node has.
+        problems: why something was left as it is.
+    """
+
+    extended: list[str] = field(default_factory=list)
+    moved: list[str] = field(default_factory=list)
+    disks: list[FoundDisk] = field(default_factory=list)
+    snapshots: list[str] = field(default_factory=list)
+    gone: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+
+
+@with_cluster
+async def adopt(cluster: Cluster, *, dry_run: bool = False) -> Adoption:
+    """Bring back the disks, snapshots and writes that came after the restored metadata.
+
+    Raises SheepError: etcd or a node does not answer, or some data is not served.
+    """
+    adopter = _Adopter(cluster, dry_run)
+    if restore := cluster.router.map.restore:
+        await adopter.run(restore.seen.layer)
+    return adopter.done
+
+
+@with_cluster
+async def swap_contents(cluster: Cluster, first: str, second: str) -> None:
+    """Exchange the data of two disks. Each keeps its name, id and snapshots, and neither shrinks.
+
+    Raises SheepError: a disk is missing or in use, or the restore was released.
+    """
+    _, one = await find_vdi(cluster.catalog, first)
+    _, other = await find_vdi(cluster.catalog, second)
+    if one.id == other.id:
+        raise UsageError("name two different disks")
+    layers = {
+        one.id: await _new_layer(cluster, one.id, other.family, other.pool),
+        other.id: await _new_layer(cluster, other.id, one.family, one.pool),
+    }
+
+    async def decide(draft: Draft) -> None:
+        both = [await _free_disk(cluster, disk, draft) for disk in (one, other)]
+        for (name, disk), (_, source) in zip(both, reversed(both), strict=True):
+            changed = replace(
+                disk, map=source.map, maps=source.maps, family=source.family,
+                size=max(disk.size, source.size), allocated=source.allocated,
+                generation=max(disk.generation, source.last_generation), is_moving=source.is_moving,
+            )  # fmt: skip
+            draft.put(cluster.keys.vdi(name), await _reopened(cluster, changed, layers[disk.id]))
+
+    await _commit(cluster, decide)
+
+
+class _Adopter:
+    """One run of `adopt`. It takes one tag at a time, since only maps of one tag share data."""
+
+    def __init__(self, cluster: Cluster, dry_run: bool) -> None:
+        self._cluster = cluster
+        self._catalog = cluster.catalog
+        self._dry_run = dry_run
+        self._survey = MapSurvey(cluster.router)
+        self._disks: dict[int, tuple[str, VdiRecord]] = {}
+        """By their maps. A disk that has moved is there under both."""
+        self._gone: set[int] = set()
+        self.done = Adoption()
+
+    async def run(self, last_serial: int) -> None:
+        """Adopt the maps up to a serial. Those beyond it were made after the restore."""
+        await self._survey.list_maps()
+        families = await self._catalog.roots.all()
+        prefix = self._catalog.keys.layers
+        layers = await self._catalog.records.read_all(
+            prefix, lambda kv: (int(kv.key.removeprefix(prefix)), LayerRecord.decode(kv.value))
+        )
+        for name, disk, _ in await self._catalog.vdis.all_alive():
+            self._disks[disk.map] = name, disk
+        stored = [layer for layer in self._survey.stored if serial_of(layer) <= last_serial]
+        tags = sorted(set(map(tag_of, [*families, *stored])))
+        with progress("reading maps", len(tags), things=True) as moved:
+            for tag in tags:
+                try:
+                    known = await self._read_known(_of_tag(families, tag), dict(layers))
+                    await self._adopt_tag(known, _of_tag(stored, tag) - known.families.keys())
+                except _OBSTACLES as error:
+                    self.done.problems.append(str(error))
+                moved(1)
+        names = {disk.map: name for name, disk in self._disks.values()}
+        names |= {each.record.map: each.file for each in await self._catalog.snapshots.all()}
+        self.done.gone.extend(sorted(names[layer] for layer in self._gone & names.keys()))
+
+    async def _read_known(self, families: Iterable[int], layers: dict[int, LayerRecord]) -> Known:
+        family_of: dict[int, int] = {}
+        stored: dict[int, MapSummary] = {}
+
+        async def read(family: int, root: RootMap) -> None:
+            family_of[root.map] = family
+            try:
+                stored[root.map] = await self._survey.read(root.map, root.maps)
+            except ObjectNotFoundError:
+                if root.map in self._survey.stored:
+                    raise  # What is left of it may share data with a later map.
+                self._gone.add(root.map)
+
+        for family in families:
+            await self._catalog.roots.read_maps(family, partial(read, family))
+        own = [self._disks[layer] for layer in self._disks.keys() & family_of.keys()]
+        has_found = any(name.startswith(FOUND) for name, _ in own)
+        return Known({disk.map: disk for _, disk in own}, family_of, stored, layers, has_found)
+
+    async def _adopt_tag(self, known: Known, later: Iterable[int]) -> None:
+        for layer in sorted(known.disks.keys() & known.stored.keys()):
+            try:
+                await self._extend(known.stored[layer])
+            except _OBSTACLES as error:
+                self.done.problems.append(str(error))
+        summaries = [await self._survey.read(layer) for layer in later]
+        for found in identify([each for each in summaries if each.objects], known):
+            if found.is_moved:
+                self.done.moved.append(await self._give_map(found.relative, found.summary))
+            elif found.is_snapshot:
+                await self._add_snapshot(found)
+            else:
+                await self._add_disk(found)
+
+    async def _extend(self, summary: MapSummary) -> None:
+        _, disk = self._disks[summary.id]
+        if summary.maps != disk.maps or await self._survey.size_for(summary, disk.size) > disk.size:
+            self.done.extended.append(await self._give_map(disk.map, summary))
+
+    async def _give_map(self, former: int, summary: MapSummary) -> str:
+        """Have the disk with the `former` map show all of this one. Returns the disk's name."""
+        cluster, (name, disk) = self._cluster, self._disks[former]
+        size = await self._survey.size_for(summary, disk.size)
+        is_moved = summary.id != former
+
+        async def decide(layer: int, draft: Draft) -> None:
+            current_name, current = await _free_disk(cluster, disk, draft)
+            changed = replace(
+                current, map=summary.id, maps=summary.maps | (0 if is_moved else current.maps),
+                size=max(size, current.size), allocated=summary.objects * OBJECT_SIZE,
+                is_moving=current.is_moving and not is_moved,
+            )  # fmt: skip
+            draft.put(cluster.keys.vdi(current_name), await _reopened(cluster, changed, layer))
+            await self._record_map(summary, disk.id, disk.family, draft)
+
+        if not self._dry_run:
+            pool = summary.pool if is_moved else disk.pool
+            layer = await _new_layer(cluster, disk.id, disk.family, pool)
+            await _commit(cluster, partial(decide, layer))
+        self._disks[summary.id] = name, replace(disk, map=summary.id, size=size)
+        self._disks[former] = self._disks[summary.id]
+        return name
+
+    async def _add_disk(self, found: LaterMap) -> None:
+        cluster, summary, now = self._cluster, found.summary, self._catalog.records.clock()
+        name = f"{FOUND}{summary.id:x}.raw"
+        relative, origin = self._disks.get(found.relative, ("", None))
+        size = await self._survey.size_for(summary, origin.size if origin else 0)
+        vdi = 0 if self._dry_run else await self._catalog.vdis.new_id()
+        disk = VdiRecord(
+            vdi, size, copies_in(summary.pool), 0, summary.id, found.family, created=now,
+            changed=now, maps=summary.maps, allocated=summary.objects * OBJECT_SIZE,
+        )  # fmt: skip
+
+        async def decide(layer: int, draft: Draft) -> None:
+            await self._catalog.vdis.add(name, await _reopened(cluster, disk, layer), draft)
+            await self._record_map(summary, vdi, found.family, draft)
+
+        if not self._dry_run:
+            layer = await _new_layer(cluster, vdi, found.family, summary.pool)
+            await _commit(cluster, partial(decide, layer))
+        self._disks[summary.id] = name, disk
+        self.done.disks.append(FoundDisk(name, size, relative))
+
+    async def _add_snapshot(self, found: LaterMap) -> None:
+        summary, (name, disk) = found.summary, self._disks[found.relative]
+        tag = f"{FOUND}{summary.id:x}"
+        size = await self._survey.size_for(summary, disk.size)
+
+        async def decide(draft: Draft) -> None:
+            snapshot = SnapshotRecord(
+                await draft.next_number(self._catalog.keys.counter("vdi")), disk.id, size,
+                copies_in(summary.pool), summary.id, found.family, summary.maps,
+                allocated=summary.objects * OBJECT_SIZE, created=self._catalog.records.clock(),
+                device_class=class_of_pool(summary.pool),
+            )  # fmt: skip
+            await self._catalog.snapshots.add(tag, snapshot, draft)
+            await self._record_map(summary, disk.id, found.family, draft)
+
+        if not self._dry_run:
+            await _commit(self._cluster, decide)
+        self.done.snapshots.append(snapshot_file(name, tag))
+
+    async def _record_map(self, summary: MapSummary, vdi: int, family: int, draft: Draft) -> None:
+        """Record a map's own layer and its pools. The release records the layers of its data."""
+        keys = self._catalog.keys
+        if await draft.read(keys.layer(summary.id)) is None:
+            draft.put(keys.layer(summary.id), LayerRecord(vdi, family))
+        for pool in {summary.pool, *map(pool_of_layer, summary.layers)}:
+            if await draft.read(keys.pool(pool)) is None:
+                draft.put(keys.pool(pool))
+
+
+def _of_tag(layers: Iterable[int], tag: int) -> set[int]:
+    return {layer for layer in layers if tag_of(layer) == tag}
+
+
+async def _new_layer(cluster: Cluster, vdi: int, family: int, pool: int) -> int:
+    """Make an empty layer. If no disk gets it after all, reclaim forgets it."""
+    add = partial(cluster.catalog.layers.add, vdi, family, pool, 1, size=most_bytes_in(pool))
+    (layer,) = await cluster.catalog.records.commit(add)
+    return layer
+
+
+async def _reopened(cluster: Cluster, disk: VdiRecord, layer: int) -> VdiRecord:
+    """Return a disk's record with a new open layer, and without any former holder's claim."""
+    records = cluster.catalog.records
+    fencing = await records.get(cluster.keys.fencing, FencingRecord) or FencingRecord()
+    return replace(
+        disk, layer=layer, next=0, copies=copies_in(pool_of_layer(layer)), clean=False,
+        generation=fencing.generation_after(disk.last_generation),
+        modified=next_time(disk.modified, records.clock()),
+    )  # fmt: skip
+
+
+async def _free_disk(cluster: Cluster, seen: VdiRecord, draft: Draft) -> tuple[str, VdiRecord]:
+    """Read a disk again, and have the transaction require that nobody uses it."""
+    catalog = cluster.catalog
+    name, disk, revision = await catalog.vdis.find(seen.id)
+    draft.unchanged(catalog.keys.vdi(name), revision)
+    # As for a writer: the holder in the restored metadata counts only if it shows signs of life.
+    await catalog.claims.check(
+        name, disk, await draft.read(catalog.keys.lock(disk.id)), Purpose.USE
+    )
+    await catalog.claims.check_not_open(name, disk.id)
+    if await catalog.claims.is_written_without_lock(disk.id):
+        raise HeldElsewhereError(f"disk {name!r} is in use by a mount that cannot reach etcd")
+    if disk.map != seen.map:
+        raise ConflictError(f"{name} was rolled back or moved meanwhile")
+    return name, disk
+
+
+async def _commit(cluster: Cluster, decide: Decide[None]) -> None:
+    give_up = trio.current_time() + BRIEF_HOLD_S
+    while cluster.router.map.restore:
+        try:
+            await cluster.catalog.records.commit(decide)
+        except HeldElsewhereError as error:
+            if error.purpose not in (Purpose.RESYNC, Purpose.WORK) or trio.current_time() > give_up:
+                raise
+            await trio.sleep(POLL_S)
+        else:
+            cluster.names_changed()
+            return
+    raise UsageError("this works only between a restore of the metadata and its release")
