@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime
 
 from sheepfs.core.quoting import command, excerpt, message, printable, quoted
@@ -19,6 +19,7 @@ __all__ = [
     "note_lookalike",
     "printable",
     "quoted",
+    "some_of",
     "time_of_day",
 ]
 
@@ -81,6 +82,12 @@ def _plain(char: str) -> str:
     if category == "Cf" or char in _BLANK:
         return ""
     return "-" if category == "Pd" else char
+
+
+def some_of(names: Collection[str], most: int = 5) -> str:
+    """List the first few names, and count the rest."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(sorted(names)[:most]) + more
 
 
 def moment(seconds: float, pattern: str = "%Y-%m-%d %H:%M") -> str:

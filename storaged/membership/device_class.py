@@ -27,8 +27,9 @@ def detect_class(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -> 
 
 
 def drives_below(data_dir: Path, sysfs: Path, mounts: Path) -> list[Path]:
-    """Return the sysfs directories of the drives that hold a directory. Raises OSError."""
-    number = data_dir.stat().st_dev
+    """Return the sysfs directories of the drives below a directory or a device (OSError)."""
+    found = data_dir.stat()
+    number = found.st_rdev if data_dir.is_block_device() else found.st_dev
     device = sysfs / "dev" / "block" / f"{os.major(number)}:{os.minor(number)}"
     if not device.exists():
         # btrfs reports a number of its own, not its drive's.

@@ -63,7 +63,7 @@ class Site:
             self.link.unlink()
         return ""
 
-    async def remove(self, session, node):
+    async def remove(self, session, node, accept_loss=False):
         del self.nodes[node]
         await put(session.store, KEYS.wish(node), NodeWish(node, removed=True).encode())
         await put(session.store, KEYS.map, self.map())

@@ -195,7 +195,7 @@ def done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sheepctl: Bench) -> li
     for name in ("end_mounts", "end_services", "forget_cluster"):
         monkeypatch.setattr(leave, name, lambda name=name: step(name))
     for name in ("empty", "remove", "give_up_certificate"):
-        monkeypatch.setattr(leave, name, lambda *given, name=name: note(name, *given))
+        monkeypatch.setattr(leave, name, lambda *given, name=name, **_: note(name, *given))
     monkeypatch.setattr(Session, "statuses", answers)
     monkeypatch.setattr(leave, "is_init_begun", lambda: False)
     sheepctl.server.members = members()

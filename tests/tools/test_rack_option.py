@@ -1,14 +1,14 @@
 """How `--rack` gets from `cluster init` and `join` to a host's storage daemons."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from sheepctl.commandline.parser import build_parser, parse
 from sheepctl.commands import cluster_setup, join
-from sheepctl.setup import host_plan
+from sheepctl.setup import guard, host_plan
 from sheepctl.setup.known_cluster import KnownCluster
 from sheepctl.setup.token import Token
 from sheepfs.identity.roles import Role
@@ -33,8 +33,7 @@ def test_the_daemon_gets_the_rack_and_a_rerun_keeps_it(
     monkeypatch.setattr(host_plan, "SETTINGS_FILE", str(settings))
     for name in ("check_host", "refuse_second_cluster", "has_identity"):
         monkeypatch.setattr(module, name, lambda *_, **__: True)
-    monkeypatch.setattr(cluster_setup, "carry_out", Mock())
-    monkeypatch.setattr(join, "perform", AsyncMock())
+    monkeypatch.setattr(guard, "perform", AsyncMock())
     monkeypatch.setattr(join, "_look", AsyncMock(return_value=KnownCluster("id")))
     monkeypatch.setattr(module, "DISK", tmp_path / "disk1")
     monkeypatch.setattr(module, "own_address", lambda _: HOST)

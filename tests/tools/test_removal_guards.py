@@ -7,8 +7,8 @@ import trio
 
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepctl.commands import host_remove, host_reset
-from sheepctl.setup import host_disks
+from sheepctl.commands import host_reset
+from sheepctl.setup import guard, host_disks
 from sheepctl.setup.drive_content import erase
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
@@ -30,8 +30,10 @@ def test_a_host_that_returns_during_the_question_is_not_removed(sheepctl, monkey
     sheepctl.put(KEYS.place(1), NodeRecord(1, "u1", 0, "h1").encode())
     monkeypatch.setattr(Session, "cluster_map", cluster_map)
     monkeypatch.setattr(Session, "ask", ask)
-    monkeypatch.setattr(host_remove, "ask_first", lambda *_: states.append(NodeState.ACTIVE))
-    assert "is not dead: node 1 is up" in sheepctl.bad(1, "host remove h1")
+    monkeypatch.setattr(guard, "confirm", lambda *_: states.append(NodeState.ACTIVE))
+    done = sheepctl("host remove h1")
+    assert done.code == 1
+    assert "is not dead: node 1 is up" in done.err
 
 
 def test_the_directory_of_a_running_daemon_is_not_erased(tmp_path):
@@ -55,4 +57,4 @@ def test_a_reset_does_not_take_missing_settings_for_no_cluster(tmp_path, monkeyp
     monkeypatch.setattr(host_disks, "has_drives", lambda: True)
     monkeypatch.setattr(host_reset, "SETTINGS_FILE", tmp_path / "sheepfs")
     monkeypatch.setattr(host_reset, "open_session", refuse)
-    assert "only copy" in host_reset._membership_warning(trio.run(host_reset._cluster_hosts))
+    assert "only copy" in trio.run(host_reset._plan_for_cluster, []).warnings[0]

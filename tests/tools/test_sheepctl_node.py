@@ -78,8 +78,9 @@ def test_a_host_that_will_be_switched_off_is_waited_for(
     sheepctl: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def statuses(_: Session, found: ClusterMap) -> Answers:
-        return {node.id: {"incarnation": node.incarnation} for node in found.nodes.values()}
+        return {n: {"incarnation": node.incarnation} for n, node in found.nodes.items()} | silent
 
+    silent: Answers = {}
     nodes = {
         n: Node(n, NodeState.ACTIVE, f"10.0.0.{n}:7000", 10 + n, f"host{n}", 9.0)
         for n in range(2, 6)
@@ -92,6 +93,10 @@ def test_a_host_that_will_be_switched_off_is_waited_for(
     assert "not copied elsewhere until it has been away for 2 h" in out
     assert wish(sheepctl, 4) == NodeWish(4, maintenance_s=7200.0, maintenance_of=14)
     assert "in maintenance, for 2 h at most" in sheepctl.good("host list").out
+    done = sheepctl("host maintenance host3")
+    assert (done.code, wish(sheepctl, 3)) == (1, None)
+    assert "Nothing was changed" in done.out
+    silent[3] = "no answer"
     done = sheepctl("host maintenance 10.0.0.3 --for 1d --json")
     assert done.code == 1, "one group would be left with one copy"
     assert (done.json["host"], done.json["maintenance_s"]) == ("host3", 86400.0)

@@ -33,6 +33,7 @@ redirect(
         "sheepctl.guest_agent": "sheepfs.api.hypervisor.guest_agent",
         "sheepctl.output:moment,time_of_day": "sheepfs.api.text",
         "sheepctl.progress_bar:steps": "sheepfs.feedback",
+        "sheepctl.setup.steps:ask_first": "sheepctl.setup.guard",
         "sheepctl.transfer.access": "sheepfs.api.transfer.access",
         "sheepctl.transfer.backup": "sheepfs.api.transfer.backup",
         "sheepctl.transfer.backup_stream": "sheepfs.api.transfer.backup_stream",

@@ -220,8 +220,11 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     ]
     if not stuck:
         return leaving_problem(cluster_map, leaving) or _stuck_in_class(after, nodes)
+    advice = "If fewer copies will do, stop the daemon, and then run `sheepctl drive remove`"
+    if down := sorted(cluster_map.nodes.keys() - _up(cluster_map) - nodes):
+        # To stop one more daemon could stop all writes.
+        advice = f"Or bring back node {', '.join(map(str, down))}"
     return (
         f"{' and '.join(stuck)} copies have nowhere to go: without it there are {places} nodes that"
-        " take data. Add a drive or a host first. If fewer copies will do, stop the daemon, and"
-        " then run `sheepctl drive remove`"
+        f" take data. Add a drive or a host first. {advice}"
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import WATCH, Area, Argument, Command, flag
-from sheepctl.commandline.join import HOST
+from sheepctl.commandline.join import HOST, YES
 
 AREA = Area(
     "cluster",
@@ -36,6 +36,7 @@ AREA = Area(
             help="where its members talk to each other (default: the next port)",
         ),
         *HOST,
+        YES,
         module="cluster_setup",
         asks_cluster=False,
         has_json=False,

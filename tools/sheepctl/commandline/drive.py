@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from sheepctl.commandline.command import NODES, Area, Argument, Command, files
-from sheepctl.commandline.join import DRY_RUN, YES
+from sheepctl.commandline.join import ACCEPT_LOSS, DRY_RUN, YES
 
 OLD = Argument(
     "drive",
@@ -51,8 +51,10 @@ AREA = Area(
         its share of the data. An empty directory works too.
 
         A drive of this cluster comes back with its data, as after a reinstall of
-        the host. If its node was removed, the command asks before it erases the old
-        data. Any other content is refused. After a failure, run it again to resume.
+        the host. The command asks before it erases a removed node's data, or data of
+        an unknown kind. Any other content is refused. If the new node does not
+        start, the attempt is undone. After Ctrl-C, run the command again to resume,
+        or `sheepctl drive remove` to undo it.
         """,
         *NEW,
         DRY_RUN,
@@ -75,6 +77,7 @@ AREA = Area(
         *NEW,
         DRY_RUN,
         YES,
+        ACCEPT_LOSS,
         module="drive_changes",
         has_json=False,
     ),
@@ -95,6 +98,7 @@ AREA = Area(
         OLD,
         DRY_RUN,
         YES,
+        ACCEPT_LOSS,
         module="drive_changes",
         has_json=False,
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag
-from sheepctl.commandline.join import DRY_RUN, YES
+from sheepctl.commandline.join import ACCEPT_LOSS, DRY_RUN, YES
 
 HOST = Argument(
     "host",
@@ -57,8 +57,10 @@ AREA = Area(
         Normally a node is given up after 10 minutes down, and its data is copied to
         hosts that have no copy of it, if there are any. In maintenance the cluster
         waits for it instead, until the host is back or you use --end.
-        Exits with 1 if the host may not be switched off yet,
-        and says why, like `sheepctl host ok-to-stop`.
+
+        If the host may not be switched off yet, the command says why, like `sheepctl
+        host ok-to-stop`, and exits with 1. It then changes nothing, unless the
+        host's nodes are down already.
         """,
         HOST,
         Argument("--for", dest="length", metavar="TIME", default="2h", help="like 30m, 2h, 1d"),
@@ -82,6 +84,7 @@ AREA = Area(
         HOST,
         DRY_RUN,
         YES,
+        ACCEPT_LOSS,
         module="host_remove",
         has_json=False,
     ),
@@ -92,15 +95,18 @@ AREA = Area(
 
           sheepctl host reset
 
-        Stops the services, erases and unmounts the drives, and deletes etcd's data
-        and the host's certificate. Afterwards you can start over, or uninstall.
+        Stops the services, deletes the nodes' files, unmounts the drives, and deletes
+        etcd's data and the host's certificate. Other files on the drives stay.
+        Afterwards you can start over, or uninstall.
 
-        No data is moved. If the cluster is to go on, run `sheepctl leave` first. To
-        end a cluster, stop its VMs and reset each host. The command asks first, and
-        works without a cluster. After a failure, run it again to resume.
+        No data is moved. If the cluster is to go on, run `sheepctl leave` first. The
+        command lists what it erases, and asks. It refuses to erase what may be a
+        last copy: to end a cluster, stop its VMs and reset each host with
+        --accept-loss. After a failure, run it again to resume.
         """,
         DRY_RUN,
         YES,
+        ACCEPT_LOSS,
         module="host_reset",
         asks_cluster=False,
         has_json=False,

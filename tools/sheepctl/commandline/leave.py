@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import Command, flag
+from sheepctl.commandline.command import Command
+from sheepctl.commandline.join import ACCEPT_LOSS, DRY_RUN, YES
 
 AREA = Command(
     "leave",
@@ -18,10 +19,13 @@ AREA = Command(
 
     It refuses, and says what to do, if programs have disks open here, if too few
     hosts or too little space would be left for the copies, or if another host
-    must take over the metadata first.
+    must take over the metadata first. Otherwise it asks. A script needs --yes
+    only if copies are given up, or the cluster would survive fewer failures.
 
     The host's drives are not erased: `sheepctl host reset` does that afterwards.
     For a dead host, see `sheepctl host remove`.
     """,
-    flag("--dry-run", "show the steps, and change nothing"),
+    DRY_RUN,
+    YES,
+    ACCEPT_LOSS,
 )

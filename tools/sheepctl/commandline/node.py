@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import NODES, WATCH, Area, Argument, Command, duration_in, flag
+from sheepctl.commandline.join import YES
 
 NODE = Argument("node", metavar="NODE", help="its number in `sheepctl node list`", completer=NODES)
 SEVERAL = Argument(
@@ -82,11 +83,14 @@ AREA = Area(
         Refused while a node has data that others lack. A node that is up must be
         empty; --drain empties it. A node that is down can be removed if others have
         all its data. The daemon of a removed node exits. With an empty data
-        directory it can join again, as a new node.
+        directory it can join again, as a new node. The command asks only if the
+        cluster would no longer survive the loss of some host.
         """,
         SEVERAL,
         flag("--drain", "move the data away first, and wait for that"),
         flag("--accept-loss", "even if it may have the last shards of some cold data"),
+        flag("--dry-run", "show the steps, and change nothing", generation=2),
+        YES,
     ),
     Command(
         "weight",

@@ -5,7 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 from dataclasses import asdict
 
-from sheepctl.output import answer, confirm, print_table
+from sheepctl.output import answer, print_table
+from sheepctl.setup.guard import Plan, get_consent
 from sheepfs.api.analysis.loss_assessment import Assessment, Survivor, waiting_groups
 from sheepfs.api.client import open_client
 from sheepfs.api.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
@@ -42,13 +43,9 @@ async def cluster_recover(arguments: Namespace) -> int:
             "If they will never come back: sheepctl cluster recover --accept-loss",
         )
         return 1
-    nodes = list(map(str, losses.waits_for))
-    if not arguments.yes:
-        question = (
-            f"Give up for good the data that only nodes {', '.join(nodes)} have, and continue"
-            " without them?"
-        )
-        confirm(question, "nothing was given up")
+    # `accept_loss` itself refuses an assessment that has become outdated.
+    plan = Plan(last_copies=[f"data on nodes {', '.join(map(str, losses.waits_for))}"])
+    get_consent(arguments, plan, otherwise="nothing was given up")
     async with open_client(arguments) as client:
         await accept_loss(client, cluster_map, losses)
     lost = " ".join(map(str, _down(cluster_map, losses)))

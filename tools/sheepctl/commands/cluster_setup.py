@@ -5,17 +5,19 @@ from __future__ import annotations
 import sys
 import tempfile
 from argparse import Namespace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from sheepctl.output import answer, say
-from sheepctl.setup.drive_content import node_on
+from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.enrollment import (
     is_init_begun,
     keep_authority,
     make_authority,
     refuse_second_cluster,
 )
+from sheepctl.setup.guard import Plan, guarded
 from sheepctl.setup.host_disks import FIRST_PORT
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
@@ -31,8 +33,8 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.new_drive import plan_drive
 from sheepctl.setup.sealing import SAVE_THE_KEY
-from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import Address, open_session
@@ -65,11 +67,7 @@ async def cluster_init(arguments: Namespace) -> int:
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
         network=arguments.network or "",
     )  # fmt: skip
-    check_storage(plan.disk, plan.network)
-    if not is_init_begun():
-        node_on(plan.disk or DISK, cluster="")  # This refuses the data of any earlier cluster.
-    get_identity = None if has_identity() else partial(make_authority, arguments.name, address)
-    carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)
+    await guarded(arguments, partial(_plan_init, plan, address))
     print(where_data_goes(plan.disk))
     if not arguments.dry_run:
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
@@ -86,6 +84,18 @@ async def cluster_init(arguments: Namespace) -> int:
         print(f"To that line, {_ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
+
+
+async def _plan_init(plan: HostPlan, address: str) -> Plan:
+    check_storage(plan.disk, plan.network)
+    drive = plan.disk or DISK
+    # Only an earlier attempt may have left a node there. Any other cluster's data is refused.
+    begun = content_of(drive) if is_init_begun() else None
+    get_identity = None if has_identity() else partial(make_authority, plan.cluster, address)
+    return replace(
+        await plan_drive(drive, DISK, begun.cluster if begun else ""),
+        steps=list(steps(plan, address, get_identity, [])),
+    )
 
 
 def _ports(clients: int, peers: int | None) -> Ports:

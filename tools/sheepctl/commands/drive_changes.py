@@ -12,8 +12,8 @@ from __future__ import annotations
 import os
 import socket
 from argparse import Namespace
-from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -21,13 +21,14 @@ import trio
 
 from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
-from sheepctl.setup.drive_content import content_of, erase, erasure_warning, node_on
+from sheepctl.setup.cluster_view import ClusterView
+from sheepctl.setup.drive_content import content_of, erase, node_on, plan_erasure
+from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.steps import Step, ask_first, exclusively, perform
-from sheepfs.api.analysis.decommission import data_objections
-from sheepfs.api.analysis.node_groups import removal_problem
+from sheepctl.setup.new_drive import plan_drive
+from sheepctl.setup.steps import Step, exclusively
+from sheepfs.api.analysis.drives import FAILED
 from sheepfs.api.classes import set_node_class
-from sheepfs.api.drives import drives_with
 from sheepfs.api.nodes import POLL_S, NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
@@ -46,7 +47,11 @@ ADMITTED_S = 120.0
 async def drive_add(arguments: Namespace) -> int:
     _check_host(arguments)
     async with open_session(arguments) as session:
-        await _add(session, arguments)
+        with exclusively():
+            former = node_on(arguments.disk, session.config.cluster)
+            await guarded(arguments, partial(_plan_addition, session, arguments))
+        if not arguments.dry_run:
+            await _admit(session, arguments, former)
     return 0
 
 
@@ -54,25 +59,37 @@ async def drive_replace(arguments: Namespace) -> int:
     _check_host(arguments)
     async with open_session(arguments) as session:
         old = await _find(session, arguments.drive)
-        is_member = old.id in (await session.cluster_map()).nodes
-        if is_member and node_on(arguments.disk, session.config.cluster) == old.id:
-            raise UsageError(f"{arguments.disk} is the drive of node {old.id}: name the new drive")
-        new = await _add(session, arguments, await _removal_warning(session, old))
-        if new is not None:
+        # The lock ends before the data moves, which takes hours.
+        with exclusively():
+            former = node_on(arguments.disk, session.config.cluster)
+            addition, removal = await approve(
+                arguments,
+                partial(_plan_addition, session, arguments, old.id),
+                partial(_plan_removal, session, arguments, old, arguments.disk),
+            )
+            await execute(arguments, addition)
+        if not arguments.dry_run:
+            new = await _admit(session, arguments, former)
             _compare_classes(await session.cluster_map(), old.id, new)
-            await _check_room(session, old.id)
-        await _retire(session, old, dry_run=arguments.dry_run)
-    return 0
+            # Only now does the cluster know the new drive's room and class.
+            recheck(removal, await _plan_removal(session, arguments, old), f"node {old.id} stays")
+        await execute(arguments, removal)
+    return _report_removal(arguments, old)
 
 
 async def drive_remove(arguments: Namespace) -> int:
     _check_host(arguments)
     async with open_session(arguments) as session:
-        old = await _find(session, arguments.drive)
-        await _check_room(session, old.id)
-        ask_first(arguments, await _removal_warning(session, old))
-        await _retire(session, old, dry_run=arguments.dry_run)
-    return 0
+        try:
+            old = await _find(session, arguments.drive)
+        except NodeNotFoundError:
+            if not (place := _unfinished_place(Path(arguments.drive))):
+                raise
+            with exclusively():
+                await guarded(arguments, partial(_plan_cleanup, place))
+            return 0
+        await guarded(arguments, partial(_plan_removal, session, arguments, old))
+    return _report_removal(arguments, old)
 
 
 def _check_host(arguments: Namespace) -> None:
@@ -85,23 +102,30 @@ def _check_host(arguments: Namespace) -> None:
     host_disks.refuse_other_cluster(arguments.etcd, arguments.cluster)
 
 
-async def _add(session: Session, arguments: Namespace, warning: str = "") -> int | None:
-    """Bring the drive `arguments.disk` into the cluster, after one question about all losses.
+async def _plan_addition(session: Session, arguments: Namespace, old: int | None = None) -> Plan:
+    """Return the plan for the new drive `arguments.disk`, which may replace the node `old`."""
+    drive = arguments.disk
+    place = host_disks.place_for(drive)
+    *prepare, start = host_disks.disk_steps(drive, arguments.device_class or "")
+    members = (await session.cluster_map()).nodes
+    if old is not None and old in members:
+        note, node = host_disks.note_replacement(place, old), node_on(drive, session.config.cluster)
+        if node == old:
+            raise UsageError(f"{drive} is the drive of node {old}: name the new drive")
+        if node in members and not note.is_done():
+            raise UsageError(
+                f"{drive} is already node {node}: name the new drive. To add none, run"
+                f" `sheepctl drive remove {old}`"
+            )
+        prepare.append(note)
+    plan = await plan_drive(drive, place, session.config.cluster, await removed_nodes(session))
+    return replace(plan, steps=[*prepare, *plan.steps, start])
 
-    Returns its node; None in a dry run.
-    """
-    drive, device_class = arguments.disk, arguments.device_class or ""
-    with exclusively():
-        place = host_disks.place_for(drive)
-        *prepare, start = host_disks.disk_steps(drive, device_class)
-        former = node_on(drive, session.config.cluster)
-        if erases := erasure_warning(drive, former, await removed_nodes(session)):
-            prepare.append(Step(f"erase the data of node {former}", partial(erase, place)))
-        ask_first(arguments, warning, erases)
-        await perform([*prepare, start], dry_run=arguments.dry_run)
-    if arguments.dry_run:
-        return None
-    node = await _wait_admitted(session, place)
+
+async def _admit(session: Session, arguments: Namespace, former: int | None) -> int:
+    """Return the new drive's node once the cluster uses it. `former` was on the drive before."""
+    drive, device_class = arguments.disk, arguments.device_class
+    node = await _wait_admitted(session, host_disks.place_for(drive))
     found = (await session.cluster_map()).nodes[node].device_class
     if device_class:
         # The daemon's option counts from its first moment, but only this outlasts a reinstall.
@@ -171,32 +195,67 @@ def _is_at(node: NodeRecord, path: Path) -> bool:
     return host_plan.is_used(path, place) or host_plan.listed_places(path).get(place, False)
 
 
-async def _check_room(session: Session, node: int) -> None:
-    """Raise TerminalError if a node runs, and the other nodes cannot take its data."""
-    found = await session.cluster_map()
-    if node not in found.nodes or found.nodes[node].state is NodeState.DOWN:
-        return
-    if reasons := list(data_objections([node], found, await session.statuses(found))):
-        raise TerminalError(f"the drive of node {node} is still needed: {'; '.join(reasons)}")
+def _unfinished_place(drive: Path) -> Path | None:
+    """Return the data directory of a drive that was set up here, but never became a node."""
+    place = host_disks.place_for(drive)
+    is_listed = host_plan.listed_places(drive).get(place)
+    if not (is_listed or host_plan.is_used(drive, place) or drive.absolute() == place):
+        return None
+    found = content_of(drive)
+    return None if (found and found.node) or place not in host_disks.all_places() else place
 
 
-async def _removal_warning(session: Session, old: NodeRecord) -> str:
-    """Say what a removal does. Raises TerminalError: the node is down, and groups wait for it."""
-    found, sentences = await session.cluster_map(), []
-    if old.id in found.nodes:
-        is_down = found.nodes[old.id].state is NodeState.DOWN
-        if is_down and (problem := removal_problem(found, old.id)):
-            raise TerminalError(problem)
-        label = (await drives_with(session, found, {}))[old.id].label
-        sentences = [
-            f"Node {old.id} will leave the cluster for good, with {label}.",
-            "The node is down, so its data has one copy fewer until other drives have rebuilt it."
-            if is_down
-            else "Its data moves to other drives first, which can take hours.",
-        ]
-    if (place := await _own_place(session, old)) and _is_left_behind(place, old):
-        sentences.append(f"Its files in {place} will be deleted.")
-    return "\n".join(sentences)
+async def _plan_cleanup(place: Path) -> Plan:
+    return Plan(
+        [host_disks.stop_daemon(place), host_disks.release_place(place)],
+        notes=[f"The drive at {place} never became a node. Nothing on it is erased."],
+        refusals=[f"the node at {place} has just started"] if host_plan.is_running(place) else [],
+    )
+
+
+async def _plan_removal(
+    session: Session, arguments: Namespace, old: NodeRecord, successor: Path | None = None
+) -> Plan:
+    """Return the plan for taking a drive out, after the drive `successor` has been added."""
+    view = await ClusterView.read(session)
+    plan = Plan([Step(f"remove node {old.id}", lambda: None, lambda: True)])
+    if old.id in view.map.nodes:
+        is_new = successor and node_on(successor, session.config.cluster) not in view.running
+        plan = await _plan_node(view.with_successor(old.id) if is_new else view, arguments, old.id)
+    place = await _own_place(session, old)
+    if place is None or (successor and host_disks.place_for(successor) == place):
+        return plan
+    steps = [*plan.steps, host_disks.stop_daemon(place)]
+    if _is_left_behind(place, old):
+        steps.append(Step(f"delete the files in {place}", partial(erase, place)))
+        files = plan_erasure(place)
+        notes = [*plan.notes, f"Its files in {place} will be deleted.", *files.notes]
+        plan = replace(plan, erases=files.erases, notes=notes)
+    return replace(plan, steps=[*steps, host_disks.release_place(place)])
+
+
+async def _plan_node(view: ClusterView, arguments: Namespace, node: int) -> Plan:
+    """Return the cluster's part in the removal of a drive."""
+    plan, hints = await view.plan_removal([node]), []
+    accept_loss = has_flag(arguments, "accept_loss")
+    forget = partial(remove, view.session, node, accept_loss=accept_loss)
+    steps = [Step(f"remove node {node}", forget)]
+    effect = "The node is down, so its data has one copy fewer until other drives have rebuilt it."
+    if view.up([node]):
+        drain = partial(_drain, view.session, node)
+        steps.insert(0, Step(f"move the data of node {node} to other drives", drain))
+        effect = "Its data moves to other drives first, which can take hours."
+        failed = (other.node for other in view.drives.values() if other.state == FAILED)
+        hints = [f"Node {n} has failed: did you mean that one?" for n in failed if n != node]
+    if plan.refusals:
+        needed = f"the drive of node {node} is still needed: {'; '.join(plan.refusals)}"
+        return Plan(refusals=[". ".join([needed, *hints[:1]])])
+    leaves = f"Node {node} will leave the cluster for good, with {view.drives[node].label}."
+    return replace(plan, steps=steps, warnings=[leaves, effect], notes=hints)
+
+
+async def _drain(session: Session, node: int) -> None:
+    await empty(session, await session.cluster_map(), [node])
 
 
 async def _own_place(session: Session, old: NodeRecord) -> Path | None:
@@ -221,23 +280,8 @@ def _is_left_behind(place: Path, old: NodeRecord) -> bool:
     return not (host_plan.is_mounted(place) or os.path.islink(place)) and _has_data_of(place, old)
 
 
-async def _retire(session: Session, old: NodeRecord, *, dry_run: bool) -> None:
-    found = await session.cluster_map()
-    node, steps = found.nodes.get(old.id), []
-    if node and node.state is not NodeState.DOWN:
-        drain = partial(empty, session, found, [old.id])
-        steps.append(Step(f"move the data of node {old.id} to other drives", drain))
-    steps.append(Step(f"remove node {old.id}", partial(remove, session, old.id), lambda: not node))
-    if place := await _own_place(session, old):
-        steps += _local_steps(place, old)
-    await perform(steps, dry_run=dry_run)
-    if not dry_run:
+def _report_removal(arguments: Namespace, old: NodeRecord) -> int:
+    if not arguments.dry_run:
         serial = f" (serial {old.serial})" if old.serial else ""
         print(printable(f"Node {old.id} is removed. sheepfs no longer uses its drive{serial}."))
-
-
-def _local_steps(place: Path, old: NodeRecord) -> Iterator[Step]:
-    yield host_disks.stop_daemon(place)
-    if _is_left_behind(place, old):
-        yield Step(f"delete the files in {place}", partial(erase, place))
-    yield host_disks.release_place(place)
+    return 0

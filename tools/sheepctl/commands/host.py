@@ -13,7 +13,7 @@ from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.sealing import keep_sealed
 from sheepfs.api.analysis.hosts import Host, metadata_hosts
 from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
-from sheepfs.api.nodes import StopCheck
+from sheepfs.api.nodes import StopCheck, silent_nodes
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
 from sheepfs.core.errors import UsageError
@@ -66,15 +66,26 @@ async def host_maintenance(arguments: Namespace) -> int:
         raise UsageError(f"--for {arguments.length}: use a time of up to 30d")
     async with open_session(await with_current_members(arguments)) as session:
         host = await known_host(session, arguments.host)
-        await maintain(session, host, expected_s)
-        content = {"host": host.name, "maintenance_s": expected_s}
         if arguments.end:
+            await maintain(session, host, 0.0)
+            content = {"host": host.name, "maintenance_s": 0.0}
             return answer(arguments, content, f"{host.name} is no longer in maintenance")
+        found = await session.cluster_map()
+        # For a host that is off already, the check decides nothing, and its wait may be long.
+        is_off = silent_nodes(found, await session.statuses(found)).issuperset(host.nodes)
+        if is_off:
+            await maintain(session, host, expected_s)
         check = await ok_to_stop(session, host, wait=arguments.wait)
+        if check.ok and not is_off:
+            await maintain(session, host, expected_s)
     lines = _verdict(host, check)
-    if host.nodes:
+    if not (check.ok or is_off):
+        expected_s = host.maintenance_s
+        lines.append("Nothing was changed.")
+    elif host.nodes:
         length = format_duration(expected_s)
         lines.append(f"its data is not copied elsewhere until it has been away for {length}")
+    content = {"host": host.name, "maintenance_s": expected_s}
     answer(arguments, {**content, "ok": check.ok, "problems": check.problems}, *lines)
     return 0 if check.ok else 1
 

@@ -13,17 +13,19 @@ import socket
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from sheepctl.commands.cluster_setup import make_token
 from sheepctl.output import say
+from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.enrollment import certificates_of, revoke_host
+from sheepctl.setup.guard import Plan, guarded, has_flag
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.steps import Step, ask_first, missing_programs, perform
+from sheepctl.setup.steps import Step, missing_programs
 from sheepfs.api.analysis.hosts import Host, is_at
-from sheepfs.api.analysis.node_groups import removal_problem
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.hosts import all_hosts
 from sheepfs.api.nodes import NodeNotFoundError, remove
@@ -60,12 +62,7 @@ async def host_remove(arguments: Namespace) -> int:
     where = await with_current_members(arguments)
     async with open_client(where) as client:
         remains = await _find(client.session, arguments.host)
-        await _check(client.session, remains)
-        steps = list(_steps(client, where, remains))
-        ask_first(arguments, *_warnings(remains))
-        # The host may have come back while the question was open. Its VMs need its certificate.
-        await _check(client.session, await _find(client.session, arguments.host))
-        await perform(steps, dry_run=arguments.dry_run)
+        await guarded(arguments, partial(_plan, client, where, arguments))
         can_invite = TCP.identity and await client.session.store.get(client.session.keys.authority)
     if arguments.dry_run:
         return 0
@@ -77,6 +74,18 @@ async def host_remove(arguments: Namespace) -> int:
         print("To replace it, run this line on the new host, with --drive DEVICE (or --witness):")
         print(f"\nsheepctl join {token}{replaces}")
     return 0
+
+
+async def _plan(client: Client, where: Address, arguments: Namespace) -> Plan:
+    remains = await _find(client.session, arguments.host)
+    await _check_dead(client.session, remains)
+    view = await ClusterView.read(client.session)
+    return replace(
+        await view.plan_removal(remains.host.nodes, remains.host, drains=False),
+        steps=list(_steps(client, where, remains, has_flag(arguments, "accept_loss"))),
+        warnings=list(_warnings(remains)),
+        notes=[f"Node {node} used {view.drives[node].label}." for node in remains.host.nodes],
+    )
 
 
 async def _find(session: Session, name: str) -> Remains:
@@ -110,8 +119,8 @@ async def _held_disks(session: Session, host: str) -> dict[int, str]:
     return disks
 
 
-async def _check(session: Session, remains: Remains) -> None:
-    """Raise SheepError unless the host is dead, and the cluster can do without it."""
+async def _check_dead(session: Session, remains: Remains) -> None:
+    """Raise SheepError unless the host is dead."""
     host, found = remains.host, await session.cluster_map()
     if host.name == socket.gethostname():
         raise UsageError(f"{host.name} is this host: `sheepctl leave` takes it out of the cluster")
@@ -128,9 +137,6 @@ async def _check(session: Session, remains: Remains) -> None:
             f"{host.name} is not dead: {', '.join(signs)}. To take out a host that runs, use"
             " `sheepctl leave` there. If it has only just died, try again in half a minute"
         )
-    for node in host.nodes:
-        if problem := removal_problem(found, node):
-            raise TerminalError(problem)
 
 
 def _warnings(remains: Remains) -> Iterator[str]:
@@ -147,14 +153,14 @@ def _warnings(remains: Remains) -> Iterator[str]:
         yield f"It loses its hold on {', '.join(sorted(remains.disks.values()))}."
 
 
-def _steps(client: Client, where: Address, remains: Remains) -> Iterator[Step]:
+def _steps(client: Client, where: Address, remains: Remains, accept_loss: bool) -> Iterator[Step]:
     session, host, member = client.session, remains.host, remains.member
     if remains.disks:
         yield Step("unlock its disks", partial(_unlock, client, host.name))
     if remains.has_certificate:
         yield Step("revoke its certificate", partial(revoke_host, session, host.name))
     for node in host.nodes:
-        yield Step(f"remove node {node}", partial(remove, session, node))
+        yield Step(f"remove node {node}", partial(remove, session, node, accept_loss=accept_loss))
     if member is None:
         return
     (first, *_) = parse_endpoints(where.etcd)

@@ -3,29 +3,36 @@
 Always holds:
 - The command needs no cluster, and changes nothing on other hosts.
 - It refuses while programs have disks open here, or in a cluster that is known to use this host.
+- Data counts as a last copy unless the cluster, or a mark that `leave` has left, shows otherwise.
 - Each step finds its work on the host itself, so the command can be run again at any point.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import departure, host_disks, host_plan
-from sheepctl.setup.drive_content import erase
+from sheepctl.setup import departure, host_disks, host_plan, node_files
+from sheepctl.setup.cluster_view import METADATA, ClusterView
+from sheepctl.setup.devices import erasure_on
+from sheepctl.setup.drive_content import erase, node_on, plan_erasure
+from sheepctl.setup.enrollment import is_init_begun
+from sheepctl.setup.guard import Erasure, Plan, guarded, has_flag
 from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.steps import Step, ask_first, exclusively, perform, run
+from sheepctl.setup.known_cluster import removed_nodes, with_current_members
+from sheepctl.setup.steps import Step, exclusively, run
 from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.hosts import all_hosts
 from sheepfs.api.session import Address, open_session
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.host_settings import read_file
@@ -34,46 +41,110 @@ from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD, SETTINGS_FILE
 
 STATE = (Path("/var/lib/sheepfs-alerts"), Path("/var/lib/sheepfs-metadata"))
 """The services' own directories: cached receivers of alerts, and exports of the metadata."""
-ASK_CLUSTER_S = 20.0
+ASK_CLUSTER_S = 30.0
 
 
 async def host_reset(arguments: Namespace) -> int:
     if os.geteuid() != 0:
         raise UsageError("this changes the host: run it as root")
-    if programs := departure.programs_with_disks():
-        raise TerminalError(f"programs have disks open here: {programs}. Stop them first")
-    membership = _membership_warning(await _cluster_hosts())
     with exclusively():
-        places = host_disks.all_places()
-        ask_first(arguments, *_losses(places), membership)
-        await perform(list(_steps(places)), dry_run=arguments.dry_run)
+        await guarded(arguments, partial(_plan, has_flag(arguments, "accept_loss")))
     if not arguments.dry_run:
         print("This host is reset. It can create or join a cluster, or you can uninstall sheepfs.")
     return 0
 
 
-async def _cluster_hosts() -> list[Host] | None:
-    """Return the hosts of the cluster in this host's settings; None if it does not answer."""
+async def _plan(accept_loss: bool) -> Plan:
+    if programs := departure.programs_with_disks():
+        return Plan(refusals=[f"programs have disks open here: {programs}. Stop them first"])
+    places = host_disks.all_places()
+    absent = [p for p in places if p in host_plan.listed_places(p) and not host_plan.is_mounted(p)]
+    stores = [place for place in places if place not in absent and host_plan.has_node(place)]
+    plan = await _plan_for_cluster(stores)
+    steps = list(_steps(places, stores))
+    if plan.survival and stores and not accept_loss:
+        stop = partial(_stop_unless_needed, stores)
+        steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
+    files = [plan_erasure(place) for place in stores]
+    notes = [note for each in files for note in each.notes]
+    notes += [f"{place} is not erased: its drive is not mounted." for place in absent]
+    notes += [f"{path} is kept: other hosts may share it." for path in STATE if _is_shared(path)]
+    summary = f"{socket.gethostname()} will lose its certificate and its setup."
+    return replace(
+        plan,
+        steps=steps,
+        erases=[*(erasure for each in files for erasure in each.erases), *_other_erasures()],
+        warnings=[summary, *plan.warnings],
+        notes=notes,
+    )
+
+
+async def _plan_for_cluster(stores: list[Path]) -> Plan:
+    """Return what the cluster in this host's settings loses with these data directories."""
     settings = read_file(SETTINGS_FILE).values
     # Without the setting, this host's storage daemons use the default address.
     default = DEFAULT_ETCD if host_disks.has_drives() else ""
     if not (etcd := settings.get("SHEEPFS_ETCD") or default):
-        return []
+        return _plan_alone([place for place in stores if not _is_released(place)])
+    answer = None
     with suppress(SheepError), trio.move_on_after(ASK_CLUSTER_S):
         if identity := settings.get("SHEEPFS_IDENTITY"):
             TCP.use_identity(Path(identity))
         where = Address(etcd, settings.get("SHEEPFS_CLUSTER") or DEFAULT_CLUSTER)
-        async with open_session(where) as session:
-            return await all_hosts(session)
-    return None
+        async with open_session(await with_current_members(where)) as session:
+            view = await ClusterView.read(session)
+            answer = await _plan_with(view, stores), view.hosts
+    plan, hosts = answer or (_plan_alone(stores), None)
+    warning = _membership_warning(hosts)
+    return replace(plan, warnings=[warning] if warning else [])
 
 
-def _membership_warning(hosts: list[Host] | None) -> str:
+def _plan_alone(stores: list[Path]) -> Plan:
+    """Return what may be lost, for want of a cluster that could say otherwise."""
+    last_copies = [f"the data in {place.resolve()}" for place in stores]
+    if HostEtcd.is_ours() and (stores or not is_init_begun()):
+        last_copies.append(METADATA)
+    return Plan(last_copies=last_copies)
+
+
+async def _plan_with(view: ClusterView, stores: list[Path]) -> Plan:
+    own, removed = _own(view.hosts), await removed_nodes(view.session)
+    nodes, unknown = {node for host in own for node in host.nodes}, []
+    # The drives are asked too, because this host may have another name and address by now.
+    for place in stores:
+        try:
+            node = node_on(place, view.session.config.cluster)
+            is_known = node is None or node in removed or node in view.map.nodes
+        except UsageError:
+            node, is_known = None, False
+        if node is not None and node in view.map.nodes:
+            nodes.add(node)
+        elif not (is_known or _is_released(place)):
+            unknown.append(f"the data in {place.resolve()}, which the cluster does not recognize")
+    plan = await view.plan_loss(nodes, own)
+    survival = plan.survival if len(own) < len(view.hosts) else None
+    return Plan(last_copies=[*plan.last_copies, *unknown], survival=survival)
+
+
+def _is_released(place: Path) -> bool:
+    return os.path.exists(place / node_files.RELEASED)
+
+
+def _own(hosts: Sequence[Host]) -> list[Host]:
+    """Return the entries that stand for this host."""
+    return [
+        host
+        for host in hosts
+        if host.name == socket.gethostname()
+        or (host.address and host_plan.own_address([host.address]))
+    ]
+
+
+def _membership_warning(hosts: Sequence[Host] | None) -> str:
     """Say what the cluster loses. Raises TerminalError: VMs run in it, and it uses this host."""
     if hosts is None:
         return "This host cannot reach its cluster, so it may have the only copy of some data."
-    name = socket.gethostname()
-    own = [h for h in hosts if h.name == name or (h.address and host_plan.own_address([h.address]))]
+    own = _own(hosts)
     if not any(host.nodes or host.keeps_metadata for host in own):
         return ""
     others = [host for host in hosts if host not in own]
@@ -90,41 +161,74 @@ def _membership_warning(hosts: list[Host] | None) -> str:
     )
 
 
-def _losses(places: list[Path]) -> Iterator[str]:
-    yield f"This erases on {socket.gethostname()}, for good:"
-    yield from (f"- all data in {place}" for place in places)
+def _other_erasures() -> Iterator[Erasure]:
     if HostEtcd.is_ours():
-        yield "- etcd's data, with the names of all disks and the certificate authority"
-    yield "- its certificate, its exports of the metadata and its copy of the alert receivers"
+        yield departure.etcd_erasure()
+    alerts, exports = STATE
+    if alerts.exists() and not _is_shared(alerts):
+        yield node_files.erasure_of(alerts, "its copy of the alert receivers")
+    if files := _exports():
+        yield erasure_on(exports, "its hourly exports of the metadata", node_files.size_of(files))
 
 
-def _steps(places: list[Path]) -> Iterator[Step]:
+def _is_shared(directory: Path) -> bool:
+    return host_plan.is_mounted(directory) or directory.is_symlink()
+
+
+def _exports() -> list[Path]:
+    """Return the files that the hourly export wrote, in a directory for each cluster's id."""
+    _, exports = STATE
+    if _is_shared(exports):
+        return []
+    clusters = (path for path in exports.glob("[0-9a-f]" * 32) if not _is_shared(path))
+    files = (file for cluster in clusters for file in cluster.glob("*"))
+    return [file for file in files if re.fullmatch(node_files.EXPORT, file.name)]
+
+
+async def _stop_unless_needed(stores: list[Path]) -> None:
+    """Hosts that are reset at once would each count on the others. So stop first, and then look."""
+    units = [host_plan.unit_of(place) for place in stores if host_plan.is_running(place)]
+    try:
+        for unit in units:
+            run("systemctl", "stop", unit)
+        if lost := (await _plan_for_cluster(stores)).last_copies:
+            raise TerminalError(
+                f"nothing was erased: by now this host may have the only copy of {lost[0]}"
+            )
+    except BaseException:
+        for unit in units:
+            run("systemctl", "start", "--no-block", unit)
+        raise
+
+
+def _steps(places: list[Path], stores: list[Path]) -> Iterator[Step]:
     yield departure.end_mounts()
     yield departure.end_services()
     yield Step("etcd on this host ends", HostEtcd.end, lambda: not HostEtcd.is_ours())
     for place in places:
-        yield Step(f"erase the data in {place}", partial(_erase, place))
+        if place in stores:
+            yield Step(f"erase the node's files in {place.resolve()}", partial(_erase, place))
         yield host_disks.release_place(place)
     yield Step("delete the files of its services", _forget_services)
     yield departure.forget_cluster()
 
 
 def _erase(place: Path) -> None:
-    """Erase a data directory. A drive that has failed or is missing does not stop the reset."""
+    """Erase a data directory. A drive that has failed does not stop the reset."""
     try:
-        if place in host_plan.listed_places(place) and not host_plan.is_mounted(place):
-            raise TerminalError("its drive is not mounted")
         erase(place)
     except TerminalError as error:
         say(f"{place} is not erased: {error}")
 
 
 def _forget_services() -> None:
-    for directory in STATE:
-        if host_plan.is_mounted(directory) or directory.is_symlink():
-            say(f"{directory} is kept: it is on other storage, which other hosts may share")
-        elif directory.exists():
-            shutil.rmtree(directory)
+    alerts, exports = STATE
+    if alerts.exists() and not _is_shared(alerts):
+        shutil.rmtree(alerts)
+    if files := _exports():
+        node_files.delete([*files, *{file.parent for file in files}])
+    with suppress(OSError):  # It is gone, is shared, or has other files.
+        exports.rmdir()
     for file in host_disks.settings_files():
         file.unlink()
     run("systemctl", "reset-failed", "sheepfs-*", "etcd.*")

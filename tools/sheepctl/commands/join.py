@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from sheepctl.setup.drive_content import erase, erasure_warning, node_on
+from sheepctl.setup.drive_content import node_on
 from sheepctl.setup.enrollment import (
     addresses,
     ask_for_certificate,
@@ -20,6 +20,7 @@ from sheepctl.setup.enrollment import (
     refuse_second_cluster,
     revoke_host,
 )
+from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.host_disks import all_places, has_drives
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
@@ -39,8 +40,9 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
+from sheepctl.setup.new_drive import plan_drive
 from sheepctl.setup.sealing import take_key
-from sheepctl.setup.steps import Step, ask_first, perform
+from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
@@ -87,18 +89,17 @@ async def join(arguments: Namespace) -> int:
             arguments.replaces, Ports(known[0].port), arguments.witness, arguments.rack,
             arguments.network or token.network, _services(cluster, bearer.role, arguments.witness),
         )  # fmt: skip
-        node = None
-        if plan.keeps_data:
-            node = _check_drive(plan, cluster)
-            ask_first(arguments, erasure_warning(plan.disk or DISK, node, cluster.removed))
-            plan = dataclasses.replace(plan, before_daemon=_for_used_drive(plan, cluster, node))
+        (approved,) = await approve(arguments, partial(_plan_storage, plan, cluster))
+        node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
+        plan = dataclasses.replace(plan, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             get_identity = await _certificate(token, bearer, address)
         elif not has_identity():
             get_identity = share_identity
     others = [host for host in hosts if host != address]
-    await perform(list(steps(plan, address, get_identity, others)), dry_run=arguments.dry_run)
+    all_steps = list(steps(plan, address, get_identity, others))
+    await execute(arguments, dataclasses.replace(approved, steps=all_steps))
     if plan.keeps_data:
         print(where_data_goes(plan.disk))
     if not arguments.dry_run:
@@ -160,14 +161,15 @@ def _check_drive(plan: HostPlan, cluster: KnownCluster) -> int | None:
     return node_on(plan.disk or DISK, cluster.id)
 
 
-def _for_used_drive(plan: HostPlan, cluster: KnownCluster, node: int | None) -> list[Step]:
-    """Return the extra steps for a drive that has the data of a node."""
-    if node in cluster.removed:
-        return [Step(f"erase the data of node {node}", partial(erase, DISK))]
+async def _plan_storage(plan: HostPlan, cluster: KnownCluster) -> Plan:
+    """Return what the join does to its drive, with the steps before the daemon's start."""
+    if not plan.keeps_data:
+        return Plan()
+    node = _check_drive(plan, cluster)
     # The drive proves that this is the same host, and not another one with the same name.
     if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
-        return [Step("revoke this host's former certificate", partial(_revoke_former, plan))]
-    return []
+        return Plan([Step("revoke this host's former certificate", partial(_revoke_former, plan))])
+    return await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed)
 
 
 async def _revoke_former(plan: HostPlan) -> None:

@@ -9,35 +9,37 @@ Always holds:
 from __future__ import annotations
 
 import os
-import sys
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
-import trio
-
 from sheepctl.output import answer, say
+from sheepctl.setup.cluster_view import METADATA, ClusterView
 from sheepctl.setup.departure import (
     end_mounts,
     end_services,
+    etcd_erasure,
     forget_cluster,
     left_data,
     programs_with_disks,
 )
+from sheepctl.setup.drive_content import node_on
 from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
+from sheepctl.setup.guard import Erasure, Plan, Planner, guarded, has_flag
+from sheepctl.setup.host_disks import has_drives
 from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.host_plan import IDENTITY, own_address
-from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.steps import Step, carry_out
+from sheepctl.setup.host_plan import IDENTITY, has_node, own_address
+from sheepctl.setup.known_cluster import removed_nodes, with_current_members
+from sheepctl.setup.node_files import RELEASED
+from sheepctl.setup.steps import Step
 from sheepfs.api.analysis.decommission import objections
 from sheepfs.api.analysis.hosts import Host, is_at
-from sheepfs.api.disks import trash_items
-from sheepfs.api.hosts import all_hosts
+from sheepfs.api.analysis.node_groups import holding
 from sheepfs.api.nodes import empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import quoted
-from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
 from sheepfs.metadata.etcd import DeniedError
@@ -51,20 +53,15 @@ async def leave(arguments: Namespace) -> int:
             "`sheepctl join` did not bring this host into a cluster, or it has left. For daemons"
             " that you set up by hand, see `sheepctl node remove --help`"
         )
-    if programs := programs_with_disks():
-        raise TerminalError(
-            f"this host cannot leave yet: programs have disks open here, {programs}. Move these"
-            " virtual machines to another host, or stop them"
-        )
     # If there is data, the cluster may be in use even though init did not finish.
     if is_init_begun() and not left_data():
         say("`sheepctl cluster init` did not finish here: undoing its changes")
-        return await _carry_out(arguments, _local_steps())
+        return await _carry_out(arguments, _plan_unused)
     if await _is_revoked(arguments):
         say("this host's certificate is revoked: only local cleanup is left")
-        return await _carry_out(arguments, _local_steps())
+        return await _carry_out(arguments, _plan_revoked)
     async with open_session(await with_current_members(arguments)) as session:
-        return await _carry_out(arguments, list(await _steps(session)))
+        return await _carry_out(arguments, partial(_plan, session, arguments))
 
 
 async def _is_revoked(arguments: Namespace) -> bool:
@@ -76,17 +73,38 @@ async def _is_revoked(arguments: Namespace) -> bool:
         return True
 
 
-def _local_steps() -> list[Step]:
-    """Return the steps that involve no other host."""
+async def _plan_unused() -> Plan:
+    """Return the plan for a host that nothing depends on. It involves no other host."""
     end_etcd = Step("etcd on this host ends", HostEtcd.end, lambda: not HostEtcd.is_ours())
-    return [end_mounts(), end_services(), end_etcd, forget_cluster()]
+    return Plan([end_mounts(), end_services(), end_etcd, forget_cluster()], erases=_spare_etcd())
 
 
-async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
-    # In a thread, as some steps ask the cluster and wait for it.
-    with redirect_stdout(sys.stderr if arguments.json else sys.stdout):
-        await trio.to_thread.run_sync(partial(carry_out, steps, dry_run=arguments.dry_run))
-    content = {"left": not arguments.dry_run, "steps": [step.what for step in steps]}
+async def _plan_revoked() -> Plan:
+    """An earlier attempt would have ended nodes and etcd. If they are left, they may be needed."""
+    plan = await _plan_unused()
+    if has_drives():
+        plan = replace(plan, warnings=["Its nodes stop for good, and their data is not moved."])
+    if HostEtcd.is_ours():
+        plan = replace(plan, erases=[etcd_erasure()], last_copies=[METADATA])
+    return plan
+
+
+def _spare_etcd() -> list[Erasure]:
+    """Describe this host's data of etcd, which others have too, or which names no disk."""
+    return [replace(etcd_erasure(), is_harmless=True)] if HostEtcd.is_ours() else []
+
+
+async def _carry_out(arguments: Namespace, planner: Planner) -> int:
+    async def unless_disks_are_open() -> Plan:
+        if programs := programs_with_disks():
+            raise TerminalError(
+                f"this host cannot leave yet: programs have disks open here, {programs}. Move these"
+                " virtual machines to another host, or stop them"
+            )
+        return await planner()
+
+    plan = await guarded(arguments, unless_disks_are_open)
+    content = {"left": not arguments.dry_run, **plan.content()}
     if arguments.dry_run:
         return answer(arguments, content)
     return answer(
@@ -98,30 +116,31 @@ async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
     )
 
 
-async def _steps(session: Session) -> Iterable[Step]:
-    """Return the steps for leaving. Raises TerminalError: others need this host."""
-    hosts = await all_hosts(session)
-    found = await session.cluster_map()
-    members = await session.store.members()
-    me = _this_one(hosts)
-    if hosts == [me] and await _is_empty(session):
+async def _plan(session: Session, arguments: Namespace) -> Plan:
+    view = await ClusterView.read(session)
+    me = _this_one(view.hosts)
+    if view.hosts == [me] and await view.is_empty():
         say("the cluster has no other host, and no disk: it ends with this one")
-        return _local_steps()
-    reasons = objections(me, hosts, found, await session.statuses(found), members)
+        plan = await _plan_unused()
+        mounts, services, *rest = plan.steps
+        steps = [mounts, services, *_release(session, me.nodes), *rest]
+        return replace(plan, steps=steps, asks_at_terminal=True)
+    plan = await view.plan_removal(me.nodes, me)
+    reasons = objections(me, view.hosts, view.map, view.statuses, view.members) or plan.refusals
     if reasons:
         raise TerminalError(
             f"this host cannot leave yet: {'; '.join(reasons)}. To end the whole cluster instead,"
             " and erase its disks, run `sheepctl host reset` on each host"
         )
-    others = [member.hosts[0] for member in members if member.answers and not is_at(member, me)]
-    return _in_order(session, me, found, others)
-
-
-async def _is_empty(session: Session) -> bool:
-    """Return whether a cluster has neither disks nor snapshots, nor anything in the trash."""
-    catalog = session.catalog
-    return not (
-        await catalog.vdis.all() or await catalog.snapshots.all() or await trash_items(catalog)
+    down = sorted(set(me.nodes).difference(view.up(me.nodes)))
+    given_up = [node for node in down if holding(view.map, node).total]
+    return replace(
+        plan,
+        steps=list(_in_order(view, me, has_flag(arguments, "accept_loss"))),
+        erases=_spare_etcd(),
+        warnings=[f"Node {node} is down, so its copies are given up." for node in given_up],
+        notes=[f"{me.name} will leave the cluster for good."],
+        asks_at_terminal=True,
     )
 
 
@@ -132,25 +151,35 @@ def _this_one(hosts: Sequence[Host]) -> Host:
     return next(iter([*here, *named]), Host(host_name(), ""))
 
 
-def _in_order(
-    session: Session, me: Host, found: ClusterMap, others: Sequence[str]
-) -> Iterator[Step]:
-    """Yield the steps.
-
-    Args:
-        others: the hosts where etcd keeps running.
-    """
-
-    def ask(what: Callable[..., Awaitable[object]], *arguments: object) -> Callable[[], object]:
-        return partial(trio.from_thread.run, what, session, *arguments)
-
+def _in_order(view: ClusterView, me: Host, accept_loss: bool) -> Iterator[Step]:
+    session = view.session
     yield end_mounts()
     if me.nodes:
-        yield Step("its data moves to other hosts", ask(empty, found, me.nodes))
+        yield Step("its data moves to other hosts", partial(empty, session, view.map, me.nodes))
     yield end_services()
     for node in me.nodes:
-        yield Step(f"node {node} is removed", ask(remove, node))
+        forget = partial(remove, session, node, accept_loss=accept_loss)
+        yield Step(f"node {node} is removed", forget)
+    yield from _release(session)
     if etcd := HostEtcd.here(IDENTITY):
+        others = [each.hosts[0] for each in view.members if each.answers and not is_at(each, me)]
         yield Step("etcd goes on without this host", partial(etcd.leave, others))
-    yield Step("this host's certificate is revoked", ask(give_up_certificate))
+    yield Step("this host's certificate is revoked", partial(give_up_certificate, session))
     yield forget_cluster()
+
+
+def _release(session: Session, unused: Sequence[int] = ()) -> list[Step]:
+    """Return a step that marks the drives of removed and unused nodes, if this host has any.
+
+    `host reset` goes by these marks, because a host that has left cannot ask the cluster.
+    """
+    places = [place for place in left_data() if has_node(place)]
+
+    async def mark() -> None:
+        spare = {*unused, *await removed_nodes(session)}
+        for place in places:
+            with suppress(UsageError, OSError):  # A drive that has failed gets no mark.
+                if node_on(place, session.config.cluster) in spare:
+                    (place / RELEASED).touch()
+
+    return [Step("its drives are marked as no longer needed", mark)] if places else []

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
+from sheepctl.setup.cluster_view import ClusterView
+from sheepctl.setup.guard import Plan, approve, execute, has_flag
+from sheepctl.setup.steps import Step
 from sheepctl.watch import watch
 from sheepfs.api.analysis.drives import removal_command
 from sheepfs.api.classes import AUTO, set_node_class
@@ -25,6 +29,7 @@ from sheepfs.api.nodes import (
     undrain,
     why_silent,
 )
+from sheepfs.api.session import Session
 from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.clustermap import NodeState
@@ -191,14 +196,26 @@ async def node_drain(arguments: Namespace) -> int:
 
 async def node_remove(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        nodes, found = await known_nodes(client, _ids(arguments.node))
-        if arguments.drain:
-            await empty(client, found, nodes)
-        for node in nodes:
-            await remove(client, node, accept_loss=getattr(arguments, "accept_loss", False))
-            if not arguments.json:
-                print(f"node {node} is removed")
-    return answer(arguments, [{"node": node, "removed": True} for node in nodes])
+        nodes, _ = await known_nodes(client, _ids(arguments.node))
+        (plan,) = await approve(arguments, partial(_plan_removal, client.session, arguments))
+        is_done = not has_flag(arguments, "dry_run")
+        await execute(arguments, plan, is_quiet=is_done)
+    return answer(arguments, [{"node": node, "removed": is_done} for node in nodes])
+
+
+async def _plan_removal(session: Session, arguments: Namespace) -> Plan:
+    nodes, found = await known_nodes(session, _ids(arguments.node))
+
+    async def forget(node: int) -> None:
+        await remove(session, node, accept_loss=has_flag(arguments, "accept_loss"))
+        if not arguments.json:
+            print(f"node {node} is removed")
+
+    steps = [Step(f"remove node {node}", partial(forget, node)) for node in nodes]
+    if arguments.drain:
+        steps.insert(0, Step("move the data to other nodes", partial(empty, session, found, nodes)))
+    view = await ClusterView.of_map(session, found)
+    return replace(await view.plan_removal(nodes, drains=arguments.drain), steps=steps)
 
 
 async def node_weight(arguments: Namespace) -> int:

@@ -9,8 +9,11 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from sheepctl.setup import host_etcd
 from sheepctl.setup.enrollment import NEW
+from sheepctl.setup.guard import Erasure
 from sheepctl.setup.host_plan import DISK, EXPORT, IDENTITY
+from sheepctl.setup.node_files import erasure_of
 from sheepctl.setup.steps import Step, run, sync, without_settings, write
 from sheepfs.core.errors import TerminalError
 from sheepfs.host_settings import CLUSTER_SETTINGS
@@ -35,6 +38,11 @@ ENABLED = Path("/etc/systemd/system")
 def programs_with_disks() -> str:
     """Describe the programs that have disks open on this host; empty if there are none."""
     return "; ".join(filter(None, map(openers.describe, connections())))
+
+
+def etcd_erasure() -> Erasure:
+    """Describe the erasure of this host's member of etcd."""
+    return erasure_of(host_etcd.DATA, "etcd's data, with the names of all disks and the keys")
 
 
 def end_mounts() -> Step:

@@ -3,6 +3,7 @@
 Always holds:
 - Only a directory with a superblock is erased. The superblock goes last, so that a command that
   was interrupted finds the same node there again.
+- Only the files that a node wrote are erased.
 - A drive with the data of another cluster is refused, never erased.
 - The directory of a running storage daemon is never erased.
 """
@@ -11,12 +12,15 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from sheepctl.setup import host_plan
+from sheepctl.setup import host_plan, node_files
+from sheepctl.setup.devices import erasure_on
+from sheepctl.setup.guard import Plan
 from sheepctl.setup.steps import run, sync
+from sheepfs.api.text import some_of
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import quoted
 from storaged.offline.readonly import ReadOnlyDisk
@@ -30,26 +34,51 @@ def content_of(drive: Path) -> Superblock | None:
     Raises UsageError: the drive cannot be read.
     """
     try:
-        if os.path.isdir(drive):
-            return superblock.read(ReadOnlyDisk(drive))
-        return _on_device(drive) if host_plan.is_formatted(drive) else None
+        if not (os.path.isdir(drive) or host_plan.is_formatted(drive)):
+            return None
     except (SheepError, OSError) as error:
+        raise UsageError(f"cannot read {drive}: {error}") from error
+    with opened(drive) as directory:
+        try:
+            return superblock.read(ReadOnlyDisk(directory))
+        except SheepError as error:
+            raise UsageError(f"cannot read {drive}: {error}") from error
+
+
+@contextmanager
+def opened(drive: Path) -> Iterator[Path]:
+    """Yield a directory in which to read the files of a device or a directory.
+
+    Raises UsageError: the drive cannot be mounted or read.
+    """
+    try:
+        with nullcontext(drive) if os.path.isdir(drive) else _mounted(drive) as directory:
+            yield directory
+    except OSError as error:
         raise UsageError(f"cannot read {drive}: {error}") from error
 
 
-def _on_device(device: Path) -> Superblock | None:
+@contextmanager
+def _mounted(device: Path) -> Iterator[Path]:
     # Not a TemporaryDirectory: if the unmount failed, its cleanup would delete the drive's files.
     directory = Path(tempfile.mkdtemp(prefix="sheepctl-", dir="/run"))
     try:
-        try:
-            run("mount", "-o", "ro", device, directory)
-        except TerminalError:
-            # Linux refuses a read-only mount of a file system that is mounted for writing.
-            run("mount", device, directory)
-        return superblock.read(ReadOnlyDisk(directory))
+        _mount(device, directory)
+        yield directory
     finally:
         host_plan.unmount(directory)
         directory.rmdir()
+
+
+def _mount(device: Path, directory: Path) -> None:
+    with suppress(TerminalError):
+        run("mount", "-o", "ro", device, directory)
+        return
+    try:
+        # Linux refuses a read-only mount of a file system that is mounted for writing.
+        run("mount", device, directory)
+    except TerminalError as error:
+        raise UsageError(f"cannot read {device}: {error}") from error
 
 
 def node_on(drive: Path, cluster: str) -> int | None:
@@ -70,6 +99,8 @@ def node_on(drive: Path, cluster: str) -> int | None:
 
 
 def _how_to_erase(drive: Path) -> str:
+    if os.path.isdir(drive) and (others := node_files.other_entries(drive)):
+        return f"It also has other files, such as {others[0].name}: use another directory"
     line = f"rm -r {quoted(drive)}/*" if os.path.isdir(drive) else f"wipefs --all {quoted(drive)}"
     return f"If nothing on it is needed, erase it: {line}"
 
@@ -84,17 +115,33 @@ def erasure_warning(drive: Path, node: int | None, removed: Collection[int]) -> 
     )
 
 
+def plan_erasure(drive: Path) -> Plan:
+    """Return what `erase` would delete on a drive that has a node, and what it would keep."""
+    path = Path(os.path.realpath(drive))
+    what, size_bytes, kept = "the files of a node that cannot be read", 0, []
+    with suppress(SheepError), opened(drive) as directory:
+        size_bytes = node_files.own_bytes(directory)
+        top = directory.resolve()
+        kept = [str(each.relative_to(top)) for each in node_files.other_entries(directory)]
+        found = content_of(directory)
+        what = f"the files of node {found.node}" if found and found.node else "an unused store"
+    notes = [f"Other files in {path} are kept: {some_of(kept)}."] if kept else []
+    return Plan(erases=[erasure_on(path, what, size_bytes)], notes=notes)
+
+
 def erase(place: Path) -> None:
-    """Empty a data directory, if it has a superblock. Raises TerminalError."""
+    """Delete a node's files in a data directory, if it has a superblock. Raises TerminalError."""
     if not host_plan.has_node(place):
         return
     try:
         with suppress(FileNotFoundError):
             os.close(ReadOnlyDisk(place).lock(superblock.LOCK))
-        for entry in place.iterdir():
-            if entry.name not in (superblock.NAME, "lost+found"):
-                run("rm", "-rf", "--one-file-system", "--preserve-root=all", entry)
+        last = (superblock.NAME, node_files.RELEASED)
+        top = place.resolve()
+        entries = node_files.own_entries(place)
+        node_files.delete(each for each in entries if each.parent != top or each.name not in last)
         sync(place)
+        (place / node_files.RELEASED).unlink(missing_ok=True)
         (place / superblock.NAME).unlink()
     except BlockingIOError as error:
         raise TerminalError(f"a storage daemon still uses {place}: stop it first") from error

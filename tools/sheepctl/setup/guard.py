@@ -129,14 +129,19 @@ async def approve(arguments: Namespace, *planners: Planner) -> list[Plan]:
     if not get_consent(arguments, *shown):
         return shown
     plans = [await planner() for planner in planners]
-    _refuse(plans)
     for old, new in zip(shown, plans, strict=True):
-        if not (new.stakes <= old.stakes and set(new.erases) <= set(old.erases)):
-            raise TerminalError(
-                f"{UNCHANGED}: the plan became outdated while the question was open. Run the"
-                " command again to see the new one"
-            )
+        recheck(old, new)
     return plans
+
+
+def recheck(approved: Plan, current: Plan, otherwise: str = UNCHANGED) -> None:
+    """Raise TerminalError if a plan that was made again destroys more than was approved."""
+    _refuse([current])
+    if not (current.stakes <= approved.stakes and set(current.erases) <= set(approved.erases)):
+        raise TerminalError(
+            f"{otherwise}: more is at stake now than the plan showed. Run the command again to see"
+            " the new plan"
+        )
 
 
 def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) -> bool:
@@ -166,12 +171,12 @@ def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) 
     return True
 
 
-async def execute(arguments: Namespace, plan: Plan) -> None:
+async def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -> None:
     """Run the steps of an approved plan, or list them in a dry run. Raises SheepError."""
     dry_run = has_flag(arguments, "dry_run")
     with _for_people(arguments):
         try:
-            await perform(plan.steps, dry_run=dry_run)
+            await perform(plan.steps, dry_run=dry_run, is_quiet=is_quiet)
         except (SheepError, OSError):
             if plan.undo and not dry_run:
                 _undo(plan.undo)

@@ -47,7 +47,7 @@ def refuse_other_cluster(etcd: str, cluster: str) -> None:
 def disk_steps(disk: Path, device_class: str = "") -> Iterator[Step]:
     """Yield the steps that add a block device or an empty directory. Raises UsageError."""
     place = place_for(disk)
-    settings = SETTINGS / f"{_PREFIX}{place.name}"
+    settings = settings_of(place)
     *use, start = host_plan.storage_steps(disk, place)
     if not all(step.is_done() for step in use):
         host_plan.check_disk(disk, place)
@@ -87,7 +87,7 @@ def release_place(place: Path) -> Step:
 def _release(place: Path) -> None:
     # A pattern, because the unit may not be loaded.
     run("systemctl", "reset-failed", f"{host_plan.unit_of(place)}.service*")
-    _drop_settings(SETTINGS / f"{_PREFIX}{place.name}")
+    _drop_settings(settings_of(place))
     host_plan.unmount(place)
     host_plan.unlist(place)
     if place.is_symlink():
@@ -104,6 +104,29 @@ def _drop_settings(settings: Path) -> None:
         write(settings, f"{_OPTIONS}={placing}\n")
     else:
         settings.unlink(missing_ok=True)
+
+
+def settings_of(place: Path) -> Path:
+    """Return the settings file of a data directory's daemon."""
+    return SETTINGS / f"{_PREFIX}{place.name}"
+
+
+def note_replacement(place: Path, old: int) -> Step:
+    """Return the step that records which node a drive replaces.
+
+    A later `drive replace` can then tell its own unfinished work from a mistyped device.
+    """
+    settings, line = settings_of(place), f"# This drive replaces node {old}."
+    return Step(
+        f"note that it replaces node {old}",
+        lambda: write(settings, "\n".join([*_read(settings).splitlines(), line, ""])),
+        lambda: line in _read(settings).splitlines(),
+    )
+
+
+def is_enabled(place: Path) -> bool:
+    """Return whether the daemon of a data directory starts when this host boots."""
+    return place.name in _enabled()
 
 
 def settings_files() -> list[Path]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from sheepctl.setup import devices, node_files
 from sheepctl.setup.host_etcd import (
     CLIENTS,
     DEFAULT_PORTS,
@@ -314,6 +315,16 @@ def is_formatted(disk: Path) -> bool:
     return _is_device(disk) and _is_ours(_signatures(disk))
 
 
+def needs_format(disk: Path) -> bool:
+    """Return whether `use_disk` would format a path: it is a block device without a signature."""
+    return _is_device(disk) and not _signatures(disk)
+
+
+def is_running(place: Path) -> bool:
+    """Return whether the daemon of a data directory has started, and still runs."""
+    return _is_active(unit_of(place))
+
+
 def is_mounted(place: Path) -> bool:
     """Return whether a path is a mount point, without touching a drive that may have failed."""
     return place.parent.resolve() / place.name in mountinfo.by_path()
@@ -365,18 +376,29 @@ def check_disk(disk: Path, place: Path) -> None:
             f" sheepctl drive replace {quoted(place)} {quoted(disk)}. If the host is in no cluster"
             " any more, `sheepctl host reset` erases it"
         )
-    signatures = _signatures(disk)
-    if signatures and not _is_ours(signatures):
-        raise UsageError(
-            f"{disk} is in use, or was: {', '.join(signatures)}. If nothing on it is needed:"
-            f" wipefs --all {quoted(disk)}"
-        )
+    _check_unused(disk)
     listed = listed_places(disk)
     if not listed.get(place, True):
         raise UsageError(f"{FSTAB} has another drive at {place}: mount that, or remove its line")
     if elsewhere := [at for at, is_its in listed.items() if is_its and at != place]:
         raise UsageError(
             f"{FSTAB} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
+        )
+
+
+def _check_unused(device: Path) -> None:
+    signatures = _signatures(device)
+    if _is_ours(signatures):
+        return
+    if devices.is_busy(device):
+        raise UsageError(
+            f"{devices.describe(device)} is in use: it is mounted, or is swap, or is part of"
+            " another device. `lsblk -o NAME,SIZE,SERIAL,MOUNTPOINT` lists this host's drives"
+        )
+    if signatures:
+        raise UsageError(
+            f"{devices.describe(device)} is in use, or was: {', '.join(dict.fromkeys(signatures))}."
+            f" If nothing on it is needed: wipefs --all {quoted(device)}"
         )
 
 
@@ -411,7 +433,7 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
     if not _is_device(disk):
         place.symlink_to(disk.resolve())
         return
-    if not _signatures(disk):
+    if needs_format(disk):
         run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
     place.mkdir(exist_ok=True)
     if place not in listed_places(disk):
@@ -445,10 +467,20 @@ def _start_daemon(place: Path, unit: str) -> None:
     shutil.chown(place, USER, USER)
     if has_node(place):
         # After a reinstall of the host, the user may have another number.
-        run("chown", "--recursive", f"{USER}:{USER}", place.resolve())
+        _give_to_user(place)
     # Without its link or mount point, the daemon would come back as a new, empty node.
     sync(place, place.parent, place.parent.parent)
     _enable(unit)
+
+
+def _give_to_user(place: Path) -> None:
+    """Give a node's files the owner of their directory. Other files there keep theirs."""
+    try:
+        owner = place.stat()
+        for entry in node_files.own_entries(place):
+            os.lchown(entry, owner.st_uid, owner.st_gid)
+    except OSError as error:
+        raise TerminalError(f"cannot change the owner in {place}: {error.strerror}") from error
 
 
 def _enable(unit: str) -> None:

@@ -7,15 +7,12 @@ import inspect
 import os
 import shutil
 import subprocess
-from argparse import Namespace
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from sheepctl.output import confirm
 from sheepfs import durable
-from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError
 from sheepfs.host_settings import BYTE_ORDER_MARK
 
@@ -45,31 +42,22 @@ def carry_out(steps: Sequence[Step], *, dry_run: bool) -> None:
         do()
 
 
-async def perform(steps: Sequence[Step], *, dry_run: bool) -> None:
+async def perform(steps: Sequence[Step], *, dry_run: bool, is_quiet: bool = False) -> None:
     """Like `carry_out`, where some steps are async because they ask the cluster."""
-    for do in _pending(steps, dry_run):
+    for do in _pending(steps, dry_run, is_quiet):
         if inspect.isawaitable(result := do()):
             await result
 
 
-def ask_first(arguments: Namespace, *warnings: str) -> None:
-    """Say what a command destroys, if anything, and ask unless it has --yes or --dry-run.
-
-    Raises SheepError: the answer was no, or there is no terminal to ask at.
-    """
-    if not (text := "\n".join(filter(None, warnings))):
-        return
-    print("\n".join(map(printable, text.splitlines())), flush=True)
-    if not (arguments.yes or arguments.dry_run):
-        confirm("This cannot be undone.", "nothing was changed")
-
-
-def _pending(steps: Sequence[Step], dry_run: bool) -> Iterator[Callable[[], object]]:
-    """Announce each step, and yield those that are to be done now."""
+def _pending(
+    steps: Sequence[Step], dry_run: bool, is_quiet: bool = False
+) -> Iterator[Callable[[], object]]:
+    """Announce each step unless quiet, and yield those that are to be done now."""
     for number, (what, do, is_done) in enumerate(steps, 1):
         done = is_done()
         state = "is done" if done else "to do" if dry_run else "..."
-        print(f"[{number}/{len(steps)}] {what}: {state}", flush=True)
+        if not is_quiet:
+            print(f"[{number}/{len(steps)}] {what}: {state}", flush=True)
         if not done and not dry_run:
             yield do
 

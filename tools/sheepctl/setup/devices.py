@@ -1,0 +1,101 @@
+"""What a block device is, and whether it has data although `wipefs` finds no signature on it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from sheepctl.setup.guard import Erasure
+from sheepctl.setup.steps import run
+from sheepfs.core.errors import TerminalError, UsageError
+from storaged.membership.drive_report import identify_drive
+
+EDGE_BYTES = 4 << 20
+"""Read whole at both ends of a device, where most formats have their headers."""
+SAMPLES, SAMPLE_BYTES = 256, 64 << 10
+"""Read in between. To read all of a hard disk would take a day."""
+
+_PARTITION = rb"[\0\x80].{3}[^\0].{7}(?!\0{4}).{4}"
+_CLEARED = (
+    ("ext4", 0x438, rb"\0\0.{18}\x01\0\0\0.{4}\x0b\0\0\0"),
+    ("XFS", 0, rb"\0{4}(.{508}|.{4092})XAGF"),
+    ("btrfs", 0x10030, rb"\0\0\x01\0{5}[^\0].{7}\0{8}"),
+    ("GPT", 512, rb"(.{3584})?\0{10}\x01\0\x5c\0\0\0"),
+    ("a partition table", 446, rb"(?!\0{64})(%b|\0{16}){4}\0\0" % _PARTITION),
+    ("a partition table", 0, rb"\0{440}(?!\0{4}).{4}\0{68}"),
+    ("LVM", 512, rb"LABELONE.{16}\0{8}"),
+    ("LUKS", 0, rb"\0{7}[\x01\x02].{64}sha"),
+    ("RAID", 4096, rb"\0{4}\x01\0\0\0.{136}\x08\0{7}"),
+    ("swap", 1024, rb"\x01\0\0\0(?!\0{4}).{4}\0{4}.{32}\0{3028}"),
+    ("FAT", 0, rb"\0.\x90[ -~]{8}\0[\x02\x10].{497}\0\0"),
+    ("NTFS or exFAT", 0, rb"\xeb[\x52\x76]\x90\0{8}"),
+    ("ZFS", 0x4000, rb"\x01\x01\0\0.{16}\0\0\0\x07version"),
+    ("Ceph", 0, rb"\0{22}\n[0-9a-f-]{36}\n"),
+)
+"""What `wipefs --all` leaves of a format: its name, an offset, and a pattern of the bytes there.
+
+wipefs zeroes only a header's magic number. The rest of the header shows that somebody has cleared
+the device on purpose. A format that is missing here only costs a question.
+"""
+
+
+def formatting(device: Path) -> Erasure:
+    """Return what formatting a device without a signature would erase. Raises UsageError."""
+    named = _named(device)
+    try:
+        with device.open("rb") as file:
+            start = file.read(EDGE_BYTES)
+            for name, offset, pattern in _CLEARED:
+                if re.compile(pattern, re.DOTALL).match(start, offset):
+                    return replace(named, what=f"it had {name}, and was cleared", is_harmless=True)
+            if _is_blank(file.fileno(), named.size_bytes):
+                return replace(named, what="it is blank", is_harmless=True)
+    except OSError as error:
+        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+    return replace(named, what="it has DATA of an unknown kind, which will be erased")
+
+
+def _is_blank(fd: int, size_bytes: int) -> bool:
+    ranges = [(0, EDGE_BYTES), (max(0, size_bytes - EDGE_BYTES), EDGE_BYTES)]
+    ranges += [(size_bytes * n // SAMPLES, SAMPLE_BYTES) for n in range(SAMPLES)]
+    pieces = (os.pread(fd, length, offset) for offset, length in ranges)
+    # Some new SSDs read as all ones.
+    return all(piece in (bytes(len(piece)), b"\xff" * len(piece)) for piece in pieces)
+
+
+def describe(device: Path) -> str:
+    """Name a device with its size, model, serial number and partitions. Raises UsageError."""
+    label = _named(device).label
+    with suppress(TerminalError):  # It has no partition table.
+        table = run("partx", "--noheadings", "--output", "SIZE,NAME", "-", device)
+        if partitions := [" ".join(line.split()) for line in table.splitlines()]:
+            return f"{label}, with partitions of {' and '.join(partitions)},"
+    return label
+
+
+def is_busy(device: Path) -> bool:
+    """Return whether the kernel uses a device or a partition of it. Source: open(2), O_EXCL."""
+    try:
+        os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
+    except OSError as error:
+        return error.errno == errno.EBUSY
+    return False
+
+
+def _named(device: Path) -> Erasure:
+    try:
+        with device.open("rb") as file:
+            size_bytes = file.seek(0, os.SEEK_END)
+    except OSError as error:
+        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+    return replace(erasure_on(device, "", size_bytes), is_format=True)
+
+
+def erasure_on(path: Path, what: str, size_bytes: int) -> Erasure:
+    """Return an erasure that names the drive below a device or a directory."""
+    drive = identify_drive(path)
+    return Erasure(path, what, size_bytes, drive.get("model", ""), drive.get("serial", ""))

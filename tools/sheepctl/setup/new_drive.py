@@ -1,0 +1,104 @@
+"""The plan for putting a drive to use, which `cluster init`, `join` and `drive add` share.
+
+Always holds:
+- A drive with other files or another cluster's data is refused before anything is changed.
+- If a new node does not start, its unit, settings, mount and line in fstab are taken back. The
+  files of a node that the cluster knows are never deleted by that.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from sheepctl.output import say
+from sheepctl.setup import devices, host_disks, host_plan, node_files
+from sheepctl.setup.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
+from sheepctl.setup.guard import Plan
+from sheepctl.setup.steps import Step, write
+from sheepfs.api.text import some_of
+from sheepfs.core.errors import UsageError
+from sheepfs.units import format_size
+
+SMALLEST_BYTES = 64 << 20
+"""A node allocates at least this much in advance. Less is a slip, such as a boot partition."""
+
+
+async def plan_drive(drive: Path, place: Path, cluster: str, removed: Collection[int] = ()) -> Plan:
+    """Return what using a drive erases. Its steps belong between mounting and the daemon's start.
+
+    Args:
+        drive: a device or directory that `host_plan.check_disk` accepts, or `place` itself.
+        cluster: the id of the cluster that is to use it; empty if that does not exist yet.
+        removed: the nodes that have left that cluster.
+
+    Raises:
+        UsageError: the drive will not do.
+    """
+    node = node_on(drive, cluster)
+    if node in removed:
+        return replace(
+            plan_erasure(drive),
+            steps=[Step(f"erase the data of node {node}", partial(erase, place))],
+            warnings=[erasure_warning(drive, node, removed)],
+            refusals=_other_files(drive),
+            undo=_Attempt(drive, place).undo,
+        )
+    if node is not None:
+        return Plan()
+    if not host_plan.needs_format(drive):
+        return Plan(refusals=_other_files(drive), undo=_Attempt(drive, place).undo)
+    erasure = devices.formatting(drive)
+    if erasure.size_bytes < SMALLEST_BYTES:
+        raise UsageError(
+            f"{erasure.label} is too small: a node needs at least {format_size(SMALLEST_BYTES)}."
+            " `lsblk -o NAME,SIZE,SERIAL` lists this host's drives"
+        )
+    return Plan(erases=[erasure], undo=_Attempt(drive, place).undo)
+
+
+def _other_files(drive: Path) -> list[str]:
+    """Return a refusal if a drive has files beside which no new node would start."""
+    if not drive.exists():
+        return []
+    with opened(drive) as directory:
+        names = [path.name for path in node_files.other_entries(directory)]
+    if not names:
+        return []
+    return [f"{drive} has other files ({some_of(names)}): move them away, or use another drive"]
+
+
+class _Attempt:
+    """How a data directory is before a drive is put there, so that a failure can be undone."""
+
+    def __init__(self, drive: Path, place: Path) -> None:
+        self._drive, self._place = drive, place
+        settings = host_disks.settings_of(place)
+        self._settings = settings.read_text() if settings.exists() else None
+        self._directory = drive.stat() if drive.is_dir() else None
+        self._was_empty = drive.is_dir() and not any(node_files.own_entries(drive))
+        self._was_enabled = host_disks.is_enabled(place)
+        is_listed = place in host_plan.listed_places(place)
+        self._was_prepared = is_listed or host_plan.is_mounted(place) or place.is_symlink()
+
+    def undo(self) -> None:
+        """Bring that state back. Raises SheepError or OSError."""
+        drive, place = self._drive, self._place
+        if self._was_enabled or not os.path.lexists(place) or host_plan.is_running(place):
+            return  # This attempt has left no broken node.
+        if not (stop := host_disks.stop_daemon(place)).is_done():
+            stop.do()
+        if self._was_empty and not host_plan.has_node(drive):
+            node_files.delete(node_files.own_entries(drive))
+        if self._directory:
+            os.chown(drive, self._directory.st_uid, self._directory.st_gid)
+        if not self._was_prepared:
+            host_disks.release_place(place).do()
+        if self._settings is None:
+            host_disks.settings_of(place).unlink(missing_ok=True)
+        else:
+            write(host_disks.settings_of(place), self._settings)
+        say(f"the attempt is undone: this host does not use {drive}")
