@@ -67,8 +67,9 @@ async def ensure_config(
         if known:
             raise WrongClusterError(
                 f"this data directory belongs to cluster {known}, which is not in this etcd. Is"
-                " this the right etcd and cluster name? If etcd's data was lost, bring it back"
-                " with sheepctl metadata import"
+                " this the right etcd and cluster name? If etcd's data was lost, first start all"
+                " its hosts, and see docs/operation/runbooks/lost-etcd.md. Use sheepctl metadata"
+                " import only if no member has the data"
             )
         config = ClusterConfig(uuid.uuid4().hex, pg_count, time.time())
         conditions = [Unchanged(keys.config, 0), Unchanged(keys.importing, 0)]

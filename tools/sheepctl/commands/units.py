@@ -34,6 +34,7 @@ def units(arguments: Namespace) -> int:
     if is_for_systemd:
         if host_etcd.HostEtcd.is_ours():
             host_etcd.add_drop_in()
+            host_etcd.HostEtcd.settle()
         steps.run("systemctl", "daemon-reload")
         # Only once: the operator may turn them off.
         if host_etcd.HostEtcd.is_ours() and not had_exports:

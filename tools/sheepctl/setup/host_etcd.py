@@ -3,6 +3,8 @@
 Always holds:
 - Debian starts etcd at installation as a cluster of one. Its data is removed only if it has no keys
   and nobody has configured it.
+- The settings let etcd start without data only while `begin` or `join` runs. A member that has lost
+  its data would otherwise found an empty etcd, or vote without remembering what it has agreed to.
 - A new member joins as a learner, so one that fails to start never costs the quorum.
 - A dead member is removed before its replacement joins: etcd still counts it, and accepts no other
   in its place. A live one stays until its own host leaves.
@@ -12,16 +14,18 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 import shutil
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from sheepctl.setup.steps import UNITS, run, sync, write
-from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepctl.setup.steps import UNITS, run, sync, with_settings, without_settings, write
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 
@@ -32,6 +36,10 @@ MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs clust
 READY_S = 60.0
 DROP_IN = "etcd.service.d/sheepfs.conf"
 _DROP_IN_SOURCE = Path(__file__).with_name("etcd-drop-in.conf")
+_SNAPSHOT_COUNT = "1000"
+"""Changes between two of etcd's snapshots; its default is 100,000. etcd 3.5.1 to 3.5.19 do not
+write a learner's promotion to their database. etcd 3.6 repairs that from the last snapshot, and
+does not start if two learners remain. Source: etcd-io/etcd, `SyncLearnerPromotionIfNeeded`."""
 
 
 class Ports(NamedTuple):
@@ -64,10 +72,26 @@ class HostEtcd:
 
     def is_running(self) -> bool:
         """Return whether it runs as a member of a sheepfs cluster's etcd."""
+        return self.is_ours() and _is_settled() and self.serves([self.address])
+
+    def serves(self, hosts: Sequence[str]) -> bool:
+        """Return whether etcd on one of these hosts answers a read, which needs a majority."""
         try:
-            return self.is_ours() and bool(self.list([self.address]))
-        except SheepError:
+            self._etcdctl(hosts, "get", "/sheepfs/")
+        except TerminalError:
             return False
+        return True
+
+    @staticmethod
+    def has_data() -> bool:
+        """Return whether it has its log and its database. A failed start makes only a database."""
+        return any(DATA.glob("member/wal/*.wal")) and (DATA / "member/snap/db").exists()
+
+    @classmethod
+    def settle(cls) -> None:
+        """Keep it from ever starting without data. The package's postinst does the same."""
+        if cls.is_ours() and not _is_settled():
+            write(SETTINGS, _settled(SETTINGS.read_text()))
 
     @staticmethod
     def is_ours() -> bool:
@@ -106,7 +130,9 @@ class HostEtcd:
 
     def begin(self) -> None:
         """Start it as the only member of a new etcd."""
-        self._start({}, "new")
+        # etcd derives its ids from the token. With the same ids, members of a former etcd at these
+        # addresses would take the new one for their own.
+        self._start({}, "new", INITIAL_CLUSTER_TOKEN=secrets.token_hex(16))
         self._wait_for_answer()
 
     def join(self, others: Sequence[str], replaced: str = "") -> None:
@@ -123,6 +149,11 @@ class HostEtcd:
             self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
         if not self.is_ours():
             self.remove_dead(others, {self.address, replaced})
+        elif not (self.has_data() and self._own_entries(others)):
+            self.retire(others)
+        elif self.serves([self.address]):
+            self.settle()
+            return
         for member in self.list(others):
             if member.get("name") == _name() and self._peer not in member["peerURLs"]:
                 raise UsageError(
@@ -143,10 +174,55 @@ class HostEtcd:
 
     def leave(self, others: Sequence[str]) -> None:
         """Remove this member from etcd and stop it. Raises TerminalError: the others need it."""
-        for member in self.list(others):
-            if self._peer in member["peerURLs"]:
-                self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
+        self._remove_own(others)
         self.end()
+
+    def retire(self, others: Sequence[str]) -> None:
+        """Remove this member from etcd and set its data aside, so that a new one can join here.
+
+        Raises TerminalError: the others have no majority.
+        """
+        if not self.serves(others):
+            raise TerminalError("etcd does not work on the other hosts: see `sheepctl status`")
+        self.stop()
+        # If this member was the leader, the others first have to elect another.
+        self._wait("etcd to remove this host's member", lambda: self._remove_own(others))
+        self.set_aside()
+
+    def _remove_own(self, others: Sequence[str]) -> None:
+        for member in self._own_entries(others):
+            self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
+
+    def _own_entries(self, others: Sequence[str]) -> Sequence[dict[str, Any]]:
+        return [member for member in self.list(others) if self._peer in member["peerURLs"]]
+
+    @staticmethod
+    def stop() -> None:
+        """Stop it at once. Without a majority, etcd ignores a polite request for 90 seconds."""
+        run("systemctl", "stop", "--no-block", "etcd")
+        with suppress(TerminalError):  # It has no process.
+            run("systemctl", "kill", "--signal=KILL", "etcd")
+        run("systemctl", "stop", "etcd")
+
+    def start_alone(self) -> None:
+        """Start it after `etcd_alone` has dropped the other voters. Raises TerminalError."""
+        self.settle()
+        run("systemctl", "enable", "etcd")
+        run("systemctl", "start", "etcd")
+        self._wait_for_answer()
+        # Before 3.5.25, etcd may keep a learner then, and would admit no second one.
+        for member in self.list([self.address]):
+            if member.get("isLearner"):
+                self._etcdctl([self.address], "member", "remove", f"{member['ID']:x}")
+
+    @classmethod
+    def set_aside(cls) -> None:
+        """Stop it, and move its data to `place_for_former_data`. Raises TerminalError."""
+        cls.stop()
+        cls.settle()
+        if (data := DATA / "member").exists():
+            run("mv", "--no-target-directory", data, place_for_former_data())
+            sync(DATA)
 
     @staticmethod
     def end() -> None:
@@ -164,8 +240,8 @@ class HostEtcd:
         )["members"]
         return found
 
-    def _start(self, others: Mapping[str, str], state: str) -> None:
-        run("systemctl", "stop", "etcd")
+    def _start(self, others: Mapping[str, str], state: str, **more: str) -> None:
+        self.stop()
         if not self.is_ours():
             shutil.rmtree(DATA, ignore_errors=True)
             # Before the settings say that whatever data is there is ours.
@@ -181,6 +257,8 @@ class HostEtcd:
             "ADVERTISE_CLIENT_URLS": clients,
             "INITIAL_CLUSTER": ",".join(f"{name}={url}" for name, url in members.items()),
             "INITIAL_CLUSTER_STATE": state,
+            **more,
+            "SNAPSHOT_COUNT": _SNAPSHOT_COUNT,
             "AUTO_COMPACTION_RETENTION": "1h",
             "CLIENT_CERT_AUTH": "true",
             "PEER_CLIENT_CERT_AUTH": "true",
@@ -188,9 +266,14 @@ class HostEtcd:
             **{name: str(self._identity / file) for name, file in files.items()},
             **{f"PEER_{name}": str(self._identity / file) for name, file in files.items()},
         }
-        write(SETTINGS, MARK + "".join(f"ETCD_{n}={v}\n" for n, v in settings.items()))
-        run("systemctl", "enable", "etcd")
-        run("systemctl", "start", "etcd")
+        # The operator may have added settings, such as a larger quota.
+        text = SETTINGS.read_text() if self.is_ours() else MARK
+        try:
+            write(SETTINGS, with_settings(text, {f"ETCD_{n}": v for n, v in settings.items()}))
+            run("systemctl", "enable", "etcd")
+            run("systemctl", "start", "etcd")
+        finally:
+            self.settle()
 
     def remove_dead(self, others: Sequence[str], addresses: Collection[str]) -> None:
         """Remove the members at these addresses, unless they answer.
@@ -272,6 +355,30 @@ class HostEtcd:
 def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
+
+
+def place_for_former_data() -> Path:
+    """Return an unused name for a member's former data.
+
+    It is inside etcd's directory, so that whatever erases etcd's secrets erases these too.
+    """
+    number = 1
+    while (place := DATA / f"former-{number}").exists():
+        number += 1
+    return place
+
+
+def _settled(text: str) -> str:
+    """Return settings with which etcd may only join, and knows nobody whom it could join."""
+    changes = {"ETCD_INITIAL_CLUSTER_STATE": "existing"}
+    if "ETCD_SNAPSHOT_COUNT=" not in text:
+        changes["ETCD_SNAPSHOT_COUNT"] = _SNAPSHOT_COUNT
+    return with_settings(without_settings(text, ["ETCD_INITIAL_CLUSTER"]), changes)
+
+
+def _is_settled() -> bool:
+    text = SETTINGS.read_text()
+    return text == _settled(text)
 
 
 def check_unit() -> None:
