@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,8 @@ from sheepfs.api.settings import RECOVERY
 from sheepfs.api.text import moment
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.store import parse_endpoints
 
 if TYPE_CHECKING:
     from sheepfs.api.analysis.cluster_check import CheckFindings
@@ -104,6 +106,7 @@ async def get_health(session: Session) -> Health:
     drives = await drives_for_health(session, cluster_map, statuses)
     lost = await find_lost_mounts(session, cluster_map, statuses)
     health = assess(cluster_map, statuses, members, cold, drives, lost)
+    health = _with_lone_member(session, cluster_map, members, health)
     return await with_losses(session, cluster_map, health)
 
 
@@ -118,7 +121,9 @@ async def get_status(session: Session) -> ClusterStatus:
     named = await session.catalog.vdis.all()
     vdis = [record for _, record, _ in named]
     moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
-    health = assess(cluster_map, statuses, await session.store.members(), cold, drives, lost)
+    members = await session.store.members()
+    health = assess(cluster_map, statuses, members, cold, drives, lost)
+    health = _with_lone_member(session, cluster_map, members, health)
     health = await with_losses(session, cluster_map, health)
     return ClusterStatus(
         session.config.cluster,
@@ -129,6 +134,22 @@ async def get_status(session: Session) -> ClusterStatus:
         provisioned_bytes=sum(vdi.size for vdi in vdis),
         provisioned_raw_bytes=sum(vdi.size * vdi.copies for vdi in vdis),
     )
+
+
+def _with_lone_member(
+    session: Session, cluster_map: ClusterMap, members: Sequence[EtcdMember], health: Health
+) -> Health:
+    """Warn if several hosts depend on one member of etcd, although more members were planned."""
+    if len(members) != 1 or len({node.zone for node in cluster_map.nodes.values()}) < 2:
+        return health
+    if len({endpoint.host for endpoint in parse_endpoints(session.store.endpoints)}) < 3:
+        return health
+    reason = (
+        f"etcd has only its member on {members[0].name}: run `sheepctl metadata rejoin` on each"
+        " host that had one, or replace those hosts"
+    )
+    verdict = "degraded" if health.verdict == "ok" else health.verdict
+    return replace(health, verdict=verdict, reasons=(*health.reasons, reason))
 
 
 @with_session

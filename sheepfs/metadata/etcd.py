@@ -35,11 +35,17 @@ from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.identity.files import refuse_byte_order_mark
 from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
-from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
+from sheepfs.metadata.etcd_identity import (
+    EtcdMember,
+    Identity,
+    SeparateError,
+    describe,
+    describe_difference,
+)
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_ranges import Pages, end_of, key_value, read_history
 from sheepfs.metadata.etcd_space import make_room
-from sheepfs.metadata.etcd_survey import MOMENT_S, are_one, identify, survey
+from sheepfs.metadata.etcd_survey import MOMENT_S, are_one, differing, identify, survey
 from sheepfs.metadata.etcd_transaction import (
     PART_FAILED,
     encode_key,
@@ -544,12 +550,14 @@ class Etcd:
             if not apart:
                 break
             time.sleep(pause_s)  # One that was just added or removed is not known everywhere yet.
+        odd = _refuse_differing(member, {m: both[m] for m in both if m not in apart})
         for other in self._members:
             if other is member or not other.guard.went_back:
                 continue
-            if other in apart:
+            if other in apart or other in odd:
                 if not other.is_separate:
-                    log.error("%s is no longer used: %s", other.name, _describe(found))
+                    reason = "its data differs" if other in odd else _describe(found)
+                    log.error("%s is no longer used: %s", other.name, reason)
                 other.is_separate, other.is_used = True, False
             elif other in both and other.is_separate:
                 other.is_separate = False
@@ -590,6 +598,15 @@ def _role(identity: Path | None) -> str:
 
 def _describe(found: Mapping[Member, Identity]) -> str:
     return describe({member.name: identity for member, identity in found.items()})
+
+
+def _refuse_differing(member: Member, found: Mapping[Member, Identity]) -> Sequence[Member]:
+    """Return the members whose data differs. Raises SeparateError: `member` is one of them."""
+    odd = differing(found)
+    if member in odd:
+        names = (other.name for other in odd)
+        raise SeparateError(describe_difference(names, others_agree=len(odd) < len(found)))
+    return odd
 
 
 def _despite_new_users(send: Callable[[], _T]) -> _T:

@@ -6,10 +6,12 @@ the same ids, because etcd derives them from identical settings.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from sheepfs.core.errors import UnreachableError
+
+RUNBOOK = "docs/operation/runbooks/lost-etcd.md"
 
 
 class SeparateError(UnreachableError):
@@ -40,6 +42,7 @@ class EtcdMember(NamedTuple):
         alarms: that it has raised, by etcd's names: NOSPACE, CORRUPT.
         size_bytes, quota_bytes: of its database; 0 if unknown.
         open_files, most_files: its file descriptors, and their limit; 0 if unknown.
+        differs: its data is not that of most members that answer.
     """
 
     name: str
@@ -51,6 +54,21 @@ class EtcdMember(NamedTuple):
     quota_bytes: int = 0
     open_files: int = 0
     most_files: int = 0
+    differs: bool = False
+
+
+def describe_difference(odd: Iterable[str], *, others_agree: bool) -> str:
+    """Name the members whose data differs, and say what to do."""
+    names = ", ".join(odd)
+    if others_agree:
+        return (
+            f"etcd's members differ: the data on {names} is not what the others have. Run there:"
+            " sheepctl metadata rejoin"
+        )
+    return (
+        f"etcd's members differ: {names} disagree, and no majority shows which is right. Start the"
+        f" other members, or see {RUNBOOK}"
+    )
 
 
 def describe(found: Mapping[str, Identity]) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
@@ -15,6 +16,8 @@ from sheepfs.metadata.etcd_errors import is_denial
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_space import read_alarms, read_gauges
+from sheepfs.metadata.etcd_watch import reason_of
+from sheepfs.metadata.history import LAST_WRITE
 
 MOMENT_S = 0.5
 """How long unresponsive members are waited for when all are asked."""
@@ -74,6 +77,47 @@ def are_one(found: Mapping[Member, Identity], one: Member, other: Member) -> boo
         return True
 
 
+def differing(found: Mapping[Member, Identity], wait_s: float = MOMENT_S) -> list[Member]:
+    """Return the members of one etcd that disagree with most others; all, if there is no majority.
+
+    etcd compares only the positions in its members' logs. A member that once ran on its own can
+    therefore follow the others for ever, with other keys and revisions.
+    """
+    if len(found) < 2:
+        return []
+    revision = max(identity.revision for identity in found.values())
+    reads = {member: _start_reads(member, revision, wait_s) for member in found}
+    samples = {member: sample for member in found if (sample := _sample(reads[member]))}
+    # By id, because several endpoints may lead to one member.
+    votes = Counter({found[member].member: sample for member, sample in samples.items()}.values())
+    return [member for member, sample in samples.items() if 2 * votes[sample] <= votes.total()]
+
+
+def _start_reads(member: Member, revision: int, wait_s: float) -> list[Any]:
+    """Ask for two keys that depend on etcd's whole history, and return the futures.
+
+    The reads are linearizable, so a member that is merely behind catches up before it answers.
+    """
+    read = member.client().kvstub.Range.future
+    keys = (member.fencing, LAST_WRITE.encode())
+    return [read(etcdrpc.RangeRequest(key=key, revision=revision), wait_s) for key in keys]
+
+
+def _sample(reads: Iterable[Any]) -> tuple[object, ...]:
+    """Return a value that is equal for all intact members; empty if the member does not tell."""
+    sample: list[object] = []
+    for read in reads:
+        try:
+            found = read.result().kvs
+        except grpc.RpcError as error:
+            if "future revision" in reason_of(error):
+                return ("lacks the revision",)
+            # A monitor may read only the first key.
+            return tuple(sample) if is_denial(error) else ()
+        sample.append(tuple((kv.version, kv.mod_revision, kv.value) for kv in found))
+    return tuple(sample)
+
+
 def survey(
     known: Sequence[Member], asked: Member, client: Any, timeout_s: float
 ) -> list[EtcdMember]:
@@ -95,11 +139,14 @@ def survey(
     there = {identity.member: member for member, identity in identities.items()}
     # Alarms pass through etcd's log, so they need a quorum, which a read has just shown.
     alarms = read_alarms(client, until - time.monotonic()) if asked in identities else {}
+    ids = there if listed is None else {one.ID for one in listed}
+    odd = differing({m: one for m, one in identities.items() if one.member in ids}, wait_s)
 
     def describe(number: int, name: str, hosts: tuple[str, ...]) -> EtcdMember:
         is_there = number in there
         is_asked = is_there or any(member.host in hosts for member in known)
         found = EtcdMember(name, hosts, is_there, is_asked, alarms.get(number, ()))
+        found = found._replace(differs=there.get(number) in odd)
         left_s = min(2 * wait_s, (until - time.monotonic()) / 2)
         return found._replace(**read_gauges(there[number], left_s)) if is_there else found
 

@@ -174,6 +174,7 @@ class FakeEtcd:
     def __init__(self, server: FakeServer | None = None, deadline_s: float = 5.0) -> None:
         self.server = server or FakeServer()
         self.deadline_s = deadline_s
+        self.endpoints = "10.0.0.1:2379"
         self.identity: Path | None = None
         self.calls = 0
         """Calls made so far, for tests that count round trips."""

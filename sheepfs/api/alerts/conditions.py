@@ -90,5 +90,6 @@ def of_etcd(host: str, error: str) -> Condition:
         " writes may wait until etcd is back. Otherwise open disks keep working. Nothing"
         " can be opened or changed, no backup runs, and there are no other alerts.",
         "start a majority of etcd's members (`systemctl status etcd` on their hosts), and check"
-        " the network; see docs/operation/metadata.md",
+        " the network. `sheepctl status` shows each member; see"
+        " docs/operation/runbooks/lost-etcd.md",
     )

@@ -52,7 +52,7 @@ from sheepfs.core.room import (
     together,
     writable,
 )
-from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.etcd_identity import RUNBOOK, EtcdMember
 from sheepfs.units import format_duration
 
 NO_ANSWER = "no answer"
@@ -188,6 +188,7 @@ def assess(
     reasons += _authority_reasons(answers) + export_reasons(answers)
     reasons += _damage_reasons(answers) + scrub_reasons(by_node)
     advice = [*(mount.remedy for mount in lost_mounts), *hold_advice, *cold.advice]
+    advice += _metadata_advice(members)
     return Health(
         "down" if down else "degraded" if reasons else "ok",
         (*down, *reasons),
@@ -398,9 +399,20 @@ def _metadata_reasons(members: Sequence[EtcdMember]) -> list[str]:
     if len(members) == 2:
         return [
             "etcd has 2 members, and stops if either fails: to add a third, let a host join with"
-            " --replaces and the address of the member that left"
+            " --replaces and the address of the member that left. If that host is still there, run"
+            " `sheepctl metadata rejoin` on it"
         ]
     return []
+
+
+def _metadata_advice(members: Sequence[EtcdMember]) -> list[str]:
+    return [
+        f"if {member.name} is up, `journalctl -u etcd` there says why its etcd is not, such as a"
+        " full file system. If etcd's data there is lost or damaged, run there: sheepctl metadata"
+        f" rejoin (see {RUNBOOK})"
+        for member in members
+        if member.is_asked and not member.answers
+    ]
 
 
 def _certificate_reasons(answers: list[Mapping[str, Any]]) -> list[str]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.room import NEARLY_FULL, room_of
-from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.etcd_identity import EtcdMember, describe_difference
 from sheepfs.metadata.store import MAKE_ROOM
 from sheepfs.units import format_size
 
@@ -18,8 +18,11 @@ FEW_FILES_LEFT = 0.9
 
 
 def etcd_alarms(members: Sequence[EtcdMember]) -> list[str]:
-    """Describe the alarms of etcd: with any of them it takes no changes."""
+    """Describe the alarms of etcd, with which it takes no changes, and members that differ."""
     reasons = []
+    if odd := [member.name for member in members if member.differs]:
+        others_agree = any(member.answers and not member.differs for member in members)
+        reasons.append(describe_difference(odd, others_agree=others_agree))
     if any("NOSPACE" in member.alarms for member in members):
         reasons.append(
             "etcd is out of space (alarm NOSPACE) and takes no changes, so writes stop if a node"
