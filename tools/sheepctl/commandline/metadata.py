@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import Area, Argument, Command, data_directories, files, flag
+from sheepctl.commandline.join import DRY_RUN, YES
 
 DATA = data_directories("data directories to compare with")
+_REPAIR = (DRY_RUN, YES, flag("--accept-loss", "go on even if nodes have seen newer metadata"))
 
 AREA = Area(
     "metadata",
@@ -62,6 +64,48 @@ AREA = Area(
         """,
         Argument("file", metavar="FILE", help="an export, or - (stdin)", completer=files),
         DATA,
+    ),
+    Command(
+        "rejoin",
+        """
+        Replace this host's member of etcd, if its data is lost or damaged.
+
+          sheepctl metadata rejoin --dry-run
+          sheepctl metadata rejoin
+
+        The new member gets its data from the other hosts, where etcd must work.
+        The old data is set aside, and VMs keep running. A member that works and
+        agrees with the others is left alone. If the command is interrupted, run
+        it again.
+        """,
+        *_REPAIR,
+        module="metadata_members",
+    ),
+    Command(
+        "recover",
+        """
+        Continue with this host's member of etcd, after most are lost.
+
+          sheepctl metadata recover --dry-run
+          sheepctl metadata recover --lost 10.0.0.2 10.0.0.3
+
+        Bring the other members back instead, if you can. Never use this while
+        they may be running behind a broken network: both sides would go on.
+
+        The command first tries a copy of this member's data, and asks the nodes
+        whether it is current. If it is interrupted, run it again. Afterwards,
+        run `sheepctl metadata rejoin` on the other hosts, or replace them.
+        """,
+        Argument(
+            "--lost",
+            metavar="ADDRESS",
+            nargs="+",
+            action="extend",
+            default=[],
+            help="all other hosts of etcd; you have checked that it runs on none",
+        ),
+        *_REPAIR,
+        module="metadata_members",
     ),
     Command(
         "accept",

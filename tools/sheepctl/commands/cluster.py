@@ -34,7 +34,7 @@ from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.names import full_name
 from sheepfs.core.pools import copies_in
@@ -150,8 +150,16 @@ async def cluster_status(arguments: Namespace) -> int:
             _print_status(f"{arguments.cluster} ({found.uuid})", found, backups)
         return 1 if found.health.verdict == "down" else 0
 
-    async with open_client(arguments) as client:
-        return await watch(arguments.watch, look, show)
+    try:
+        async with open_client(arguments) as client:
+            return await watch(arguments.watch, look, show)
+    except UnreachableError as error:
+        # Imported late: a status of a working cluster starts faster.
+        from sheepctl.setup.etcd_states import explain_outage
+
+        for line in await explain_outage(arguments):
+            error.add_note(line)
+        raise
 
 
 def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:

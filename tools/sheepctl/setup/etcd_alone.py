@@ -1,0 +1,139 @@
+"""Turning one member's data into an etcd that has no other members.
+
+This uses `etcd --force-new-cluster`, which every version has, and not a restore of a snapshot. The
+etcd keeps its id, and records the other members as removed. So a former member that comes back
+stops as soon as it reaches a current one, instead of forming a second etcd with its old peers.
+
+Always holds:
+- The option is never in etcd's settings, where it would drop the members again at each start.
+- The etcd that runs here reaches no other member, no other host reaches it, and it ends with this
+  process.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+import trio
+
+from sheepctl.setup.host_etcd import DATA, READY_S, HostEtcd, endpoints, place_for_former_data
+from sheepctl.setup.steps import run, sync
+from sheepfs.api.session import Address, open_store
+from sheepfs.core.errors import TerminalError, UnreachableError
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.units import format_size
+
+_AS_ETCD = ("setpriv", "--reuid=etcd", "--regid=etcd", "--init-groups", "--pdeathsig=KILL")
+_SPARE_BYTES = 128 << 20
+"""For the log files that etcd allocates when it starts."""
+_QUOTA_BYTES = 8 << 30
+"""The most that etcd advises, so that this short run raises no lasting alarm."""
+
+
+@asynccontextmanager
+async def trial(identity: Path, cluster: str) -> AsyncIterator[Address]:
+    """Serve a temporary copy of this host's member. Raises TerminalError: it does not start."""
+    try:
+        async with _running(_copy(), identity, cluster) as where:
+            yield where
+    finally:
+        shutil.rmtree(DATA / "copy", ignore_errors=True)
+
+
+def keep_copy() -> None:
+    """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
+    HostEtcd.stop()
+    copy = _copy()
+    sync(*copy.rglob("*"))
+    run("mv", "--no-target-directory", copy / "member", place_for_former_data())
+    copy.rmdir()
+    sync(DATA)
+
+
+async def drop_other_members(identity: Path, cluster: str) -> None:
+    """Make this host's stopped member the only one. It can be repeated. Raises TerminalError."""
+    async with _running(DATA, identity, cluster) as where, open_store(where) as (store, _):
+        # etcd syncs its log only for new entries. This one makes the removals before it final.
+        await store.grant(1)
+
+
+def _copy() -> Path:
+    """Return a data directory with a copy of the member."""
+    copy = DATA / "copy"
+    shutil.rmtree(copy, ignore_errors=True)
+    needed = int(run("du", "--summarize", "--bytes", DATA / "member").split()[0]) + _SPARE_BYTES
+    if shutil.disk_usage(DATA).free < needed:
+        raise TerminalError(f"a copy of etcd's data needs {format_size(needed)} free in {DATA}")
+    copy.mkdir(mode=0o700)
+    run("chown", f"--reference={DATA / 'member'}", copy)
+    run("cp", "--archive", DATA / "member", copy)
+    return copy
+
+
+@asynccontextmanager
+async def _running(data: Path, identity: Path, cluster: str) -> AsyncIterator[Address]:
+    where = Address(endpoints(["127.0.0.1"], _free_port()), cluster)
+    with tempfile.TemporaryFile() as log, _launch(data, identity, where.etcd, log) as process:
+        try:
+            if not await _comes_up(process, where):
+                raise TerminalError(
+                    f"etcd does not start with this host's data ({_last_words(log)}). Try another"
+                    " host's member, or restore the cluster"
+                )
+            yield where
+        finally:
+            process.kill()
+
+
+def _launch(data: Path, identity: Path, url: str, log: IO[bytes]) -> subprocess.Popen[bytes]:
+    options = {
+        "data-dir": data,
+        "listen-client-urls": url,
+        "advertise-client-urls": url,
+        # A socket in the data directory. Without a certificate for peers, it cannot dial any.
+        "listen-peer-urls": "unix://localhost:0",
+        "client-cert-auth": "true",
+        "trusted-ca-file": identity / AUTHORITY,
+        "cert-file": identity / CERTIFICATE,
+        "key-file": identity / KEY,
+        "quota-backend-bytes": _QUOTA_BYTES,
+    }
+    line = [*_AS_ETCD, "etcd", "--force-new-cluster", *(f"--{n}={v}" for n, v in options.items())]
+    # etcd 3.4 needs the second variable on arm64, and ignores it elsewhere.
+    environment = {"PATH": os.environ.get("PATH", os.defpath), "ETCD_UNSUPPORTED_ARCH": "arm64"}
+    try:
+        return subprocess.Popen(line, cwd=data, env=environment, stdout=log, stderr=log)
+    except OSError as error:
+        raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
+
+
+async def _comes_up(process: subprocess.Popen[bytes], where: Address) -> bool:
+    async with open_store(where) as (store, keys):
+        with trio.move_on_after(READY_S):
+            while process.poll() is None:
+                with suppress(UnreachableError):
+                    await store.get(keys.config)
+                    return True
+                await trio.sleep(0.1)
+    return False
+
+
+def _last_words(log: IO[bytes]) -> str:
+    """Return the line that says why etcd has ended; a stack trace may follow it."""
+    log.seek(0)
+    lines = log.read().decode(errors="replace").splitlines() or ["it gave no reason"]
+    return next((line for line in lines if line.startswith("panic:")), lines[-1])[:300]
+
+
+def _free_port() -> int:
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
