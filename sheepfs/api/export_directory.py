@@ -39,7 +39,7 @@ _NAME = re.compile(r"[0-9]+-[0-9]{8}T[0-9]{6}Z(\.pinned)?\.json")
 def locked(directory: Path) -> Iterator[None]:
     """Make the directory, and keep other runs out of it. Raises BlockingIOError: one is there."""
     durable.make_directories(directory, 0o700)
-    fd = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
+    fd = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
@@ -80,7 +80,8 @@ def add(directory: Path, export: Export) -> Path:
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(export.created))
     path = directory / f"{number:06}-{moment}.json"
     try:
-        new.write_bytes(data)
+        with new.open("xb") as file:
+            file.write(data)
         durable.replace(new, path)
     finally:
         new.unlink(missing_ok=True)

@@ -4,14 +4,18 @@ Always holds:
 - The last export before etcd was emptied, rolled back or restored outlives the rotation.
 - Each cluster id has its own directory, so a new cluster of the same name displaces nothing.
 - etcd learns of an export only once that is durable.
+- An export has the secrets only under the cluster key.
 """
 
 from __future__ import annotations
 
+import json
 import socket
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -21,11 +25,22 @@ from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
+from sheepfs.feedback import note
+from sheepfs.metadata.secret_records import Secrets
 from sheepfs.metadata.transfer import export_metadata
+
+if TYPE_CHECKING:
+    from sheepfs.identity.cluster_key import ClusterKey
 
 DIRECTORY = Path("/var/lib/sheepfs-metadata")
 """The StateDirectory of sheepfs-export.service."""
 RETRY_S = 0.2
+SECRETS = "secrets"
+"""Their name in `Export.site`."""
+
+
+class NotStoredError(SheepError):
+    """The directory does not take an export."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +71,35 @@ async def expect_no_exports(session: Session) -> None:
 
 
 @with_session
-async def back_up(session: Session, directory: Path) -> MetadataBackup:
-    """Add an export to the generations below `directory`, and tell the cluster.
+async def full_export(session: Session, site: Mapping[str, str]) -> Export:
+    """Return an export with the settings in `site`, and with the secrets if there is a key."""
+    export = await export_metadata(session.store, session.keys, time.time())
+    secrets = Secrets(session.store, session.keys)
+    try:
+        if secrets.may_hold_key and (key := await secrets.key()):
+            texts = {name: value.decode() for name, value in (await secrets.export()).items()}
+            sealed = key.seal(_label(export), json.dumps(texts).encode())
+            site = {**site, SECRETS: sealed.decode()}
+    except SheepError as error:
+        note(f"this export lacks the secrets: {error}")
+    return replace(export, site=site)
+
+
+def secrets_in(export: Export, key: ClusterKey) -> dict[str, bytes]:
+    """Return an export's secrets, for `Secrets.install`. Raises SealError."""
+    texts = json.loads(key.open(_label(export), export.site.get(SECRETS, "").encode()))
+    return {name: text.encode() for name, text in texts.items()}
+
+
+def _label(export: Export) -> str:
+    return f"secrets of {export.cluster}"
+
+
+@with_session
+async def back_up(
+    session: Session, directory: Path, *, site: Mapping[str, str] | None = None
+) -> MetadataBackup:
+    """Add a `full_export` to the generations below `directory`, and tell the cluster.
 
     Raises:
         SheepError: etcd went back or does not answer, or the file cannot be written. All earlier
@@ -65,10 +107,10 @@ async def back_up(session: Session, directory: Path) -> MetadataBackup:
     """
     await session.refuse_restored()
     try:
-        made = await _add_in_turn(session, directory / session.config.cluster)
+        made = await _add_in_turn(session, directory / session.config.cluster, site or {})
     except OSError as error:
         await expect_exports(session)
-        raise SheepError(f"cannot export to {directory}: {error.strerror}") from error
+        raise NotStoredError(f"cannot export to {directory}: {error.strerror}") from error
     # Only now: a full etcd takes no changes, but is worth exporting.
     await expect_exports(session)
     host = socket.gethostname()
@@ -76,23 +118,24 @@ async def back_up(session: Session, directory: Path) -> MetadataBackup:
     return made
 
 
-async def _add_in_turn(session: Session, directory: Path) -> MetadataBackup:
+async def _add_in_turn(
+    session: Session, directory: Path, site: Mapping[str, str]
+) -> MetadataBackup:
     while True:
         try:
             with export_directory.locked(directory):
-                return await _add(session, directory)
+                return await _add(session, directory, await full_export(session, site))
         except BlockingIOError:
             await trio.sleep(RETRY_S)
 
 
-async def _add(session: Session, directory: Path) -> MetadataBackup:
-    export = await export_metadata(session.store, session.keys, time.time())
+async def _add(session: Session, directory: Path, export: Export) -> MetadataBackup:
     pinned = ""
     if found := await trio.to_thread.run_sync(export_directory.last_good, directory):
         path, last = found
         is_restored = export.fencing() != last.fencing()
-        went_back = any(a < b for a, b in zip(_numbers(export), _numbers(last), strict=True))
-        if is_restored or went_back or (not named_maps(export) and named_maps(last)):
+        went_back = _went_back(last, export)
+        if is_worth_pinning(last, export):
             pinned = str(await trio.to_thread.run_sync(export_directory.pin, path))
         # If daemons work with this etcd, the cluster goes on from here and needs new exports.
         if went_back and not is_restored and not await session.store.get(session.keys.leader):
@@ -102,6 +145,16 @@ async def _add(session: Session, directory: Path) -> MetadataBackup:
             )
     path = await trio.to_thread.run_sync(export_directory.add, directory, export)
     return MetadataBackup(str(path), len(export.keys), export.revision, pinned)
+
+
+def is_worth_pinning(last: Export, export: Export) -> bool:
+    """Return whether etcd was restored, rolled back or emptied between two exports."""
+    is_emptied = not named_maps(export) and bool(named_maps(last))
+    return export.fencing() != last.fencing() or _went_back(last, export) or is_emptied
+
+
+def _went_back(last: Export, export: Export) -> bool:
+    return any(a < b for a, b in zip(_numbers(export), _numbers(last), strict=True))
 
 
 def _numbers(export: Export) -> tuple[int, ...]:

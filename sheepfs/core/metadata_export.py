@@ -75,7 +75,7 @@ _MAP = _KEYS.map.removeprefix(_KEYS.root)
 _FENCING = _KEYS.fencing.removeprefix(_KEYS.root)
 
 
-_START = re.compile(r'\s*\{\s*"(what|format|cluster|name|created|revision|keys|checksum)"')
+_START = re.compile(r'\s*\{\s*"(what|format|cluster|name|created|revision|keys|site|checksum)"')
 """Any field may come first: tools such as jq sort them."""
 
 
@@ -103,6 +103,8 @@ class Export:
         created: when it was exported, in seconds since 1970; informational.
         revision: the etcd revision at which the keys were read.
         keys: without the cluster's prefix -> value.
+        site: what else a restore on new systems needs (docs/internals/restore.md). Older releases
+            ignore it.
     """
 
     cluster: str
@@ -110,6 +112,7 @@ class Export:
     created: float
     revision: int
     keys: Mapping[str, bytes]
+    site: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Return the file."""
@@ -133,6 +136,7 @@ class Export:
                 key: value.decode(errors="surrogateescape")
                 for key, value in sorted(self.keys.items())
             },
+            **({"site": dict(self.site)} if self.site else {}),
         }
 
     @classmethod
@@ -158,6 +162,7 @@ class Export:
                 float(body["created"]),
                 int(body["revision"]),
                 {key: text.encode(errors="surrogateescape") for key, text in body["keys"].items()},
+                {name: str(text) for name, text in body.get("site", {}).items()},
             )
         except MALFORMED as error:
             raise ProtocolError(
@@ -203,6 +208,10 @@ class Export:
     def cold_pools(self) -> set[int]:
         """Return the cold pools whose stripes the cluster map has (ProtocolError)."""
         return set(ClusterMap.decode(self.keys[_MAP]).cold) if _MAP in self.keys else set()
+
+    def position(self) -> int:
+        """Return a number that is higher in each later export, also after a restore."""
+        return self.fencing().token(self.revision)
 
     def fencing(self) -> FencingRecord:
         """Return the starting values of tokens and generations (ProtocolError)."""

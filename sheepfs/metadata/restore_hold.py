@@ -17,7 +17,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put
-from sheepfs.core.records import ClassesRecord
+from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.votes import count_votes
 from sheepfs.metadata.store import Store
@@ -57,6 +57,35 @@ async def _records_for(store: Store, keys: Keys, old: ClusterMap, new: ClusterMa
             record = ColdPoolRecord(number, str(pool.code), name, device_class=device_class)
             puts.append(Put(key, record.encode()))
     return puts
+
+
+async def update_addresses(store: Store, keys: Keys) -> None:
+    """Put the addresses of the running nodes into a map that still awaits others.
+
+    No leader does that yet. But reinstalled nodes may have new addresses, and the awaited hosts
+    need one of them for their certificates. Raises SheepError; safe to repeat.
+    """
+    while found := await read_map(store, keys):
+        current = found.map
+        if current.restore is None or not current.awaits_saved_maps:
+            return
+        nodes = dict(current.nodes)
+        for alive in await running_nodes(store, keys):
+            if alive.id in nodes:
+                nodes[alive.id] = replace(nodes[alive.id], address=alive.address)
+        if nodes == current.nodes:
+            return
+        epoch = current.epoch + 1
+        restore = current.restore._replace(open_in=epoch)
+        await write_map(
+            store, keys, found, replace(current, epoch=epoch, nodes=nodes, restore=restore)
+        )
+
+
+async def running_nodes(store: Store, keys: Keys) -> list[AliveRecord]:
+    """Return the nodes that have checked in and run. A restored map calls others up too."""
+    found, _ = await store.list(keys.alive)
+    return [AliveRecord.decode(kv.value) for kv in found]
 
 
 def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = False) -> list[int]:

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from sheepfs.api.backups import catalogue, locking, pins, retention
+from sheepfs.api.backups import catalogue, locking, metadata_copies, pins, retention
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point, by_disk
@@ -357,6 +357,7 @@ async def _delete_unneeded(
     garbage = [each for each in (*data, *listing.objects) if not marks.needs(each)]
     garbage += pins.expired(listing, abandoned_after_s)
     garbage += await catalogue.outdated(repository, listing)
+    garbage += metadata_copies.outdated(listing.objects)
     with progress(f"pruning {repository.name}", len(garbage), things=True) as moved:
         for start in range(0, len(garbage), _DELETE_AT_ONCE):
             batch = garbage[start : start + _DELETE_AT_ONCE]

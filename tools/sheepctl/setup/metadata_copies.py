@@ -1,0 +1,151 @@
+"""This host's regular export of the metadata, with its copies on the drives and in the targets.
+
+Always holds:
+- Each place is written by itself and within a time limit, so one that fails stops no other.
+- Only a directory with this cluster's superblock gets a copy. Any other is the mount point of a
+  drive that is away, and a daemon would refuse to make a node there.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from sheepctl.output import say
+from sheepctl.setup import host_disks, host_plan
+from sheepctl.setup.host_etcd import HostEtcd
+from sheepfs import durable
+from sheepfs.api import export_directory, metadata_backups
+from sheepfs.api.backups import metadata_copies, targets
+from sheepfs.api.backups.store import in_thread
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.metadata_backups import MetadataBackup, NotStoredError
+from sheepfs.api.session import Where
+from sheepfs.core.errors import SheepError, TerminalError
+from sheepfs.core.metadata_export import Export
+from sheepfs.host_settings import read_file
+from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.metadata.secret_records import Secrets
+from sheepfs.service import SETTINGS_FILE
+from sheepfs.tasks import gather
+from storaged.offline.readonly import ReadOnlyDisk
+from storaged.store import superblock
+
+ON_DRIVE = "metadata"
+"""The directory of the copies, within a data directory."""
+PATIENCE_S = 120.0
+
+_Writers = dict[str, Callable[[], Awaitable[None]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """The places that got a copy, and why the others did not."""
+
+    copies: list[str]
+    failed: dict[str, str]
+
+
+async def back_up_everywhere(
+    client: Client, etcd: str, *, to_targets: bool = True
+) -> tuple[MetadataBackup, Copies]:
+    """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
+    site = _site(etcd)
+    try:
+        made = await metadata_backups.back_up(client, metadata_backups.DIRECTORY, site=site)
+    except NotStoredError:
+        await _spread(client, await metadata_backups.full_export(client, site), to_targets)
+        raise
+    export = Export.decode(await trio.Path(made.file).read_bytes())
+    return made, await _spread(client, export, to_targets)
+
+
+async def copy_to_drives(where: Where) -> None:
+    """Give the drives a copy without waiting for the timer. A failure is only a note."""
+    try:
+        async with open_client(where) as client:
+            await back_up_everywhere(client, where.etcd, to_targets=False)
+    except SheepError as error:
+        say(f"the metadata was not exported, and will be within an hour: {error}")
+
+
+def _site(etcd: str) -> dict[str, str]:
+    """Return the settings that a reinstalled host needs again."""
+    site = {"etcd": etcd, "network": read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")}
+    if member := HostEtcd.here(host_plan.IDENTITY):
+        site["peer_port"] = str(member.ports.peers)
+    return site
+
+
+async def _spread(client: Client, export: Export, to_targets: bool) -> Copies:
+    writers: _Writers = {
+        str(place): partial(_to_drive, place, export) for place in host_disks.all_places()
+    }
+    failed = {}
+    if to_targets:
+        try:
+            writers |= await _target_writers(client, export)
+        except SheepError as error:
+            failed["the backup targets"] = str(error)
+
+    async def write(place: str) -> None:
+        try:
+            with trio.fail_after(PATIENCE_S):
+                await writers[place]()
+        except trio.TooSlowError:
+            failed[place] = f"no answer within {PATIENCE_S:g} s"
+        except OSError as error:
+            failed[place] = error.strerror or str(error)
+        except SheepError as error:
+            failed[place] = str(error)
+
+    await gather(write, list(writers))
+    for place, why in sorted(failed.items()):
+        say(f"no copy of the metadata went to {place}: {why}")
+    return Copies([place for place in writers if place not in failed], failed)
+
+
+async def _target_writers(client: Client, export: Export) -> _Writers:
+    key = await Secrets(client.session.store, client.session.keys).key()
+    return {
+        f"target {target.name}": partial(_to_target, client, target.name, export, key)
+        for target in await targets.list_all(client)
+    }
+
+
+async def _to_target(client: Client, name: str, export: Export, key: ClusterKey | None) -> None:
+    if key is None:
+        raise TerminalError("the cluster has no key to encrypt it with: see `sheepctl cluster key`")
+    async with targets.opened(client, name) as repository:
+        await in_thread(metadata_copies.add, repository.store, export, key)
+
+
+async def _to_drive(place: Path, export: Export) -> None:
+    while True:
+        try:
+            return await in_thread(_write_to_drive, place, export)
+        except BlockingIOError:
+            await trio.sleep(metadata_backups.RETRY_S)
+
+
+def _write_to_drive(place: Path, export: Export) -> None:
+    found = superblock.read(ReadOnlyDisk(place))
+    if found is None or found.cluster != export.cluster:
+        raise TerminalError("no drive of this cluster is mounted there")
+    durable.make_directories(place / ON_DRIVE, 0o700)
+    # The daemon's user owns the data directory, and must not redirect root's writes with a link.
+    fd = os.open(place / ON_DRIVE, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        directory = Path(f"/proc/self/fd/{fd}")
+        with export_directory.locked(directory):
+            last = export_directory.last_good(directory)
+            if last and metadata_backups.is_worth_pinning(last[1], export):
+                export_directory.pin(last[0])
+            export_directory.add(directory, export)
+    finally:
+        os.close(fd)
