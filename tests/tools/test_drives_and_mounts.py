@@ -12,7 +12,7 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepfs.api.session import Session
-from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.errors import DiskError
 from sheepfs.core.records import HolderRecord, LockRecord, NodeRecord, NodeWish, OpenerRecord
 from sheepfs.metadata.transactions import Records
@@ -67,12 +67,20 @@ def test_a_failed_drive_is_named_until_its_node_has_run_again(site, sheepctl):
     status, label = site.status(), "/dev/sdb on host4 (M, serial S4, at /d)"
     assert status["reasons"] == [f"node 4 at node4:1 is down because its drive has failed: {label}"]
     assert status["advice"][0].startswith(f"replace {label}")
+    assert status["advice"][0].endswith("mount /d && systemctl start unit")
     assert status["advice"][0] in sheepctl.good("drive list").out
     info = sheepctl.good("node info 4").out
     assert label in info
     assert "its drive has failed: flush: I/O error" in info
     site.change_node_4(incarnation=5)
     assert [d["state"] for d in sheepctl.good("drive list --json").json] == ["ok"] * 3 + ["down"]
+
+
+def test_a_sick_drive_is_replaced_like_any_other(site, sheepctl):
+    sheepctl.put(
+        KEYS.map, ClusterMap(1, CLUSTER, site.nodes, sick={4: Sickness(4, "slow")}).encoded
+    )
+    assert "`sheepctl drive replace 4 DEVICE` on host4" in site.status()["advice"][0]
 
 
 @pytest.mark.parametrize(("run", "maintenance_s", "left_s"), [(7, 0, 0), (6, 0, 600), (7, 90, 90)])

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.quoting import quoted
 from sheepfs.core.records import NodeRecord, NodeWish
 
 MANY_UNREADABLE = 16
@@ -54,10 +55,18 @@ class Drive:
         """How to replace the drive; empty unless it has failed or is failing."""
         if self.state not in (FAILED, FAILING):
             return ""
-        return (
+        remedy = (
             f"replace {self.label}: put in a new drive, and run"
             f" `sheepctl drive replace {self.node} DEVICE` on {self.host}"
         )
+        if self.state == FAILED and self.unit and self.mount_point == self.directory != "":
+            # The mount of a drive that has vanished stays dead when the drive returns.
+            place = quoted(self.mount_point)
+            remedy += (
+                f". If only its cable was loose: umount --lazy {place}; mount {place} &&"
+                f" systemctl start {quoted(self.unit)}"
+            )
+        return remedy
 
 
 def removal_command(node: int, drive: Drive | None) -> str:
@@ -65,6 +74,13 @@ def removal_command(node: int, drive: Drive | None) -> str:
     if drive and drive.unit:
         return f"`sheepctl drive remove {node}` on {drive.host}"
     return f"sheepctl node remove {node}"
+
+
+def replacement_command(node: int, drive: Drive | None) -> str:
+    """Say how to replace a node's drive. Without a unit, the operator starts the new node."""
+    if drive and drive.unit:
+        return f"`sheepctl drive replace {node} DEVICE` on {drive.host}"
+    return f"sheepctl node drain {node}"
 
 
 def drives_of(

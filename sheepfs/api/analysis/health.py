@@ -19,6 +19,7 @@ from sheepfs.api.analysis.drives import (
     SICK,
     Drive,
     removal_command,
+    replacement_command,
 )
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
@@ -283,7 +284,7 @@ def _all_advice(
         elif sickness(cluster_map, node, status):
             lines.append(
                 f"check the drive and the network of node {node.id}; it returns by itself once it"
-                f" passes its probes. To replace it: sheepctl node drain {node.id}"
+                f" passes its probes. To replace it: {replacement_command(node.id, drive)}"
             )
         else:
             lines.append(_advice(node, status, drive))

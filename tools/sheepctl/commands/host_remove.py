@@ -69,7 +69,10 @@ async def host_remove(arguments: Namespace) -> int:
     host, member = remains.host, remains.member
     print(printable(f"{host.name} is removed. Its VMs can start on other hosts."))
     if can_invite and (host.nodes or member):
-        replaces = f" --replaces {member.hosts[0]}" if member and member.hosts else ""
+        # After `metadata recover` the host has no member, but still has its place among these.
+        planned = {endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)}
+        addresses = [*(member.hosts if member else ()), *planned.intersection([host.address])]
+        replaces = f" --replaces {addresses[0]}" if addresses else ""
         token = await make_token(where.etcd, where.cluster, Role.NODE)
         print("To replace it, run this line on the new host, with --drive DEVICE (or --witness):")
         print(f"\nsheepctl join {token}{replaces}")
