@@ -208,8 +208,10 @@ def end_the_cluster(writer, reset, purged):
     writer.wait_commits()
     writer.remove()
     assert "stopping this host's services" in typed(purged, "apt-get purge sheepfs sheepctl")
+    assert "sheepfs" not in purged.type("ls /var/backups"), "etcd goes on without it"
     after_its_question(reset, "sheepctl host reset")
-    assert "cannot reach its cluster" in typed(writer.system, "sheepctl host reset --yes")
+    assert "cannot reach its cluster" in refused(writer.system, "sheepctl host reset --yes")
+    typed(writer.system, "sheepctl host reset --yes --accept-loss")
     reset.type("sheepctl host reset --yes")
     for system in (reset, purged, writer.system):
         assert_nothing_is_left(system)
