@@ -26,7 +26,6 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
 from sheepfs.feedback import note
-from sheepfs.metadata.secret_records import Secrets
 from sheepfs.metadata.transfer import export_metadata
 
 if TYPE_CHECKING:
@@ -74,7 +73,7 @@ async def expect_no_exports(session: Session) -> None:
 async def full_export(session: Session, site: Mapping[str, str]) -> Export:
     """Return an export with the settings in `site`, and with the secrets if there is a key."""
     export = await export_metadata(session.store, session.keys, time.time())
-    secrets = Secrets(session.store, session.keys)
+    secrets = session.catalog.secrets
     try:
         if secrets.may_hold_key and (key := await secrets.key()):
             texts = {name: value.decode() for name, value in (await secrets.export()).items()}

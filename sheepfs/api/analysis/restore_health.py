@@ -44,8 +44,8 @@ def hold_lines(cluster_map: ClusterMap) -> tuple[list[str], list[str]]:
     if restore is None or not (why := reasons_to_hold(cluster_map)):
         return [], []
     line = (
-        f"no space is freed, because the metadata was restored: {'; '.join(why)}. Rescue what is"
-        f" missing, then: {RELEASE}"
+        f"no space is freed, because the metadata was restored: {'; '.join(why)}. Bring back what"
+        f" is missing with `sheepctl metadata adopt`, then: {RELEASE}"
     )
     is_urgent = restore.seen.layer > restore.known.layer or any(
         node.state is NodeState.DOWN or node.up_since < time.time() - FORGOTTEN_S for node in nodes

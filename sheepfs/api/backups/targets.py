@@ -218,6 +218,11 @@ async def opened_at(
         yield repository
 
 
+async def store_at(url: str, access: S3Access = _FROM_ENVIRONMENT) -> Store:
+    """Return a location's objects, for which no target's key is needed. The caller closes it."""
+    return await _store(locations.parse(url), access)
+
+
 async def _record(client: Client, name: str) -> TargetRecord:
     key = client.catalog.keys.backup_targets + name
     if (found := await client.catalog.secrets.get(key, TargetRecord)) is None:

@@ -18,7 +18,7 @@ from sheepctl.commandline.command import (
 TARGETS = existing("backup target list --names")
 KEEP_RULES = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 
-_S3 = (
+S3_OPTIONS = (
     Argument("--endpoint", metavar="URL", default="", help="the S3 server, if not Amazon's"),
     Argument("--region", metavar="NAME", default="", help="the bucket's region"),
     Argument(
@@ -32,7 +32,7 @@ _S3 = (
 _TARGET = (
     Argument("target", metavar="TARGET", help="its name, or its location", completer=TARGETS),
     Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location"),
-    *_S3,
+    *S3_OPTIONS,
 )
 _AS_OF = Argument(
     "--as-of",
@@ -66,7 +66,7 @@ _TARGETS = Area(
         Argument("name", metavar="NAME", help="its name in this cluster"),
         Argument("url", metavar="LOCATION", help="a directory or s3://…", completer=files),
         Argument("--key-file", metavar="FILE", required=True, completer=files, help="its key"),
-        *_S3,
+        *S3_OPTIONS,
         module="backup_target",
     ),
     Command(

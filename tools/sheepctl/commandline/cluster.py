@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepctl.commandline.command import WATCH, Area, Argument, Command, flag
 from sheepctl.commandline.join import HOST, YES
+from sheepctl.commandline.restore import RESTORE
 
 AREA = Area(
     "cluster",
@@ -41,6 +42,7 @@ AREA = Area(
         asks_cluster=False,
         has_json=False,
     ),
+    RESTORE,
     Command(
         "token",
         """

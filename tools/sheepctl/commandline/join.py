@@ -25,7 +25,7 @@ def _network(text: str) -> str:
 DRY_RUN = flag("--dry-run", "show the steps, and change nothing")
 YES = flag("--yes", "do not ask before anything is erased or removed", generation=2)
 ACCEPT_LOSS = flag("--accept-loss", "go on even if that gives up a last copy", generation=3)
-HOST = (
+_DRIVE = (
     Argument(
         "--drive",
         dest="disk",
@@ -37,6 +37,8 @@ HOST = (
         " directory (default: /var/lib/sheepfs/disk1, usually on the root file system)",
     ),
     Argument("--disk", metavar="DEVICE|DIR", type=Path, completer=files, help="same as --drive"),
+)
+HOST_SETTINGS = (
     Argument(
         "--mount",
         metavar="DIR",
@@ -61,6 +63,7 @@ HOST = (
     ),
     DRY_RUN,
 )
+HOST = (*_DRIVE, *HOST_SETTINGS)
 
 AREA = Command(
     "join",

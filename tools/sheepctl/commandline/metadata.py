@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepctl.commandline.command import Area, Argument, Command, data_directories, files, flag
 from sheepctl.commandline.join import DRY_RUN, YES
+from sheepctl.commandline.restore import ADOPT, FETCH
 
 DATA = data_directories("data directories to compare with")
 _REPAIR = (DRY_RUN, YES, flag("--accept-loss", "go on even if nodes have seen newer metadata"))
@@ -34,7 +35,10 @@ AREA = Area(
           sheepctl metadata backup /backup/sheepfs --json
           sheepctl metadata backup --off
 
-        Metadata hosts run this hourly (sheepfs-export.timer). After the first
+        Without DIR, a copy also goes to each of this host's drives and to each
+        backup target. Its secrets are encrypted with the cluster key.
+
+        Hosts run this hourly (sheepfs-export.timer). After the first
         run, health warns if no host has made an export for three hours. The
         last export before etcd lost data is pinned, and stays longer.
         """,
@@ -47,6 +51,7 @@ AREA = Area(
         ),
         flag("--off", "export nothing, and end health's warning until the next run"),
     ),
+    FETCH,
     Command(
         "import",
         """
@@ -119,7 +124,7 @@ AREA = Area(
         Storage daemons refuse an etcd older than what they have seen. Use
         this command if you cannot bring back the newer etcd data. Disks and
         snapshots made since then lose their names. See what they are with
-        --data, and rescue them before `sheepctl metadata release`.
+        --data. `sheepctl metadata adopt` brings them back afterwards.
 
         Stop all storage daemons first. Afterwards restart them and all mounts.
         """,
@@ -140,6 +145,7 @@ AREA = Area(
         """,
         flag("--yes", "do not ask"),
     ),
+    ADOPT,
     Command(
         "release",
         """
@@ -150,7 +156,7 @@ AREA = Area(
 
         After an import or accept, nodes delete nothing: data that looks unused
         may belong to what the metadata lacks. First start or remove every node,
-        rescue the disks that have no name, and look through the trash.
+        run `sheepctl metadata adopt`, and look through the trash.
         Afterwards, `sheepctl rescue` may no longer be able to rebuild them.
         """,
         flag("--yes", "do not ask"),

@@ -33,6 +33,7 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import plan_drive
 from sheepctl.setup.sealing import SAVE_THE_KEY
 from sheepctl.setup.token import Token
@@ -56,12 +57,7 @@ async def cluster_init(arguments: Namespace) -> int:
     check_host(runs_etcd=True)
     refuse_second_cluster()
     check_cluster_name(arguments.name)
-    hosts = [check_address(text) for text in arguments.hosts]
-    if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):
-        raise UsageError("name one, three or five different hosts: most of them must be up")
-    address = own_address(hosts)
-    if address is None:
-        raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
+    hosts, address = metadata_hosts(arguments.hosts)
     ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
     plan = HostPlan(
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
@@ -75,6 +71,7 @@ async def cluster_init(arguments: Namespace) -> int:
         TCP.use_identity(IDENTITY)
         async with open_session(plan) as session:
             await expect_exports(session)
+        await copy_to_drives(plan)
         token = await make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(SAVE_THE_KEY)
@@ -84,6 +81,17 @@ async def cluster_init(arguments: Namespace) -> int:
         print(f"To that line, {_ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
+
+
+def metadata_hosts(texts: list[str]) -> tuple[list[str], str]:
+    """Return the addresses that are to run etcd, and this host's. Raises UsageError."""
+    hosts = [check_address(text) for text in texts]
+    if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):
+        raise UsageError("name one, three or five different hosts: most of them must be up")
+    address = own_address(hosts)
+    if address is None:
+        raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
+    return hosts, address
 
 
 async def _plan_init(plan: HostPlan, address: str) -> Plan:

@@ -26,6 +26,7 @@ from sheepctl.setup.drive_content import content_of, erase, node_on, plan_erasur
 from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
 from sheepctl.setup.new_drive import plan_drive
+from sheepctl.setup.restored_host import continue_restore
 from sheepctl.setup.steps import Step, exclusively
 from sheepfs.api.analysis.drives import FAILED
 from sheepfs.api.classes import set_node_class
@@ -52,6 +53,8 @@ async def drive_add(arguments: Namespace) -> int:
             await guarded(arguments, partial(_plan_addition, session, arguments))
         if not arguments.dry_run:
             await _admit(session, arguments, former)
+            if (await session.cluster_map()).restore:
+                await continue_restore(arguments)
     return 0
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from sheepctl.setup import restore_source, restored_host
 from sheepctl.setup.drive_content import node_on
 from sheepctl.setup.enrollment import (
     addresses,
@@ -40,13 +41,14 @@ from sheepctl.setup.host_plan import (
     where_data_goes,
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
+from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import plan_drive
 from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.credentials import Peer, describe, is_early
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
@@ -68,7 +70,7 @@ async def join(arguments: Namespace) -> int:
         bearer = describe(Path(directory))
         keeps_data = bearer.role is Role.NODE
         check_host(keeps_data=keeps_data)
-        refuse_second_cluster(token.files.get(AUTHORITY, ""))
+        first_steps = await _check_membership(token, bearer, Path(directory))
         if (arguments.disk or arguments.replaces) and not keeps_data:
             raise UsageError(
                 "this token is for a host that keeps no data: leave --drive and --replaces out"
@@ -88,6 +90,7 @@ async def join(arguments: Namespace) -> int:
             keeps_data and not arguments.witness and not _has_its_drives(arguments.disk),
             arguments.replaces, Ports(known[0].port), arguments.witness, arguments.rack,
             arguments.network or token.network, _services(cluster, bearer.role, arguments.witness),
+            is_restoring=cluster.is_restoring or bool(first_steps),
         )  # fmt: skip
         (approved,) = await approve(arguments, partial(_plan_storage, plan, cluster))
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
@@ -98,14 +101,47 @@ async def join(arguments: Namespace) -> int:
         elif not has_identity():
             get_identity = share_identity
     others = [host for host in hosts if host != address]
-    all_steps = list(steps(plan, address, get_identity, others))
+    all_steps = [*first_steps, *steps(plan, address, get_identity, others)]
     await execute(arguments, dataclasses.replace(approved, steps=all_steps))
     if plan.keeps_data:
         print(where_data_goes(plan.disk))
     if not arguments.dry_run:
-        await take_key(token, IDENTITY)
-        _report(plan, cluster, node)
+        await _finish(token, plan, cluster, node)
     return 0
+
+
+async def _check_membership(token: Token, bearer: Peer, unpacked: Path) -> list[Step]:
+    """Refuse a host of another cluster. Returns the steps that a change of authority needs.
+
+    A cluster that was restored without its key has a new authority. Then the drives show that this
+    host belongs to it.
+    """
+    try:
+        refuse_second_cluster(token.files.get(AUTHORITY, ""))
+    except UsageError:
+        own = set(restore_source.own_drives().values())
+        with suppress(SheepError):
+            if own and not bearer.is_over and own == {(await _look(token, bearer, unpacked)).id}:
+                return [Step("stop all that uses the former certificate", restored_host.stop_all)]
+        raise
+    return []
+
+
+async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:
+    TCP.use_identity(IDENTITY)
+    resumes = cluster.is_restoring and describe(IDENTITY).role is Role.NODE
+    if resumes:
+        await restored_host.update_addresses(plan)
+    await take_key(token, IDENTITY)
+    if plan.is_restoring:
+        restored_host.start_services()
+    if resumes:
+        _report(plan, cluster._replace(absent=()), node)
+        await restored_host.continue_restore(plan)
+        return
+    if plan.keeps_data:
+        await copy_to_drives(plan)
+    _report(plan, cluster, node)
 
 
 def _report(plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:

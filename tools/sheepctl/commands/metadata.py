@@ -18,9 +18,10 @@ from pathlib import Path
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
+from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
 from sheepfs.api.client import open_client
-from sheepfs.api.metadata_backups import DIRECTORY, back_up, expect_no_exports
+from sheepfs.api.metadata_backups import back_up, expect_no_exports
 from sheepfs.api.restored_metadata import get_hold, release, resume
 from sheepfs.api.session import Session, open_session, open_store
 from sheepfs.api.text import moment, printable
@@ -48,7 +49,7 @@ _HELD = "No space is freed until all nodes are accounted for: sheepctl cluster s
 _RELEASING = """\
 A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
 after the restored metadata, and of disks that were first written or rolled back after it. The trash
-expires again. To see what has no name: sheepctl rescue --list --metadata FILE --data DIR..."""
+expires again. To keep that data, first give it names: sheepctl metadata adopt"""
 _STILL_FULL = """\
 If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
 
@@ -93,15 +94,19 @@ async def metadata_export(arguments: Namespace) -> int:
 async def metadata_backup(arguments: Namespace) -> int:
     if arguments.off and arguments.directory:
         raise UsageError("--off exports nothing: leave DIR out")
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         if arguments.off:
-            await expect_no_exports(session)
+            await expect_no_exports(client)
             return answer(arguments, {"off": True}, "No exports are expected until the next one")
-        made = await back_up(session, Path(arguments.directory or DIRECTORY))
+        if arguments.directory:
+            made, copied = await back_up(client, Path(arguments.directory)), Copies([], {})
+        else:
+            made, copied = await back_up_everywhere(client, arguments.etcd)
     return answer(
         arguments,
-        asdict(made),
+        asdict(made) | asdict(copied),
         f"Exported cluster {arguments.cluster} to {made.file}: {made.keys} keys",
+        *(f"Copied it to {place}" for place in copied.copies),
         *([f"etcd was restored or emptied: {made.pinned} stays"] if made.pinned else []),
     )
 

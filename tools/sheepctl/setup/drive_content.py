@@ -27,6 +27,8 @@ from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.superblock import Superblock
 
+_START_OVER = "docs/operation/runbooks/restore-cluster.md#start-anew-instead"
+
 
 def content_of(drive: Path) -> Superblock | None:
     """Return the superblock on a device or in a directory; None if it has none.
@@ -92,8 +94,13 @@ def node_on(drive: Path, cluster: str) -> int | None:
     """
     found = content_of(drive)
     if found and found.cluster != cluster:
+        # Whoever types `cluster init` after a reinstall most likely wants this data back.
+        otherwise = _how_to_erase(drive) if cluster else f"To give its data up, see {_START_OVER}"
         raise UsageError(
-            f"{drive} has data of another sheepfs cluster ({found.cluster}). {_how_to_erase(drive)}"
+            f"{drive} has data of another sheepfs cluster: node {found.node} of {found.cluster}. If"
+            " that cluster still runs, join it: `sheepctl cluster token` there prints the command."
+            " If all its systems are lost, bring it back: `sheepctl cluster restore --drive"
+            f" {quoted(drive)} --key FILE`. {otherwise}"
         )
     return found.node if found else None
 

@@ -67,6 +67,7 @@ class HostPlan:
         network: the storage network, in CIDR notation; empty leaves the setting as it is.
         services: the units of optional services to start.
         before_daemon: more steps, for when the drive is mounted but its daemon does not run yet.
+        is_restoring: the cluster may serve nothing until more hosts have joined.
     """
 
     cluster: str
@@ -81,6 +82,7 @@ class HostPlan:
     network: str = ""
     services: Sequence[str] = ()
     before_daemon: Sequence[Step] = ()
+    is_restoring: bool = False
 
     @property
     def etcd(self) -> str:
@@ -180,6 +182,17 @@ def steps(
         get_identity: writes the host's certificate; None: it has a good one.
         others: hosts that are in the cluster already; empty: this one creates it.
     """
+    yield from member_steps(plan, address, get_identity, others)
+    yield from service_steps(plan, address)
+
+
+def member_steps(
+    plan: HostPlan,
+    address: str | None,
+    get_identity: Callable[[], None] | None,
+    others: Sequence[str],
+) -> Iterator[Step]:
+    """Yield the first part of `steps`, after which this host reaches etcd."""
     yield Step(f"user {USER}", _add_user, _has_user)
     yield Step(
         "this host's certificate",
@@ -192,8 +205,12 @@ def steps(
         yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
         yield Step("etcd's wait for the network at boot", add_drop_in, has_drop_in)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
+
+
+def service_steps(plan: HostPlan, address: str | None) -> Iterator[Step]:
+    """Yield the rest of `steps`, which starts sheepfs's own programs."""
     yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
-    if address is not None:
+    if address is not None or plan.keeps_data:
         yield Step("hourly metadata exports", lambda: _enable(EXPORT), lambda: _is_active(EXPORT))
     if plan.is_witness:
         # On other hosts, the storage daemons start it.
@@ -201,7 +218,14 @@ def steps(
     else:
         yield from _storage_and_mount(plan)
     for unit in plan.services:
-        yield Step(f"{unit}, as on other hosts", partial(_enable, unit), partial(_is_active, unit))
+        yield _start_client(plan, f"{unit}, as on other hosts", unit)
+
+
+def _start_client(plan: HostPlan, what: str, unit: str) -> Step:
+    """Return the step for a unit whose start waits until the nodes serve."""
+    in_background = partial(run, "systemctl", "enable", "--now", "--no-block", unit)
+    start = in_background if plan.is_restoring else partial(_enable, unit)
+    return Step(what, start, partial(_is_active, unit))
 
 
 def _storage_and_mount(plan: HostPlan) -> Iterator[Step]:
@@ -211,7 +235,7 @@ def _storage_and_mount(plan: HostPlan) -> Iterator[Step]:
     # systemd takes a relative path for one below /, and the unit compares it with the real one.
     mount = resolve(str(plan.mount))
     unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount).strip()
-    yield Step(f"the mount at {mount}", lambda: _enable(unit), lambda: _is_active(unit))
+    yield _start_client(plan, f"the mount at {mount}", unit)
 
 
 def _storage(disk: Path | None) -> Iterator[Step]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from sheepctl.setup.host_etcd import endpoints
@@ -16,6 +17,8 @@ from sheepfs.api.nodes import all_wishes
 from sheepfs.api.schedules.status import services as scheduler_hosts
 from sheepfs.api.session import Address, Session, Where, open_session
 from sheepfs.core.clustermap import NodeState
+from sheepfs.metadata.etcd_errors import DeniedError
+from sheepfs.metadata.restore_hold import running_nodes
 from sheepfs.metadata.store import parse_endpoints
 
 ALERTS, SCHEDULER = "sheepfs-alerts.service", "sheepfs-scheduler.service"
@@ -29,6 +32,7 @@ class KnownCluster(NamedTuple):
         absent: the drives that a host of this name had, and whose nodes are down.
         has_running_node: a node on a host of this name is up.
         services: the units of the optional services that run on any host.
+        is_restoring: its metadata was restored, and that is not released yet.
     """
 
     id: str
@@ -36,6 +40,7 @@ class KnownCluster(NamedTuple):
     absent: Sequence[Drive] = ()
     has_running_node: bool = False
     services: Sequence[str] = ()
+    is_restoring: bool = False
 
 
 async def look_at_cluster(where: Where) -> KnownCluster:
@@ -46,10 +51,27 @@ async def look_at_cluster(where: Where) -> KnownCluster:
         drives = (await drives_with(session, found, {})).values()
         own = [drive for drive in drives if drive.host == socket.gethostname()]
         absent = [drive for drive in own if found.nodes[drive.node].state is NodeState.DOWN]
+        if found.awaits_saved_maps:
+            alive = {node.id for node in await running_nodes(session.store, session.keys)}
+            absent = [drive for drive in own if drive.node not in alive]
         running = {ALERTS: await service_hosts(client), SCHEDULER: await scheduler_hosts(client)}
         services = [unit for unit, hosts in running.items() if hosts]
+        if found.restore:
+            services = await _used_services(session)
         removed = await removed_nodes(session)
-        return KnownCluster(session.config.cluster, removed, absent, own != absent, services)
+        return KnownCluster(
+            session.config.cluster, removed, absent, own != absent, services, bool(found.restore)
+        )
+
+
+async def _used_services(session: Session) -> list[str]:
+    """Return the services that have work. After a restore, none of them may have started yet."""
+    units = []
+    for unit, prefix in (ALERTS, session.keys.alert_receivers), (SCHEDULER, session.keys.schedules):
+        with suppress(DeniedError):  # A host without storage may not list the receivers.
+            found, _ = await session.store.list(prefix)
+            units += [unit] if found else []
+    return units
 
 
 async def removed_nodes(session: Session) -> set[int]:

@@ -30,7 +30,6 @@ from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.core.metadata_export import Export
 from sheepfs.host_settings import read_file
 from sheepfs.identity.cluster_key import ClusterKey
-from sheepfs.metadata.secret_records import Secrets
 from sheepfs.service import SETTINGS_FILE
 from sheepfs.tasks import gather
 from storaged.offline.readonly import ReadOnlyDisk
@@ -111,7 +110,7 @@ async def _spread(client: Client, export: Export, to_targets: bool) -> Copies:
 
 
 async def _target_writers(client: Client, export: Export) -> _Writers:
-    key = await Secrets(client.session.store, client.session.keys).key()
+    key = await client.catalog.secrets.key()
     return {
         f"target {target.name}": partial(_to_target, client, target.name, export, key)
         for target in await targets.list_all(client)

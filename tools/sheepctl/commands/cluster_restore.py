@@ -1,0 +1,242 @@
+"""`sheepctl cluster restore`: a new etcd on this host, from the metadata on its drives.
+
+Always holds:
+- Nothing is erased. What is left of the former etcd's data is set aside.
+- It does not begin while etcd or a node runs on another host. The cluster may then be alive, and a
+  node reports its cluster map to a restored etcd only when it starts.
+- No node starts before etcd has all metadata and secrets.
+"""
+
+from __future__ import annotations
+
+import time
+from argparse import Namespace
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from sheepctl.commands.cluster_key import read_cluster_key
+from sheepctl.commands.cluster_setup import make_token, metadata_hosts
+from sheepctl.commands.metadata import read_export
+from sheepctl.setup import departure, host_disks, host_plan, restore_source, restored_host
+from sheepctl.setup.enrollment import addresses, host_name, read_key, revoke_host
+from sheepctl.setup.guard import Plan, guarded
+from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, Ports
+from sheepctl.setup.host_plan import IDENTITY, HostPlan
+from sheepctl.setup.known_cluster import ALERTS, SCHEDULER
+from sheepctl.setup.restore_source import Source
+from sheepctl.setup.sealing import SAVE_THE_KEY
+from sheepctl.setup.steps import Step
+from sheepfs.api.session import open_session, open_store
+from sheepfs.api.text import moment
+from sheepfs.core.clustermap import SECURE, ClusterMap
+from sheepfs.core.errors import UsageError
+from sheepfs.core.metadata_export import Export, imported, named_maps
+from sheepfs.identity import files
+from sheepfs.identity.authority import new_id
+from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.roles import Role
+from sheepfs.metadata.identities import Identities
+from sheepfs.metadata.store import parse_endpoints
+from sheepfs.metadata.transfer import import_metadata
+from sheepfs.net.transport import TCP
+from sheepfs.storage_network import address_in
+from sheepfs.tasks import gather
+
+PROBE_S = 3.0
+_STOP = "systemctl stop 'sheepfs-*' etcd"
+
+
+async def cluster_restore(arguments: Namespace) -> int:
+    host_plan.check_host(runs_etcd=True)
+    source = await _source(arguments)
+    plan, address = _host_plan(arguments, source)
+    await guarded(arguments, partial(_plan_restore, source, plan, address, arguments.drives))
+    if arguments.dry_run:
+        return 0
+    token = await make_token(plan.etcd, plan.cluster, Role.NODE)
+    restore_source.note_finished()
+    print(f"This host has the cluster again. Disks are files in {plan.mount}")
+    if source.key is None:
+        print(SAVE_THE_KEY)
+    await restored_host.continue_restore(plan)
+    print("Run this line on each other host. After a reinstall, add --drive with its old drive.")
+    print(f"\nsheepctl join {token}")
+    return 0
+
+
+async def _source(arguments: Namespace) -> Source:
+    if arguments.key and arguments.without_key:
+        raise UsageError("--key and --without-key: choose one")
+    begun = restore_source.unfinished()
+    given = await read_export(arguments.export) if arguments.export else None
+    if begun and given and begun.position() != given.position():
+        raise UsageError("a restore from another copy has begun here: finish it without --from")
+    newest = restore_source.newest_copy(arguments.drives, begun or given)
+    imported(newest)  # This refuses a copy whose ids are used up, before anything is changed.
+    if arguments.without_key:
+        return restore_source.without_secrets(begun or newest)
+    key = read_cluster_key(arguments.key) if arguments.key else None
+    return restore_source.with_secrets(begun or newest, key)
+
+
+def _former_etcd(export: Export) -> list[tuple[str, int]]:
+    known = parse_endpoints(export.site["etcd"]) if "etcd" in export.site else []
+    return [(endpoint.host.strip("[]"), endpoint.port) for endpoint in known]
+
+
+def _host_plan(arguments: Namespace, source: Source) -> tuple[HostPlan, str]:
+    """Return this host's setup without its drives, and its address."""
+    export, former = source.export, _former_etcd(source.export)
+    hosts = [host for host, _ in former]
+    if arguments.hosts:
+        hosts, _ = metadata_hosts(arguments.hosts)
+    if (address := host_plan.own_address(hosts)) is None:
+        raise UsageError(
+            f"etcd ran on {', '.join(hosts) or 'unknown hosts'}. Restore on one of those, or name"
+            " the hosts that are to run it now: sheepctl cluster restore ADDRESS..."
+        )
+    port = former[0][1] if former else CLIENTS
+    if network := arguments.network or export.site.get("network", ""):
+        address_in(network)
+    # Without these, backups and alerts would end unnoticed.
+    is_used = {
+        SCHEDULER: any(key.startswith("schedules/") for key in export.keys),
+        ALERTS: any(name.startswith("alert-receivers/") for name in source.secrets),
+    }
+    plan = HostPlan(
+        export.name, hosts, None, arguments.mount, keeps_data=False,
+        ports=Ports(port, int(export.site.get("peer_port", port + 1))), rack=arguments.rack,
+        network=network, services=[unit for unit in is_used if is_used[unit]], is_restoring=True,
+    )  # fmt: skip
+    return plan, address
+
+
+async def _plan_restore(
+    source: Source, plan: HostPlan, address: str, drives: Sequence[Path]
+) -> Plan:
+    export = source.export
+    items = [each for each in named_maps(export) if not each.trashed]
+    snapshots = sum(each.is_snapshot for each in items)
+    notes = [
+        f"Cluster {export.name} is restored from its metadata of {moment(export.created)}"
+        f" (disks: {len(items) - snapshots}, snapshots: {snapshots}).",
+        "If other hosts ran for hours after that, restore on one of those instead.",
+    ]
+    steps = list(_steps(source, plan, address, drives))
+    if restore_source.unfinished():
+        return Plan(steps, notes=notes[:1])
+    warnings = []
+    if HostEtcd.is_ours() and HostEtcd.has_data():
+        warnings.append(
+            "This host's etcd has data, which will be set aside. If that data is intact, it is"
+            " newer than any copy: use `sheepctl metadata recover` instead."
+        )
+    refusals = [*_local_refusals()] or await _remote_refusals(export)
+    return Plan(steps, warnings=warnings, notes=notes, refusals=refusals, asks_at_terminal=True)
+
+
+def _local_refusals() -> Iterator[str]:
+    member = HostEtcd.here(IDENTITY)
+    if host_plan.has_identity() and not restore_source.own_drives():
+        yield (
+            "this host has a cluster's certificate, but none of its drives is mounted. Mount them,"
+            " or restore on another host"
+        )
+    elif member and member.serves([member.address]):
+        yield (
+            "etcd works on this host: see `sheepctl cluster status`. To replace its metadata all"
+            f" the same, shut the VMs down, and run on each host: {_STOP}"
+        )
+    elif programs := departure.programs_with_disks():
+        yield f"shut this host's VMs down first: {programs}"
+
+
+async def _remote_refusals(export: Export) -> list[str]:
+    """Look for the cluster's programs by their ports, since this host may have no certificate."""
+    ports = set(_former_etcd(export))
+    for node in ClusterMap.decode(export.keys["map"]).nodes.values() if export.epoch() else ():
+        host, _, port = node.address.removeprefix(SECURE).rpartition(":")
+        ports.add((host.strip("[]"), int(port)))
+    others = [each for each in sorted(ports) if not host_plan.own_address(each[:1])]
+    running = sorted({host for (host, _), is_open in await gather(_is_open, others) if is_open})
+    if not running:
+        return []
+    return [
+        f"etcd or a node still runs on {', '.join(running)}. If the cluster works there, or was"
+        " restored there, join it: `sheepctl cluster token` prints the command. If one member of"
+        " etcd has its data, run `sheepctl metadata recover` on its host. Otherwise shut the VMs"
+        f" down, and run on each host: {_STOP}"
+    ]
+
+
+async def _is_open(address: tuple[str, int]) -> bool:
+    with trio.move_on_after(PROBE_S), suppress(OSError):
+        async with await trio.open_tcp_stream(*address):
+            return True
+    return False
+
+
+def _steps(source: Source, plan: HostPlan, address: str, drives: Sequence[Path]) -> Iterator[Step]:
+    yield Step(
+        "stop sheepfs and its former etcd on this host",
+        partial(_begin, source, HostEtcd(address, IDENTITY)),
+        lambda: restore_source.unfinished() is not None,
+    )
+    yield from host_plan.member_steps(plan, address, partial(_certify, source, address), [])
+    yield Step("the metadata and the secrets", partial(_fill_etcd, source, plan))
+    for drive in drives:
+        yield Step(f"the node on {drive}", partial(_start_node, drive))
+    yield from host_plan.service_steps(plan, address)
+    yield Step("this host's other services", restored_host.start_services)
+
+
+def _begin(source: Source, etcd: HostEtcd) -> None:
+    etcd.refuse_others()
+    restored_host.stop_all()
+    if etcd.is_ours():
+        etcd.set_aside()
+    restore_source.note_begun(source)
+
+
+def _certify(source: Source, address: str) -> None:
+    """Give this host a certificate. It keeps its private key, which opens its cluster key."""
+    authority, known_at = source.authority, addresses(address)
+    trusted = "".join(source.security.authorities.values()) or authority.certificate
+    if host_plan.has_identity():
+        public = read_key(IDENTITY).public_key()
+        new = authority.certify(describe(IDENTITY).id, host_name(), public, addresses=known_at)
+        files.replace(IDENTITY / files.AUTHORITY, trusted.encode())
+        files.replace(IDENTITY / files.CERTIFICATE, new)
+    else:
+        for name in (files.KEY, files.CERTIFICATE):
+            (IDENTITY / name).unlink(missing_ok=True)
+        authority.issue(
+            new_id(Role.NODE), host_name(), IDENTITY, addresses=known_at, trusted=trusted
+        )
+    host_plan.share_identity()
+
+
+async def _fill_etcd(source: Source, plan: HostPlan) -> None:
+    TCP.use_identity(IDENTITY)
+    async with open_store(plan) as (store, keys):
+        identities, me = Identities(store, keys), describe(IDENTITY)
+        if await store.get(keys.config) is None:
+            key = source.key or await identities.secrets.key() or ClusterKey.generate()
+            await identities.secrets.install(key, source.secrets)
+            await import_metadata(store, keys, source.export, time.time(), lambda _: None)
+        await identities.register(me.id, me.name, me.until, me.authority, source.security.trusted)
+        await identities.limit_etcd()
+    async with open_session(plan) as session:
+        await revoke_host(session, host_name())
+
+
+def _start_node(drive: Path) -> None:
+    """A drive's steps cannot be planned ahead: its directory depends on the drives before it."""
+    for step in list(host_disks.disk_steps(drive)):
+        if not step.is_done():
+            step.do()

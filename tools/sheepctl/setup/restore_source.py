@@ -1,0 +1,172 @@
+"""What `sheepctl cluster restore` starts from: the newest copy of the metadata, and its secrets.
+
+Always holds: once a restore has begun, it goes on with the same copy and the same authority.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from sheepctl.output import say
+from sheepctl.setup import host_disks, host_plan
+from sheepctl.setup.drive_content import content_of, opened
+from sheepctl.setup.metadata_copies import ON_DRIVE
+from sheepctl.setup.steps import sync
+from sheepfs import durable
+from sheepfs.api import export_directory, metadata_backups
+from sheepfs.api.metadata_backups import SECRETS, secrets_in
+from sheepfs.core.errors import UsageError
+from sheepfs.core.metadata_export import Export
+from sheepfs.core.records import SecurityRecord
+from sheepfs.identity import files
+from sheepfs.identity.authority import Authority
+from sheepfs.identity.cluster_key import ClusterKey, sealed_by
+from sheepfs.identity.key_holder import KeyHolder
+
+_SECURITY = "settings/security"
+_NEW_AUTHORITY = "new_authority"
+"""In `Export.site`, but only in the file of an unfinished restore."""
+_WITHOUT = (
+    "--without-key brings all disks back, but no backup target, alert receiver, console user or"
+    " EBS key"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """All that goes into the new etcd. `key` is None if the former secrets are given up."""
+
+    export: Export = field(repr=False)
+    key: ClusterKey | None
+    secrets: Mapping[str, bytes] = field(repr=False)
+
+    @property
+    def authority(self) -> Authority:
+        """Signs the restored cluster's certificates."""
+        return Authority.unpack(json.loads(self.secrets["authority"]))
+
+    @property
+    def security(self) -> SecurityRecord:
+        """The restored cluster's access settings."""
+        value = self.export.keys.get(_SECURITY)
+        return SecurityRecord.decode(value) if value else SecurityRecord()
+
+
+def _unfinished_file() -> Path:
+    # Beside the certificate, so that whatever takes this host out of the cluster removes it.
+    return host_plan.IDENTITY / "restoring.json"
+
+
+def unfinished() -> Export | None:
+    """Return the copy with which a restore has begun on this host."""
+    path = _unfinished_file()
+    return Export.decode(path.read_bytes()) if path.exists() else None
+
+
+def note_begun(source: Source) -> None:
+    """Have `unfinished` return this copy."""
+    new = _unfinished_file().with_suffix(".new")
+    new.unlink(missing_ok=True)
+    files.write(new, source.export.encode(), 0o600)
+    durable.replace(new, _unfinished_file())
+
+
+def note_finished() -> None:
+    """Undo `note_begun`."""
+    _unfinished_file().unlink()
+    sync(host_plan.IDENTITY)
+
+
+def own_drives() -> dict[Path, str]:
+    """Return this host's data directories that can be read, each with the id of its cluster."""
+    clusters = {}
+    for place in host_disks.all_places():
+        with suppress(UsageError):  # A failed drive must not prevent the restore.
+            if found := content_of(place):
+                clusters[place] = found.cluster
+    return clusters
+
+
+def newest_copy(drives: Sequence[Path], given: Export | None = None) -> Export:
+    """Return `given`, or the newest copy on this host and these drives. Raises UsageError."""
+    clusters = own_drives()
+    for drive in drives:
+        if (found := content_of(drive)) is None:
+            raise UsageError(
+                f"{drive} has no data of sheepfs. `lsblk -o NAME,LABEL,SERIAL` shows this host's"
+                " drives, and the cluster's have the label sheepfs"
+            )
+        clusters[drive] = found.cluster
+    if not clusters:
+        raise UsageError("name each of this host's former drives with --drive")
+    cluster = given.cluster if given else next(iter(clusters.values()))
+    for drive, other in clusters.items():
+        if other != cluster:
+            raise UsageError(f"{drive} belongs to cluster {other}, not to {cluster}")
+    copies = _copies(list(clusters), cluster)
+    if not (given or copies):
+        raise UsageError(
+            "this host and its drives have no copy of the metadata. Restore on another host, or"
+            " give an export with --from. `sheepctl metadata fetch` gets one from a backup target"
+        )
+    chosen = given or copies[-1]
+    # What one export lacks, another may have: `metadata export` writes no secrets, for example.
+    site = {name: text for copy in (*copies, chosen) for name, text in copy.site.items()}
+    site.pop(_NEW_AUTHORITY, None)
+    return replace(chosen, site=site)
+
+
+def _copies(drives: Sequence[Path], cluster: str) -> list[Export]:
+    """Return the last intact copy of each place, oldest first."""
+    found = [_last_in(metadata_backups.DIRECTORY / cluster)]
+    for drive in drives:
+        with opened(drive) as directory:
+            found.append(_last_in(directory / ON_DRIVE))
+    own = (copy for copy in found if copy and copy.cluster == cluster)
+    return sorted(own, key=Export.position)
+
+
+def _last_in(directory: Path) -> Export | None:
+    try:
+        found = export_directory.last_good(directory) if directory.exists() else None
+    except OSError as error:
+        say(f"the copies in {directory} cannot be read: {error.strerror}")
+        return None
+    return found[1] if found else None
+
+
+def with_secrets(export: Export, key: ClusterKey | None) -> Source:
+    """Open a copy's secrets with a saved key, or else with this host's. Raises UsageError."""
+    if _NEW_AUTHORITY in export.site:
+        raise UsageError("a restore with --without-key has begun here: finish it with that option")
+    needed = sealed_by(export.site.get(SECRETS, "").encode())
+    if not needed:
+        raise UsageError(f"this copy of the metadata has no secrets. {_WITHOUT}")
+    if key is None and host_plan.has_identity():
+        key = KeyHolder(host_plan.IDENTITY).pinned(export.name)
+    if key is None or key.id != needed:
+        instead = f", not {key.id}" if key else ""
+        raise UsageError(
+            f"the secrets need the cluster key {needed}{instead}: give its file with --key. If that"
+            f" key is lost, {_WITHOUT}"
+        )
+    secrets = secrets_in(export, key)
+    if "authority" not in secrets:
+        raise UsageError(f"this copy of the metadata lacks the certificate authority. {_WITHOUT}")
+    return Source(export, key, secrets)
+
+
+def without_secrets(export: Export) -> Source:
+    """Give a copy a new authority, and drop the former one's identities. Raises UsageError."""
+    if _NEW_AUTHORITY not in export.site:
+        if unfinished():
+            raise UsageError("a restore with the key has begun here: finish it with --key")
+        keys = {k: value for k, value in export.keys.items() if not k.startswith("identities/")}
+        keys[_SECURITY] = SecurityRecord(required=True).encode()
+        site = {**export.site, _NEW_AUTHORITY: json.dumps(Authority.create(export.name).pack())}
+        export = replace(export, keys=keys, site=site)
+    return Source(export, None, {"authority": export.site[_NEW_AUTHORITY].encode()})

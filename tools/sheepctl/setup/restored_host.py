@@ -1,0 +1,107 @@
+"""What each host does when it returns to a cluster whose metadata was restored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import trio
+
+from sheepctl.output import say
+from sheepctl.setup import departure
+from sheepctl.setup.host_etcd import HostEtcd
+from sheepctl.setup.metadata_copies import copy_to_drives
+from sheepctl.setup.steps import run
+from sheepfs.api.adoption import Adoption, adopt
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.drives import drives_with
+from sheepfs.api.session import Where, open_store
+from sheepfs.api.text import printable
+from sheepfs.core.errors import RetryableError, TerminalError
+from sheepfs.metadata import restore_hold
+from sheepfs.units import format_size
+
+SERVING_S = 120.0
+"""How long the groups may take to serve, once their nodes run."""
+POLL_S = 2.0
+_ADOPT = "sheepctl metadata adopt"
+
+
+def stop_all() -> None:
+    """Stop sheepfs and its etcd on this host. The units stay enabled. Raises TerminalError."""
+    if programs := departure.programs_with_disks():
+        raise TerminalError(f"shut this host's VMs down first: {programs}")
+    run("systemctl", "stop", "sheepfs-mount@*")
+    run("systemctl", "stop", "sheepfs-*")
+    if HostEtcd.is_ours():
+        HostEtcd.stop()
+
+
+def start_services() -> None:
+    """Start the enabled units. Only the nodes are waited for: the rest needs the other hosts."""
+    for unit in departure.services("sheepfs-storaged@*.service"):
+        try:
+            run("systemctl", "start", unit)
+        except TerminalError:
+            say(f"{unit} does not start: see `journalctl -u {unit}`")
+    run("systemctl", "start", "--no-block", *departure.services("sheepfs-*"))
+
+
+async def update_addresses(where: Where) -> None:
+    """See `restore_hold.update_addresses`."""
+    async with open_store(where) as (store, keys):
+        await restore_hold.update_addresses(store, keys)
+
+
+async def continue_restore(where: Where) -> None:
+    """Say which drives the restore still needs. After the last one, adopt the later data."""
+    await update_addresses(where)
+    async with open_client(where) as client:
+        session = client.session
+        found = await session.cluster_map()
+        running = {
+            each.id for each in await restore_hold.running_nodes(session.store, session.keys)
+        }
+        drives = await drives_with(session, found, {})
+        for node in sorted(found.nodes.keys() - running):
+            print(printable(f"Node {node} is not back yet: {drives[node].label}"))
+        if restore_hold.awaited(found, running):
+            print("Start no VM yet. Join each host, and give it further drives with `drive add`.")
+            print(f"If one is lost for good, bring back all others, and then run: {_ADOPT}")
+        else:
+            print("Looking for data that is newer than the restored metadata ...", flush=True)
+            for line in describe_adoption(await adopt_when_served(client)):
+                print(printable(line))
+    await copy_to_drives(where)
+
+
+async def adopt_when_served(client: Client, *, dry_run: bool = False) -> Adoption:
+    """Like `adopt`, but give the nodes time to compare their copies first."""
+    give_up = trio.current_time() + SERVING_S
+    while True:
+        try:
+            return await adopt(client, dry_run=dry_run)
+        except RetryableError as error:
+            if trio.current_time() > give_up:
+                raise TerminalError(f"{error}. Then run: {_ADOPT}") from error
+        await trio.sleep(POLL_S)
+
+
+def describe_adoption(done: Adoption, *, dry_run: bool = False) -> Iterator[str]:
+    """Yield what was found, and what is left to do."""
+    yield from (f"{name}: gets the data that was written later" for name in done.extended)
+    yield from (f"{name}: follows its later change of class or copies" for name in done.moved)
+    yield from (f"{name}: a later snapshot" for name in done.snapshots)
+    for disk in done.disks:
+        origin = f", and shares data with {disk.relative}" if disk.relative else ""
+        yield f"{disk.name}: a later disk, which has at least {format_size(disk.size)}{origin}"
+    yield from (f"{name}: UNREADABLE, since it was deleted or moved later" for name in done.gone)
+    if done.disks:
+        yield "Rename and resize each found disk. If it has the newest data of a known disk:"
+        yield f"  {_ADOPT} --swap DISK FOUND"
+    yield from (f"NOT DONE: {problem}" for problem in done.problems)
+    if dry_run:
+        yield "This was a dry run: nothing was changed."
+    elif done.problems:
+        yield f"Mend that, and run again: {_ADOPT}"
+    else:
+        yield "All data has a name. Check the disks, start the VMs, then: sheepctl metadata release"
