@@ -31,11 +31,13 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import OBJECT_SIZE, most_bytes_in, pool_of_layer, serial_of, tag_of
+from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.records import FencingRecord, LayerRecord, Purpose, SnapshotRecord, VdiRecord
 from sheepfs.feedback import progress
 from sheepfs.metadata.roots import RootMap
+from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Decide, Draft
 
 FOUND = "found-"
@@ -48,11 +50,11 @@ _OBSTACLES = (ConflictError, CorruptError, HeldElsewhereError, ObjectNotFoundErr
 
 @dataclass(frozen=True, slots=True)
 class FoundDisk:
-    """A new disk. `relative` is the disk with which it shares data; empty if there is none."""
+    """A new disk. It may have the newest data of one of the known disks in `origins`."""
 
     name: str
     size: int
-    relative: str
+    origins: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,16 +63,20 @@ class Adoption:
 
     Attributes:
         extended: disks that had data which their records did not cover.
-        moved: disks that had changed their class or their number of copies.
+        half_moved: disks whose change of class or copies was interrupted.
         gone: disks and snapshots whose maps no node has.
+        empty: disks without data. If they were moved or copied into, a found disk has theirs.
+        trashed: disks in the trash, which may have left it later.
         problems: why something was left as it is.
     """
 
     extended: list[str] = field(default_factory=list)
-    moved: list[str] = field(default_factory=list)
+    half_moved: list[str] = field(default_factory=list)
     disks: list[FoundDisk] = field(default_factory=list)
     snapshots: list[str] = field(default_factory=list)
     gone: list[str] = field(default_factory=list)
+    empty: list[str] = field(default_factory=list)
+    trashed: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
 
@@ -83,6 +89,8 @@ async def adopt(cluster: Cluster, *, dry_run: bool = False) -> Adoption:
     adopter = _Adopter(cluster, dry_run)
     if restore := cluster.router.map.restore:
         await adopter.run(restore.seen.layer)
+    if not dry_run:
+        await cluster.store.commit(Transaction([], [Delete(cluster.keys.unadopted)]))
     return adopter.done
 
 
@@ -123,35 +131,56 @@ class _Adopter:
         self._dry_run = dry_run
         self._survey = MapSurvey(cluster.router)
         self._disks: dict[int, tuple[str, VdiRecord]] = {}
-        """By their maps. A disk that has moved is there under both."""
-        self._gone: set[int] = set()
+        """By their maps."""
+        self._layers: dict[int, LayerRecord] = {}
         self.done = Adoption()
 
     async def run(self, last_serial: int) -> None:
         """Adopt the maps up to a serial. Those beyond it were made after the restore."""
-        await self._survey.list_maps()
+        await self._take_stock()
         families = await self._catalog.roots.all()
-        prefix = self._catalog.keys.layers
-        layers = await self._catalog.records.read_all(
+        stored, disks = self._survey.stored, list(self._disks)
+        named = {root.map for roots in families.values() for root in roots.maps}
+        later = [layer for layer in stored.keys() - named if serial_of(layer) <= last_serial]
+        with progress("reading maps", len(disks) + len(later), things=True) as moved:
+            for layer in disks:
+                try:
+                    await self._extend(layer)
+                except _OBSTACLES as error:
+                    self.done.problems.append(f"{self._disks[layer][0]} may lack data: {error}")
+                moved(1)
+            for tag in sorted(set(map(tag_of, later))):
+                maps = _of_tag(later, tag)
+                try:
+                    await self._adopt_maps(maps, await self._read_known(_of_tag(families, tag)))
+                except _OBSTACLES as error:
+                    self.done.problems.append(
+                        f"of the maps {', '.join(map(hex, sorted(maps)))}, some got no name:"
+                        f" {error}. `sheepctl rescue` can rebuild each by its number"
+                    )
+                moved(len(maps))
+
+    async def _take_stock(self) -> None:
+        """Read the records before the nodes' lists, so that no new map seems to be gone."""
+        catalog, prefix = self._catalog, self._catalog.keys.layers
+        layers = await catalog.records.read_all(
             prefix, lambda kv: (int(kv.key.removeprefix(prefix)), LayerRecord.decode(kv.value))
         )
-        for name, disk, _ in await self._catalog.vdis.all_alive():
-            self._disks[disk.map] = name, disk
-        stored = [layer for layer in self._survey.stored if serial_of(layer) <= last_serial]
-        tags = sorted(set(map(tag_of, [*families, *stored])))
-        with progress("reading maps", len(tags), things=True) as moved:
-            for tag in tags:
-                try:
-                    known = await self._read_known(_of_tag(families, tag), dict(layers))
-                    await self._adopt_tag(known, _of_tag(stored, tag) - known.families.keys())
-                except _OBSTACLES as error:
-                    self.done.problems.append(str(error))
-                moved(1)
-        names = {disk.map: name for name, disk in self._disks.values()}
-        names |= {each.record.map: each.file for each in await self._catalog.snapshots.all()}
-        self.done.gone.extend(sorted(names[layer] for layer in self._gone & names.keys()))
+        self._layers = dict(layers)
+        self._disks = {disk.map: (name, disk) for name, disk, _ in await catalog.vdis.all_alive()}
+        records: dict[str, VdiRecord | SnapshotRecord] = dict(self._disks.values())
+        records |= {each.file: each.record for each in await catalog.snapshots.all()}
+        self.done.trashed.extend(item.name for item, _ in await catalog.trash.all() if not item.tag)
+        await self._survey.list_maps()
+        for name, record in records.items():
+            if record.map in self._survey.stored:
+                continue
+            if record.maps:
+                self.done.gone.append(name)
+            elif isinstance(record, VdiRecord):
+                self.done.empty.append(name)
 
-    async def _read_known(self, families: Iterable[int], layers: dict[int, LayerRecord]) -> Known:
+    async def _read_known(self, families: Iterable[int]) -> Known:
         family_of: dict[int, int] = {}
         stored: dict[int, MapSummary] = {}
 
@@ -162,63 +191,54 @@ class _Adopter:
             except ObjectNotFoundError:
                 if root.map in self._survey.stored:
                     raise  # What is left of it may share data with a later map.
-                self._gone.add(root.map)
 
         for family in families:
             await self._catalog.roots.read_maps(family, partial(read, family))
-        own = [self._disks[layer] for layer in self._disks.keys() & family_of.keys()]
-        has_found = any(name.startswith(FOUND) for name, _ in own)
-        return Known({disk.map: disk for _, disk in own}, family_of, stored, layers, has_found)
+        disks = {layer: disk for layer, (_, disk) in self._disks.items() if layer in family_of}
+        return Known(disks, family_of, stored, self._layers)
 
-    async def _adopt_tag(self, known: Known, later: Iterable[int]) -> None:
-        for layer in sorted(known.disks.keys() & known.stored.keys()):
-            try:
-                await self._extend(known.stored[layer])
-            except _OBSTACLES as error:
-                self.done.problems.append(str(error))
-        summaries = [await self._survey.read(layer) for layer in later]
+    async def _adopt_maps(self, later: Iterable[int], known: Known) -> None:
+        summaries = [await self._survey.read(each) for each in later if each not in known.families]
         for found in identify([each for each in summaries if each.objects], known):
-            if found.is_moved:
-                self.done.moved.append(await self._give_map(found.relative, found.summary))
-            elif found.is_snapshot:
-                await self._add_snapshot(found)
-            else:
-                await self._add_disk(found)
+            await (self._add_snapshot if found.is_snapshot else self._add_disk)(found)
 
-    async def _extend(self, summary: MapSummary) -> None:
-        _, disk = self._disks[summary.id]
-        if summary.maps != disk.maps or await self._survey.size_for(summary, disk.size) > disk.size:
-            self.done.extended.append(await self._give_map(disk.map, summary))
-
-    async def _give_map(self, former: int, summary: MapSummary) -> str:
-        """Have the disk with the `former` map show all of this one. Returns the disk's name."""
-        cluster, (name, disk) = self._cluster, self._disks[former]
+    async def _extend(self, map_layer: int) -> None:
+        """Have a known disk's record cover all that its map names."""
+        if map_layer not in self._survey.stored:
+            return
+        cluster, (name, disk) = self._cluster, self._disks[map_layer]
+        summary = await self._survey.read(map_layer, disk.maps)
         size = await self._survey.size_for(summary, disk.size)
-        is_moved = summary.id != former
+        new_pools = set(map(pool_of_layer, self._unrecorded_elsewhere(summary)))
+        if (summary.maps, size) == (disk.maps, disk.size) and not new_pools:
+            return
+        has_other_class = any(class_of_pool(pool) != disk.device_class for pool in new_pools)
 
         async def decide(layer: int, draft: Draft) -> None:
             current_name, current = await _free_disk(cluster, disk, draft)
             changed = replace(
-                current, map=summary.id, maps=summary.maps | (0 if is_moved else current.maps),
-                size=max(size, current.size), allocated=summary.objects * OBJECT_SIZE,
-                is_moving=current.is_moving and not is_moved,
+                current, maps=summary.maps | current.maps, size=max(size, current.size),
+                allocated=summary.objects * OBJECT_SIZE,
+                is_moving=current.is_moving or has_other_class,
             )  # fmt: skip
             draft.put(cluster.keys.vdi(current_name), await _reopened(cluster, changed, layer))
             await self._record_map(summary, disk.id, disk.family, draft)
 
         if not self._dry_run:
-            pool = summary.pool if is_moved else disk.pool
-            layer = await _new_layer(cluster, disk.id, disk.family, pool)
+            layer = await _new_layer(cluster, disk.id, disk.family, disk.pool)
             await _commit(cluster, partial(decide, layer))
-        self._disks[summary.id] = name, replace(disk, map=summary.id, size=size)
-        self._disks[former] = self._disks[summary.id]
-        return name
+        self._disks[map_layer] = name, replace(disk, size=size)
+        (self.done.half_moved if new_pools else self.done.extended).append(name)
+
+    def _unrecorded_elsewhere(self, summary: MapSummary) -> list[int]:
+        unrecorded = summary.layers.difference(self._layers)
+        return [layer for layer in unrecorded if pool_of_layer(layer) != summary.pool]
 
     async def _add_disk(self, found: LaterMap) -> None:
         cluster, summary, now = self._cluster, found.summary, self._catalog.records.clock()
         name = f"{FOUND}{summary.id:x}.raw"
-        relative, origin = self._disks.get(found.relative, ("", None))
-        size = await self._survey.size_for(summary, origin.size if origin else 0)
+        _, relative = self._disks.get(found.relative, ("", None))
+        size = await self._survey.size_for(summary, relative.size if relative else 0)
         vdi = 0 if self._dry_run else await self._catalog.vdis.new_id()
         disk = VdiRecord(
             vdi, size, copies_in(summary.pool), 0, summary.id, found.family, created=now,
@@ -233,7 +253,8 @@ class _Adopter:
             layer = await _new_layer(cluster, vdi, found.family, summary.pool)
             await _commit(cluster, partial(decide, layer))
         self._disks[summary.id] = name, disk
-        self.done.disks.append(FoundDisk(name, size, relative))
+        origins = [self._disks[layer][0] for layer in found.origins]
+        self.done.disks.append(FoundDisk(name, size, origins))
 
     async def _add_snapshot(self, found: LaterMap) -> None:
         summary, (name, disk) = found.summary, self._disks[found.relative]
@@ -255,10 +276,14 @@ class _Adopter:
         self.done.snapshots.append(snapshot_file(name, tag))
 
     async def _record_map(self, summary: MapSummary, vdi: int, family: int, draft: Draft) -> None:
-        """Record a map's own layer and its pools. The release records the layers of its data."""
+        """Record enough of a map's layers that none of its pools is retired as unused.
+
+        The release records the others. One of those may still be a running VM's open layer.
+        """
         keys = self._catalog.keys
-        if await draft.read(keys.layer(summary.id)) is None:
-            draft.put(keys.layer(summary.id), LayerRecord(vdi, family))
+        for layer in (summary.id, *self._unrecorded_elsewhere(summary)):
+            if await draft.read(keys.layer(layer)) is None:
+                draft.put(keys.layer(layer), LayerRecord(vdi, family))
         for pool in {summary.pool, *map(pool_of_layer, summary.layers)}:
             if await draft.read(keys.pool(pool)) is None:
                 draft.put(keys.pool(pool))
@@ -304,10 +329,17 @@ async def _free_disk(cluster: Cluster, seen: VdiRecord, draft: Draft) -> tuple[s
 
 
 async def _commit(cluster: Cluster, decide: Decide[None]) -> None:
+    async def while_held(draft: Draft) -> None:
+        await draft.read(cluster.keys.map)
+        found = await read_map(cluster.store, cluster.keys)
+        if not (found and found.map.restore):
+            raise UsageError("this works only between a restore of the metadata and its release")
+        await decide(draft)
+
     give_up = trio.current_time() + BRIEF_HOLD_S
-    while cluster.router.map.restore:
+    while True:
         try:
-            await cluster.catalog.records.commit(decide)
+            await cluster.catalog.records.commit(while_held)
         except HeldElsewhereError as error:
             if error.purpose not in (Purpose.RESYNC, Purpose.WORK) or trio.current_time() > give_up:
                 raise
@@ -315,4 +347,3 @@ async def _commit(cluster: Cluster, decide: Decide[None]) -> None:
         else:
             cluster.names_changed()
             return
-    raise UsageError("this works only between a restore of the metadata and its release")

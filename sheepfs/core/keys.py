@@ -47,6 +47,7 @@ class Keys:
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.fencing = self.root + "fencing"
+        self.unadopted = self.root + "unadopted"
         self.importing = self.root + "importing"
         self.wishes = self.root + "wishes/"
         self.accepted_loss = self.root + "accepted-loss"

@@ -88,6 +88,14 @@ async def running_nodes(store: Store, keys: Keys) -> list[AliveRecord]:
     return [AliveRecord.decode(kv.value) for kv in found]
 
 
+async def awaits_adoption(store: Store, keys: Keys) -> bool:
+    """Return whether disks may still lack their later data, after `sheepctl cluster restore`."""
+    if await store.get(keys.unadopted) is None:
+        return False
+    found = await read_map(store, keys)
+    return bool(found and found.map.restore)
+
+
 def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = False) -> list[int]:
     """Return the nodes that may have a newer map, if the leader must wait for them."""
     if not cluster_map.awaits_saved_maps:

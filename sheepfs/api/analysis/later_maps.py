@@ -6,14 +6,14 @@ are younger than the map itself.
 Always holds:
 - Maps that share a layer get the same family, because reclaim reads only a family's own maps (I4).
 - Each map becomes a disk or a snapshot. A wrong choice between the two loses nothing.
-- A disk gets a moved map only if no other disk and no other map would fit.
+- No known disk gets another map: nothing proves whose map it is (I15).
 Source: docs/internals/restore.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import pool_of_layer
@@ -59,14 +59,12 @@ class Known:
         disks: by their maps.
         families: the map of each disk, snapshot and item in the trash -> its family.
         stored: those of these maps that the nodes have.
-        has_found_disks: an earlier run has made disks of some later maps.
     """
 
     disks: Mapping[int, VdiRecord]
     families: Mapping[int, int]
     stored: Mapping[int, MapSummary]
     layers: Mapping[int, LayerRecord]
-    has_found_disks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,14 +74,14 @@ class LaterMap:
     Attributes:
         relative: the disk with which it shares its youngest data.
         is_snapshot: it becomes a snapshot of that disk.
-        is_moved: it becomes the map of that disk.
+        origins: the known disks whose newest data it may have.
     """
 
     summary: MapSummary
     family: int
     relative: int = 0
     is_snapshot: bool = False
-    is_moved: bool = False
+    origins: tuple[int, ...] = ()
 
 
 def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
@@ -100,11 +98,18 @@ def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
         owners = [disk for disk in relatives if pool_of_layer(disk) == summary.pool]
         is_snapshot = bool(owners) and summary.may_be_snapshot
         relative = next(iter(owners or relatives), 0)
-        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot))
+        origins = () if is_snapshot else _origins(relative, known)
+        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot, origins))
         if not is_snapshot:
             for layer in summary.layers:
                 users.setdefault(layer, []).append(summary.id)
-    return _with_move(found, known)
+    return found
+
+
+def _origins(relative: int, known: Known) -> tuple[int, ...]:
+    """A rolled-back disk shares data with its new map. A moved one has usually lost its old map."""
+    sharing = {relative} & known.disks.keys()
+    return tuple(sorted((known.disks.keys() - known.stored.keys()) | sharing))
 
 
 def _users(known: Known) -> dict[int, list[int]]:
@@ -134,39 +139,3 @@ def _families(later: Collection[MapSummary], known: Known) -> dict[int, int]:
             raise CorruptError(f"layer {max(group):#x} shares data with several families")
         found |= dict.fromkeys(group, min(families or group))
     return found
-
-
-def _with_move(found: Sequence[LaterMap], known: Known) -> list[LaterMap]:
-    """Mark the map to which a disk has moved, if exactly one pair fits."""
-    pairs = [
-        (disk, each)
-        for disk in known.disks.values()
-        for each in found
-        if _may_have_moved(disk, each, known)
-    ]
-    # A disk that an interrupted run has made might have fitted too.
-    if len(pairs) != 1 or known.has_found_disks:
-        return list(found)
-    disk, moved = pairs[0]
-    result = []
-    for each in found:
-        marked = replace(each, relative=disk.map, is_moved=True) if each is moved else each
-        result.append(replace(marked, family=disk.family) if each.family == moved.family else each)
-    if former := known.stored.get(disk.map):
-        # A VM may have written to this map since the restore.
-        result.append(LaterMap(former, disk.family, disk.map))
-    return result
-
-
-def _may_have_moved(disk: VdiRecord, later: LaterMap, known: Known) -> bool:
-    """A move copies all data to another pool, then stores the map there, and drops the old map."""
-    new = later.summary
-    is_new_disk = new.id in new.layers
-    if later.is_snapshot or is_new_disk or new.pool == pool_of_layer(disk.map):
-        return False
-    if former := known.stored.get(disk.map):
-        return later.relative == disk.map and set(map(pool_of_layer, former.layers)) == {new.pool}
-    is_foreign = later.family != disk.family and (
-        later.family in known.families.values() or not new.layers.isdisjoint(known.layers)
-    )
-    return bool(disk.maps) and later.relative in (0, disk.map) and not is_foreign

@@ -10,8 +10,18 @@ from contextlib import suppress
 
 from sheepfs.api.analysis.later_maps import MapSummary
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UnreachableError
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, index_of, is_map_object, layer_of
-from sheepfs.core.stored_map import stored_entries
+from sheepfs.core.geometry import (
+    MAP_ENTRIES_PER_BLOCK,
+    MAP_ENTRY_SIZE,
+    OBJECT_SIZE,
+    data_object,
+    index_of,
+    is_map_object,
+    layer_of,
+)
+from sheepfs.core.map_page import parse_pages
+from sheepfs.core.runs import set_bits
+from sheepfs.core.stored_map import page_runs, read_pages
 from sheepfs.core.wire import FLAG_UNCHARGED, USAGE
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
@@ -62,11 +72,17 @@ class MapSurvey:
     async def read(self, layer: int, recorded: int = 0) -> MapSummary:
         """Read a map, including the map objects that its record names. Raises SheepError."""
         maps = recorded | self.stored.get(layer, 0)
-        layers, objects, last = set(), 0, 0
-        async for index, owner in stored_entries(self._reader, layer, maps):
-            layers.add(owner)
-            objects += 1
-            last = data_object(owner, index)
+        layers: set[int] = set()
+        objects = last = 0
+        for number in set_bits(maps):
+            for first, count in await page_runs(self._reader, layer, number):
+                data = await read_pages(self._reader, layer, first, count)
+                # No loop over the entries: hourly snapshots of large disks have many millions.
+                if owners := list(filter(None, parse_pages(data))):
+                    layers.update(owners)
+                    objects += len(owners)
+                    within = (len(data.rstrip(b"\0")) - 1) // MAP_ENTRY_SIZE
+                    last = data_object(owners[-1], first * MAP_ENTRIES_PER_BLOCK + within)
         is_settled = layer not in self._unsettled
         return MapSummary(layer, maps, frozenset(layers), objects, last, is_settled)
 

@@ -69,7 +69,12 @@ def outdated(objects: Iterable[Listed]) -> list[Listed]:
 def newest(store: Store, key: ClusterKey) -> Export:
     """Return the newest intact copy under a key. Blocks. Raises SheepError."""
     copies = [copy for each in store.list(BACKUPS) if (copy := _NAME.fullmatch(each.name))]
-    for name in sorted((copy.string for copy in copies if copy["key"] == key.id), reverse=True):
+    own = [copy for copy in copies if copy["key"] == key.id]
+    if own:
+        last = [copy for copy in copies if copy["cluster"] == own[-1]["cluster"]][-1]
+        if last["key"] != key.id:
+            note(f"there is a NEWER copy, of {last['day']}, under the key {last['key']}")
+    for name in (copy.string for copy in reversed(own)):
         try:
             return Export.decode(zstd_module().decompress(key.open(name, store.get(name))))
         except (DamagedError, UsageError) as error:

@@ -31,6 +31,7 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.features import LEVEL
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.etcd_errors import DeniedError
+from sheepfs.metadata.restore_hold import awaits_adoption
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors, sleep_about
@@ -142,6 +143,8 @@ class Scheduler:
 
     async def _attempt(self, name: str) -> None:
         try:
+            if await awaits_adoption(self._client.session.store, self._client.session.keys):
+                raise UsageError("after a restore, it waits for `sheepctl metadata adopt`")
             if ended := await running.run_if_due(self._client, name, self._seen.get(name)):
                 self._seen[name] = ended.slot
                 _report(name, ended)

@@ -86,8 +86,9 @@ ADOPT = Command(
       sheepctl metadata adopt
       sheepctl metadata adopt --swap vm1 found-8a13
 
-    Disks get their later data, also if they have changed their class or copies.
-    Later disks and snapshots get names with `found-`. No data is copied or
+    Disks get their later data, and later disks and snapshots get names with
+    `found-`. So does the data of a disk that was rolled back, or has changed its
+    class or copies: give it back to that disk with --swap. No data is copied or
     deleted, and the command may be repeated. Run it before you start the VMs.
     After `sheepctl cluster restore`, the last host that joins runs it for you.
     """,

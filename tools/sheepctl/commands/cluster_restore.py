@@ -9,6 +9,7 @@ Always holds:
 
 from __future__ import annotations
 
+import socket
 import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
@@ -34,6 +35,7 @@ from sheepfs.api.session import open_session, open_store
 from sheepfs.api.text import moment
 from sheepfs.core.clustermap import SECURE, ClusterMap
 from sheepfs.core.errors import UsageError
+from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, imported, named_maps
 from sheepfs.identity import files
 from sheepfs.identity.authority import new_id
@@ -63,9 +65,11 @@ async def cluster_restore(arguments: Namespace) -> int:
     print(f"This host has the cluster again. Disks are files in {plan.mount}")
     if source.key is None:
         print(SAVE_THE_KEY)
-    await restored_host.continue_restore(plan)
-    print("Run this line on each other host. After a reinstall, add --drive with its old drive.")
-    print(f"\nsheepctl join {token}")
+    try:
+        await restored_host.continue_restore(plan)
+    finally:
+        print("Run this on each other host. After a reinstall, add --drive with its old drive.")
+        print(f"\nsheepctl join {token}")
     return 0
 
 
@@ -76,11 +80,11 @@ async def _source(arguments: Namespace) -> Source:
     given = await read_export(arguments.export) if arguments.export else None
     if begun and given and begun.position() != given.position():
         raise UsageError("a restore from another copy has begun here: finish it without --from")
-    newest = restore_source.newest_copy(arguments.drives, begun or given)
+    key = read_cluster_key(arguments.key) if arguments.key else None
+    newest = restore_source.newest_copy(arguments.drives, begun or given, key)
     imported(newest)  # This refuses a copy whose ids are used up, before anything is changed.
     if arguments.without_key:
         return restore_source.without_secrets(begun or newest)
-    key = read_cluster_key(arguments.key) if arguments.key else None
     return restore_source.with_secrets(begun or newest, key)
 
 
@@ -128,15 +132,16 @@ async def _plan_restore(
         "If other hosts ran for hours after that, restore on one of those instead.",
     ]
     steps = list(_steps(source, plan, address, drives))
-    if restore_source.unfinished():
-        return Plan(steps, notes=notes[:1])
-    warnings = []
-    if HostEtcd.is_ours() and HostEtcd.has_data():
+    is_new = restore_source.unfinished() is None
+    refusals = list(_local_refusals()) if is_new else []
+    others = await _other_hosts(export, plan)
+    warnings = list(others.warnings)
+    if is_new and HostEtcd.is_ours() and HostEtcd.has_data():
         warnings.append(
             "This host's etcd has data, which will be set aside. If that data is intact, it is"
             " newer than any copy: use `sheepctl metadata recover` instead."
         )
-    refusals = [*_local_refusals()] or await _remote_refusals(export)
+    refusals = refusals or list(others.refusals)
     return Plan(steps, warnings=warnings, notes=notes, refusals=refusals, asks_at_terminal=True)
 
 
@@ -156,29 +161,37 @@ def _local_refusals() -> Iterator[str]:
         yield f"shut this host's VMs down first: {programs}"
 
 
-async def _remote_refusals(export: Export) -> list[str]:
+async def _other_hosts(export: Export, plan: HostPlan) -> Plan:
     """Look for the cluster's programs by their ports, since this host may have no certificate."""
-    ports = set(_former_etcd(export))
+    ports = {*_former_etcd(export), *((host, plan.ports.clients) for host in plan.hosts)}
     for node in ClusterMap.decode(export.keys["map"]).nodes.values() if export.epoch() else ():
         host, _, port = node.address.removeprefix(SECURE).rpartition(":")
         ports.add((host.strip("[]"), int(port)))
     others = [each for each in sorted(ports) if not host_plan.own_address(each[:1])]
-    running = sorted({host for (host, _), is_open in await gather(_is_open, others) if is_open})
-    if not running:
-        return []
-    return [
-        f"etcd or a node still runs on {', '.join(running)}. If the cluster works there, or was"
-        " restored there, join it: `sheepctl cluster token` prints the command. If one member of"
-        " etcd has its data, run `sheepctl metadata recover` on its host. Otherwise shut the VMs"
-        f" down, and run on each host: {_STOP}"
-    ]
+    answers = await gather(_is_open, others)
+    if running := sorted({host for (host, _), is_open in answers if is_open}):
+        refusal = (
+            f"etcd or a node still runs on {', '.join(running)}. If the cluster works there, or was"
+            " restored there, join it: `sheepctl cluster token` prints the command. If one member"
+            " of etcd has its data, run `sheepctl metadata recover` on its host. Otherwise shut"
+            f" the VMs down, and run on each host: {_STOP}"
+        )
+        return Plan(refusals=[refusal])
+    silent = sorted({host for (host, _), is_open in answers if is_open is None})
+    warning = f"No answer from {', '.join(silent)}. Make sure that the cluster does not run there."
+    return Plan(warnings=[warning] if silent else [])
 
 
-async def _is_open(address: tuple[str, int]) -> bool:
-    with trio.move_on_after(PROBE_S), suppress(OSError):
-        async with await trio.open_tcp_stream(*address):
-            return True
-    return False
+async def _is_open(address: tuple[str, int]) -> bool | None:
+    """Return whether a program listens there; None if the host is off or cut off."""
+    family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+    with trio.move_on_after(PROBE_S), suppress(OSError), trio.socket.socket(family) as probe:
+        try:
+            await probe.connect(address)
+        except ConnectionRefusedError:
+            return False
+        return True
+    return None
 
 
 def _steps(source: Source, plan: HostPlan, address: str, drives: Sequence[Path]) -> Iterator[Step]:
@@ -229,6 +242,7 @@ async def _fill_etcd(source: Source, plan: HostPlan) -> None:
             key = source.key or await identities.secrets.key() or ClusterKey.generate()
             await identities.secrets.install(key, source.secrets)
             await import_metadata(store, keys, source.export, time.time(), lambda _: None)
+        await store.commit(Transaction([], [Put(keys.unadopted, b"")]))
         await identities.register(me.id, me.name, me.until, me.authority, source.security.trusted)
         await identities.limit_etcd()
     async with open_session(plan) as session:

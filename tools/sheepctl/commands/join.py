@@ -129,6 +129,7 @@ async def _check_membership(token: Token, bearer: Peer, unpacked: Path) -> list[
 
 async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:
     TCP.use_identity(IDENTITY)
+    restore_source.note_finished()  # A restore may have failed here, and succeeded elsewhere.
     resumes = cluster.is_restoring and describe(IDENTITY).role is Role.NODE
     if resumes:
         await restored_host.update_addresses(plan)

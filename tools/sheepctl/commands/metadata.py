@@ -19,6 +19,7 @@ from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
+from sheepctl.setup.restored_host import at_stake
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
 from sheepfs.api.client import open_client
 from sheepfs.api.metadata_backups import back_up, expect_no_exports
@@ -224,7 +225,7 @@ async def metadata_release(arguments: Namespace) -> int:
             for reason in () if arguments.json else hold.reasons:
                 print(f"held because {reason}")
             if not arguments.json:
-                print(_RELEASING)
+                print(_RELEASING, *map(printable, await at_stake(client)), sep="\n")
             _confirm(
                 arguments, "Permanently delete all data that belongs to no known disk or snapshot?"
             )

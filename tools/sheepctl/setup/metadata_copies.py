@@ -61,7 +61,11 @@ async def back_up_everywhere(
         await _spread(client, await metadata_backups.full_export(client, site), to_targets)
         raise
     export = Export.decode(await trio.Path(made.file).read_bytes())
-    return made, await _spread(client, export, to_targets)
+    copied = await _spread(client, export, to_targets)
+    drives = set(map(str, host_disks.all_places()))
+    if drives and drives <= copied.failed.keys():
+        raise TerminalError(f"none of this host's drives took a copy of {made.file}")
+    return made, copied
 
 
 async def copy_to_drives(where: Where) -> None:
@@ -70,7 +74,7 @@ async def copy_to_drives(where: Where) -> None:
         async with open_client(where) as client:
             await back_up_everywhere(client, where.etcd, to_targets=False)
     except SheepError as error:
-        say(f"the metadata was not exported, and will be within an hour: {error}")
+        say(f"the drives have no new copy of the metadata until the next hourly export: {error}")
 
 
 def _site(etcd: str) -> dict[str, str]:

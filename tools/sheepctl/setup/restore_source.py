@@ -6,7 +6,7 @@ Always holds: once a restore has begun, it goes on with the same copy and the sa
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,7 +19,8 @@ from sheepctl.setup.steps import sync
 from sheepfs import durable
 from sheepfs.api import export_directory, metadata_backups
 from sheepfs.api.metadata_backups import SECRETS, secrets_in
-from sheepfs.core.errors import UsageError
+from sheepfs.api.text import moment
+from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.metadata_export import Export
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity import files
@@ -77,7 +78,7 @@ def note_begun(source: Source) -> None:
 
 def note_finished() -> None:
     """Undo `note_begun`."""
-    _unfinished_file().unlink()
+    _unfinished_file().unlink(missing_ok=True)
     sync(host_plan.IDENTITY)
 
 
@@ -91,7 +92,9 @@ def own_drives() -> dict[Path, str]:
     return clusters
 
 
-def newest_copy(drives: Sequence[Path], given: Export | None = None) -> Export:
+def newest_copy(
+    drives: Sequence[Path], given: Export | None = None, key: ClusterKey | None = None
+) -> Export:
     """Return `given`, or the newest copy on this host and these drives. Raises UsageError."""
     clusters = own_drives()
     for drive in drives:
@@ -114,36 +117,59 @@ def newest_copy(drives: Sequence[Path], given: Export | None = None) -> Export:
             " give an export with --from. `sheepctl metadata fetch` gets one from a backup target"
         )
     chosen = given or copies[-1]
-    # What one export lacks, another may have: `metadata export` writes no secrets, for example.
+    if copies and copies[-1].position() > chosen.position():
+        say(f"this host has a NEWER copy than the one in use, of {moment(copies[-1].created)}")
+    return _completed(chosen, copies, key)
+
+
+def _completed(chosen: Export, copies: Sequence[Export], key: ClusterKey | None) -> Export:
+    """Take from other copies what one lacks: `metadata export` writes no secrets, for example."""
     site = {name: text for copy in (*copies, chosen) for name, text in copy.site.items()}
     site.pop(_NEW_AUTHORITY, None)
+    usable = [copy for copy in copies if key and _key_of(copy) == key.id]
+    if key and usable and _key_of(chosen) != key.id:
+        say(f"the newest secrets that this key opens are of {moment(usable[-1].created)}")
+        site[SECRETS] = usable[-1].site[SECRETS]
     return replace(chosen, site=site)
 
 
+def _key_of(export: Export) -> str:
+    return sealed_by(export.site.get(SECRETS, "").encode())
+
+
 def _copies(drives: Sequence[Path], cluster: str) -> list[Export]:
-    """Return the last intact copy of each place, oldest first."""
-    found = [_last_in(metadata_backups.DIRECTORY / cluster)]
+    """Return the newest intact copy under each cluster key, and without one; oldest first."""
+    newest: dict[str, Export] = {}
+
+    def read(directory: Path) -> None:
+        for copy in _intact_in(directory):
+            if copy.cluster == cluster:
+                rival = newest.get(_key_of(copy), copy)
+                newest[_key_of(copy)] = max(copy, rival, key=Export.position)
+
+    read(metadata_backups.DIRECTORY / cluster)
     for drive in drives:
         with opened(drive) as directory:
-            found.append(_last_in(directory / ON_DRIVE))
-    own = (copy for copy in found if copy and copy.cluster == cluster)
-    return sorted(own, key=Export.position)
+            read(directory / ON_DRIVE)
+    return sorted(newest.values(), key=Export.position)
 
 
-def _last_in(directory: Path) -> Export | None:
-    try:
-        found = export_directory.last_good(directory) if directory.exists() else None
-    except OSError as error:
-        say(f"the copies in {directory} cannot be read: {error.strerror}")
-        return None
-    return found[1] if found else None
+def _intact_in(directory: Path) -> Iterator[Export]:
+    paths: list[Path] = []
+    with suppress(OSError):  # Most likely it has never got a copy.
+        paths = export_directory.generations(directory)
+    for path in paths:
+        try:
+            yield Export.decode(path.read_bytes())
+        except (ProtocolError, OSError) as error:
+            say(f"the copy {path.name} is damaged, and skipped: {error}")
 
 
 def with_secrets(export: Export, key: ClusterKey | None) -> Source:
     """Open a copy's secrets with a saved key, or else with this host's. Raises UsageError."""
     if _NEW_AUTHORITY in export.site:
         raise UsageError("a restore with --without-key has begun here: finish it with that option")
-    needed = sealed_by(export.site.get(SECRETS, "").encode())
+    needed = _key_of(export)
     if not needed:
         raise UsageError(f"this copy of the metadata has no secrets. {_WITHOUT}")
     if key is None and host_plan.has_identity():
@@ -155,9 +181,11 @@ def with_secrets(export: Export, key: ClusterKey | None) -> Source:
             f" key is lost, {_WITHOUT}"
         )
     secrets = secrets_in(export, key)
-    if "authority" not in secrets:
-        raise UsageError(f"this copy of the metadata lacks the certificate authority. {_WITHOUT}")
-    return Source(export, key, secrets)
+    source = Source(export, key, secrets)
+    signs = source.security.signs
+    if "authority" not in secrets or (signs and signs != source.authority.id):
+        raise UsageError(f"the secrets under this key lack the current authority. {_WITHOUT}")
+    return source
 
 
 def without_secrets(export: Export) -> Source:

@@ -15,8 +15,9 @@ from sheepfs.api.adoption import Adoption, adopt
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Where, open_store
-from sheepfs.api.text import printable
-from sheepfs.core.errors import RetryableError, TerminalError
+from sheepfs.api.text import printable, some_of
+from sheepfs.core.errors import RetryableError, SheepError, TerminalError
+from sheepfs.core.quoting import command
 from sheepfs.metadata import restore_hold
 from sheepfs.units import format_size
 
@@ -62,12 +63,14 @@ async def continue_restore(where: Where) -> None:
             each.id for each in await restore_hold.running_nodes(session.store, session.keys)
         }
         drives = await drives_with(session, found, {})
-        for node in sorted(found.nodes.keys() - running):
+        absent = sorted(found.nodes.keys() - running)
+        for node in absent:
             print(printable(f"Node {node} is not back yet: {drives[node].label}"))
-        if restore_hold.awaited(found, running):
+        is_due = await restore_hold.awaits_adoption(session.store, session.keys)
+        if is_due and absent:
             print("Start no VM yet. Join each host, and give it further drives with `drive add`.")
             print(f"If one is lost for good, bring back all others, and then run: {_ADOPT}")
-        else:
+        elif is_due:
             print("Looking for data that is newer than the restored metadata ...", flush=True)
             for line in describe_adoption(await adopt_when_served(client)):
                 print(printable(line))
@@ -89,19 +92,41 @@ async def adopt_when_served(client: Client, *, dry_run: bool = False) -> Adoptio
 def describe_adoption(done: Adoption, *, dry_run: bool = False) -> Iterator[str]:
     """Yield what was found, and what is left to do."""
     yield from (f"{name}: gets the data that was written later" for name in done.extended)
-    yield from (f"{name}: follows its later change of class or copies" for name in done.moved)
-    yield from (f"{name}: a later snapshot" for name in done.snapshots)
-    for disk in done.disks:
-        origin = f", and shares data with {disk.relative}" if disk.relative else ""
-        yield f"{disk.name}: a later disk, which has at least {format_size(disk.size)}{origin}"
+    for name in done.half_moved:
+        yield f"{name}: its change of class or copies was interrupted, so repeat that"
+    yield from (
+        f"{name}: a later snapshot, or an unused clone or rollback" for name in done.snapshots
+    )
     yield from (f"{name}: UNREADABLE, since it was deleted or moved later" for name in done.gone)
-    if done.disks:
-        yield "Rename and resize each found disk. If it has the newest data of a known disk:"
-        yield f"  {_ADOPT} --swap DISK FOUND"
+    for disk in done.disks:
+        yield f"{disk.name}: a later disk, of at least {format_size(disk.size)}"
+        if disk.origins:
+            origin = disk.origins[0] if len(disk.origins) == 1 else "DISK"
+            swap = command(f"{_ADOPT} --swap", origin, disk.name)
+            yield f"  If it has the newest data of {' or '.join(disk.origins)}: {swap}"
+    if done.disks and done.empty:
+        yield f"These disks are empty, and a found disk may have their data: {some_of(done.empty)}"
+    if done.trashed:
+        yield f"These disks are in the trash, even if they left it later: {some_of(done.trashed)}"
     yield from (f"NOT DONE: {problem}" for problem in done.problems)
     if dry_run:
         yield "This was a dry run: nothing was changed."
     elif done.problems:
         yield f"Mend that, and run again: {_ADOPT}"
     else:
-        yield "All data has a name. Check the disks, start the VMs, then: sheepctl metadata release"
+        yield "Once each disk has its data, start the VMs, and run: sheepctl metadata release"
+
+
+async def at_stake(client: Client) -> list[str]:
+    """Say what a release would give up, or why that is not known."""
+    try:
+        found = await adopt(client, dry_run=True)
+    except SheepError as error:
+        return [f"It is not known which data has no name: {error}"]
+    unnamed = [*(disk.name for disk in found.disks), *found.snapshots]
+    lists = {
+        "Later data is not adopted for": [*found.extended, *found.half_moved],
+        "Not adopted, or deleted since": unnamed,
+        "These disks will expire in the trash": found.trashed,
+    }
+    return [f"{what}: {some_of(names)}" for what, names in lists.items() if names] + found.problems
