@@ -56,6 +56,11 @@ class EtcdMember(NamedTuple):
     most_files: int = 0
     differs: bool = False
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether programs could rely on it if another member stopped."""
+        return self.answers and not self.differs
+
 
 def describe_difference(odd: Iterable[str], *, others_agree: bool) -> str:
     """Name the members whose data differs, and say what to do."""

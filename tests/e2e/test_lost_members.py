@@ -118,8 +118,15 @@ def test_a_lost_member_and_a_lost_majority_are_repaired_under_a_guest(site):
 def test_members_that_were_given_up_come_back_and_form_no_second_etcd(site):
     first, second, third, _ = site.systems.values()
     data = Data(third)
+    crash_etcd(first, f"cp -a {MEMBER} /root/outdated")
+    wait_healthy(third, read_steps())
+    third.type("sheepctl vdi create newer 4M")
+    data.writer.wait_commits()
     for system in (first, second):
         system.unplug()
+    crash_etcd(first, f"mv {MEMBER} /root/current; mv /root/outdated {MEMBER}")
+    assert "is outdated" in refused(first, f"{RECOVER} --lost 10.0.0.2 10.0.0.3 --yes")
+    crash_etcd(first, f"rm -r {MEMBER}; mv /root/current {MEMBER}")
     assert LOST in refused(third, f"{RECOVER} --yes")
     for system in (first, second):
         system.switch_off()
@@ -161,6 +168,8 @@ def test_one_dead_host_is_replaced_and_then_two(site):
     joins = [remove_host(third, dead) for dead in (second, spare)]
     data.writer.wait_commits()
     power_on(heirs)
+    init = "sheepctl cluster init 10.0.0.2 10.0.0.3 10.0.0.4 --drive /dev/sdc"
+    assert "already runs on 10.0.0.3" in refused(heirs[0], init)
     for heir, join in zip(heirs, joins, strict=True):
         typed(heir, f"{join} --drive /dev/sdc")
     data.assert_whole(*heirs)

@@ -15,7 +15,9 @@ from sheepctl.commands import metadata_members
 from sheepctl.setup import host_etcd
 from sheepctl.setup.etcd_states import Members
 from sheepctl.setup.host_etcd import MARK, HostEtcd
+from sheepfs.api.analysis import hosts
 from sheepfs.core.errors import TerminalError
+from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
 
 POSTINST = Path(__file__).parents[2] / "tools/packaging/debian/sheepfs.postinst"
@@ -131,7 +133,7 @@ def test_join_keeps_a_member_unless_the_others_do_not_know_it(host):
         ("WAITS SILENT STOPPED", "no majority", ""),
         ("WAITS WORKS SILENT", "no majority", "has a majority"),
         ("STOPPED WAITS SILENT", "no majority", "still runs on h2"),
-        ("DIFFERS DIFFERS SILENT", "no majority", "still runs on h2"),
+        ("DIFFERS DIFFERS SILENT", "no majority", "the members differ"),
         ("STOPPED DENIES DENIES", "revoked", "still runs on h2, h3"),
         ("WAITS WAITS SILENT SILENT SILENT", "no majority", "still runs on h2"),
     ],
@@ -151,6 +153,12 @@ def test_a_recovery_needs_exactly_the_other_hosts_named():
     assert not members.why_unconfirmed(["h3", "h2"])
 
 
+def test_a_member_that_differs_does_not_let_an_intact_one_stop():
+    members = [EtcdMember(f"h{n}", (f"h{n}",), True, differs=n == 1) for n in (1, 2, 3)]
+    assert hosts.etcd_without(members, hosts.Host("h2", "h2"))
+    assert not hosts.etcd_without(members, hosts.Host("h1", "h1"))
+
+
 async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monkeypatch):
     async def look(*_):
         return seen_from_h1("STOPPED STOPPED WORKS WORKS WORKS")
@@ -159,7 +167,7 @@ async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monk
     monkeypatch.setattr(metadata_members, "look_at_members", look)
     monkeypatch.setattr(metadata_members, "open_session", nullcontext)
     where = Namespace(etcd="https://h1:2379", cluster="default")
-    remove, join = (await metadata_members._plan_rejoin(where, make_member())).steps
+    remove, join, _ = (await metadata_members._plan_rejoin(where, make_member())).steps
     remove.do()
     with pytest.raises(TerminalError, match="while the one on h2 is down"):
         join.do()

@@ -98,7 +98,7 @@ def _about_metadata(
     leaving: Host, hosts: Sequence[Host], cluster_map: ClusterMap, members: Sequence[EtcdMember]
 ) -> Iterator[str]:
     left = [member for member in members if not is_at(member, leaving)]
-    answering = sum(member.answers for member in left)
+    answering = sum(member.is_usable for member in left)
     needed = len(left) // 2 + 1
     up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
     heirs = [host.name for host in hosts if up & {*host.nodes} and not host.keeps_metadata]

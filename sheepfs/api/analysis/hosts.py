@@ -131,7 +131,7 @@ def _short(name: str) -> str:
 def etcd_without(members: Sequence[EtcdMember], host: Host) -> str:
     """Return a warning if etcd would lose its quorum without a host, else an empty string."""
     needed = len(members) // 2 + 1
-    left = [member for member in members if member.answers and not is_at(member, host)]
+    left = [member for member in members if member.is_usable and not is_at(member, host)]
     if len(left) >= needed:
         return ""
     return (

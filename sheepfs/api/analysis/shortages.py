@@ -21,7 +21,7 @@ def etcd_alarms(members: Sequence[EtcdMember]) -> list[str]:
     """Describe the alarms of etcd, with which it takes no changes, and members that differ."""
     reasons = []
     if odd := [member.name for member in members if member.differs]:
-        others_agree = any(member.answers and not member.differs for member in members)
+        others_agree = any(member.is_usable for member in members)
         reasons.append(describe_difference(odd, others_agree=others_agree))
     if any("NOSPACE" in member.alarms for member in members):
         reasons.append(

@@ -19,7 +19,7 @@ from sheepctl.setup.enrollment import (
 )
 from sheepctl.setup.guard import Plan, guarded
 from sheepctl.setup.host_disks import FIRST_PORT
-from sheepctl.setup.host_etcd import HostEtcd, Ports
+from sheepctl.setup.host_etcd import HostEtcd, Ports, listens
 from sheepctl.setup.host_plan import (
     DISK,
     IDENTITY,
@@ -96,6 +96,13 @@ def metadata_hosts(texts: list[str]) -> tuple[list[str], str]:
 
 async def _plan_init(plan: HostPlan, address: str) -> Plan:
     check_storage(plan.disk, plan.network)
+    for host in plan.hosts:
+        # The etcd that Debian starts at its installation listens only on localhost.
+        if host != address and not is_init_begun() and listens(host, plan.ports.clients):
+            raise UsageError(
+                f"etcd already runs on {host}. To join its cluster, run `sheepctl cluster token`"
+                " there. To start over, run `sheepctl host reset` there first"
+            )
     drive = plan.disk or DISK
     # Only an earlier attempt may have left a node there. Any other cluster's data is refused.
     begun = content_of(drive) if is_init_begun() else None

@@ -21,6 +21,7 @@ from sheepctl.setup.enrollment import (
     refuse_second_cluster,
     revoke_host,
 )
+from sheepctl.setup.etcd_witnesses import ask_witnesses
 from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.host_disks import all_places, has_drives
 from sheepctl.setup.host_etcd import HostEtcd, Ports
@@ -92,6 +93,7 @@ async def join(arguments: Namespace) -> int:
             arguments.network or token.network, _services(cluster, bearer.role, arguments.witness),
             is_restoring=cluster.is_restoring or bool(first_steps),
         )  # fmt: skip
+        await _protect_member(token, plan)
         (approved,) = await approve(arguments, partial(_plan_storage, plan, cluster))
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
         plan = dataclasses.replace(plan, before_daemon=approved.steps)
@@ -125,6 +127,18 @@ async def _check_membership(token: Token, bearer: Peer, unpacked: Path) -> list[
                 return [Step("stop all that uses the former certificate", restored_host.stop_all)]
         raise
     return []
+
+
+async def _protect_member(token: Token, plan: HostPlan) -> None:
+    """Raise UsageError if joining could replace the member that has the newest metadata."""
+    if plan.is_restoring or not (HostEtcd.is_ours() and HostEtcd.has_data()):
+        return
+    async with open_session(token) as session:
+        if (await ask_witnesses(session)).ahead:
+            raise UsageError(
+                "nodes have seen newer metadata than the cluster's etcd has, and this host's member"
+                " may have it. See `sheepctl metadata rejoin --dry-run`"
+            )
 
 
 async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:

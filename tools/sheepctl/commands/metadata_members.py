@@ -2,7 +2,8 @@
 
 Always holds:
 - Neither command deletes a member's data, or touches a member that works.
-- The nodes remember etcd's latest change. Data that lacks it wins only with --accept-loss.
+- The nodes remember etcd's latest change. If one shows that the data to be kept lacks it, the
+  command needs --accept-loss.
 - Each plan is made from what the host and etcd show, so an interrupted command can be run again.
 """
 
@@ -19,22 +20,21 @@ from sheepctl.output import answer
 from sheepctl.setup import etcd_alone
 from sheepctl.setup.enrollment import refuse_expired
 from sheepctl.setup.etcd_states import Members, hosts_in, look_at_members
+from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
 from sheepctl.setup.guard import UNCHANGED, Plan, guarded
-from sheepctl.setup.host_etcd import HostEtcd, endpoints, place_for_former_data
+from sheepctl.setup.host_etcd import HostEtcd, check_room, endpoints, place_for_former_data
 from sheepctl.setup.host_plan import IDENTITY, check_address, own_address
 from sheepctl.setup.steps import Step, exclusively
-from sheepfs.api.session import Address, Session, open_session
-from sheepfs.core.clustermap import Node
-from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.api.session import Address, open_session
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.metadata.etcd_probe import State
-from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
-from sheepfs.tasks import gather
 
 _ACCEPT = (
     'The nodes refuse older metadata: see "Accept an older etcd" in docs/operation/metadata.md.'
 )
 _AFTER_RECOVERY = (
-    "etcd works, with this host as its only member. Give it its other members back:",
+    "Give etcd its other members back:",
     "- on each host that still runs: sheepctl metadata rejoin",
     "- for hosts that are gone: see docs/operation/runbooks/dead-host.md",
 )
@@ -51,7 +51,8 @@ async def metadata_recover(arguments: Namespace) -> int:
     etcd = _own_member()
     with exclusively():
         plan = await guarded(arguments, partial(_plan_recovery, arguments, etcd))
-    return _report(arguments, plan, *_AFTER_RECOVERY)
+    advice = _AFTER_RECOVERY if len(hosts_in(arguments)) > 1 else ()
+    return _report(arguments, plan, "etcd works, with this host as its only member.", *advice)
 
 
 def _report(arguments: Namespace, plan: Plan, *lines: str) -> int:
@@ -110,21 +111,33 @@ async def _plan_rejoin(arguments: Namespace, etcd: HostEtcd) -> Plan:
     _refuse(members.why_not_rejoin(voters), members)
     if etcd.address not in voters and len(voters) >= len(hosts_in(arguments)):
         _refuse("etcd has all its members: another host has taken this one's place", members)
+    check_room()
+    notes, warnings, witnesses = members.describe(), [], Witnesses()
     others = Address(endpoints(sources, etcd.ports.clients), arguments.cluster)
+    # This also refuses an etcd that does not have the cluster.
     async with open_session(others) as session:
-        seen_more = await _ask_nodes(session) if etcd.has_data() else {}
-    notes, warnings = members.describe(), []
-    if etcd.has_data():
-        place = place_for_former_data()
-        warnings.append(f"This host's member of etcd is replaced. Its data moves to {place}.")
+        if etcd.has_data():
+            place = place_for_former_data()
+            warnings.append(f"This host's member of etcd is replaced. Its data moves to {place}.")
+            witnesses = await ask_witnesses(session)
+    notes += witnesses.describe()
+    if witnesses.ahead:
+        notes.append(f"This member may be the right one, and the others wrong: see {RUNBOOK}")
     blockers = [host for host in down if members.states[host] is not State.DIFFERS]
     if blockers:
         notes.append(f"The new member cannot join while etcd on {', '.join(blockers)} is down.")
     steps = [
         Step("remove this host's old member", partial(etcd.retire, sources)),
         Step("start a new member with the others' data", partial(_join, etcd, sources, blockers)),
+        Step("compare it with the others", partial(_compare, arguments, etcd)),
     ]
-    return Plan(steps, warnings=warnings, notes=notes, last_copies=_lost_changes(seen_more))
+    return Plan(steps, warnings=warnings, notes=notes, last_copies=_lost_changes(witnesses))
+
+
+async def _compare(arguments: Namespace, etcd: HostEtcd) -> None:
+    members, _ = await _look(arguments, etcd)
+    if not members.works_here:
+        raise TerminalError(f"the new member {members.states[etcd.address].value}: see {RUNBOOK}")
 
 
 def _join(etcd: HostEtcd, sources: Sequence[str], down: Sequence[str]) -> None:
@@ -135,6 +148,7 @@ def _join(etcd: HostEtcd, sources: Sequence[str], down: Sequence[str]) -> None:
             " run `sheepctl metadata rejoin` there, or give its host up with `sheepctl host"
             " remove`. Then run this command again"
         )
+    etcd.remove_stopped_learners(sources)
     etcd.join(sources)
 
 
@@ -150,12 +164,11 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
     async with etcd_alone.trial(IDENTITY, cluster) as where, open_session(where) as session:
         _, revision = await session.store.list(session.keys.config)
         disks = len(await session.catalog.vdis.all())
-        seen_more = await _ask_nodes(session)
+        witnesses = await ask_witnesses(session)
     notes = [*members.describe(), f"This member has {disks} disks, at revision {revision}."]
-    if not seen_more:
-        notes.append("No node answers, so it is unknown whether that is the newest metadata.")
-    elif not any(seen_more.values()):
-        notes.append(f"Node {', '.join(map(str, seen_more))} has seen nothing newer.")
+    notes += witnesses.describe()
+    if witnesses.ahead:
+        notes.append("This member is outdated. Try the member of another host first.")
     drop_others = partial(etcd_alone.drop_other_members, IDENTITY, cluster)
     steps = [
         Step(f"stop etcd, and copy its data to {place_for_former_data()}", etcd_alone.keep_copy),
@@ -163,30 +176,8 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
         Step("start etcd", etcd.start_alone),
     ]
     warning = "All other members of etcd are removed for good, with any change that only they have."
-    return Plan(steps, warnings=[warning], notes=notes, last_copies=_lost_changes(seen_more))
+    return Plan(steps, warnings=[warning], notes=notes, last_copies=_lost_changes(witnesses))
 
 
-async def _ask_nodes(session: Session) -> dict[int, bool]:
-    """Return, for each node that answers, whether it has seen changes that this etcd lacks."""
-    seen_more = {}
-
-    async def ask(node: Node) -> None:
-        try:
-            async with session.connect(node.address, session.config.cluster) as link:
-                seen, memory = link.seen, link.etcd_memory
-        except SheepError:
-            return
-        try:
-            await refuse_restored(session.store, session.keys, [("a node", seen)])
-            await refuse_lost_write(session.store, session.keys, "a node", memory)
-            seen_more[node.id] = False
-        except UsageError:
-            seen_more[node.id] = True
-
-    await gather(ask, list((await session.cluster_map()).nodes.values()))
-    return dict(sorted(seen_more.items()))
-
-
-def _lost_changes(seen_more: dict[int, bool]) -> list[str]:
-    nodes = ", ".join(str(node) for node, has_seen in seen_more.items() if has_seen)
-    return [f"newer metadata, which node {nodes} has seen"] if nodes else []
+def _lost_changes(witnesses: Witnesses) -> list[str]:
+    return ["the newest changes to the metadata"] if witnesses.ahead else []

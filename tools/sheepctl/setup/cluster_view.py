@@ -139,7 +139,7 @@ class ClusterView:
         answering = [
             next((host.name for host in self.hosts if is_at(member, host)), member.name)
             for member in members
-            if member.answers
+            if member.is_usable
         ]
         return etcd_risks(answering, len(members))
 

@@ -24,16 +24,21 @@ from typing import IO
 
 import trio
 
-from sheepctl.setup.host_etcd import DATA, READY_S, HostEtcd, endpoints, place_for_former_data
+from sheepctl.setup.host_etcd import (
+    DATA,
+    READY_S,
+    HostEtcd,
+    check_room,
+    endpoints,
+    place_for_former_data,
+)
 from sheepctl.setup.steps import run, sync
 from sheepfs.api.session import Address, open_store
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
-from sheepfs.units import format_size
+from sheepfs.metadata.etcd_identity import RUNBOOK
 
 _AS_ETCD = ("setpriv", "--reuid=etcd", "--regid=etcd", "--init-groups", "--pdeathsig=KILL")
-_SPARE_BYTES = 128 << 20
-"""For the log files that etcd allocates when it starts."""
 _QUOTA_BYTES = 8 << 30
 """The most that etcd advises, so that this short run raises no lasting alarm."""
 
@@ -61,17 +66,26 @@ def keep_copy() -> None:
 async def drop_other_members(identity: Path, cluster: str) -> None:
     """Make this host's stopped member the only one. It can be repeated. Raises TerminalError."""
     async with _running(DATA, identity, cluster) as where, open_store(where) as (store, _):
-        # etcd syncs its log only for new entries. This one makes the removals before it final.
-        await store.grant(1)
+        # After a crash, the database can have a last change that etcd has now cut from its log.
+        # With a snapshot after that point, new members get the database, and not the log.
+        before = _last_snapshot()
+        with trio.move_on_after(READY_S):
+            while _last_snapshot() == before:
+                await store.grant(1)  # This adds an entry to the log, and changes no key.
+            await store.grant(1)  # etcd syncs its log only for a new entry.
+            return
+        raise TerminalError("etcd has taken no snapshot: run this command again")
+
+
+def _last_snapshot() -> str:
+    return max((file.name for file in DATA.glob("member/snap/*.snap")), default="")
 
 
 def _copy() -> Path:
     """Return a data directory with a copy of the member."""
     copy = DATA / "copy"
     shutil.rmtree(copy, ignore_errors=True)
-    needed = int(run("du", "--summarize", "--bytes", DATA / "member").split()[0]) + _SPARE_BYTES
-    if shutil.disk_usage(DATA).free < needed:
-        raise TerminalError(f"a copy of etcd's data needs {format_size(needed)} free in {DATA}")
+    check_room()
     copy.mkdir(mode=0o700)
     run("chown", f"--reference={DATA / 'member'}", copy)
     run("cp", "--archive", DATA / "member", copy)
@@ -86,7 +100,7 @@ async def _running(data: Path, identity: Path, cluster: str) -> AsyncIterator[Ad
             if not await _comes_up(process, where):
                 raise TerminalError(
                     f"etcd does not start with this host's data ({_last_words(log)}). Try another"
-                    " host's member, or restore the cluster"
+                    f" host's member, or see {RUNBOOK}"
                 )
             yield where
         finally:
@@ -104,6 +118,7 @@ def _launch(data: Path, identity: Path, url: str, log: IO[bytes]) -> subprocess.
         "trusted-ca-file": identity / AUTHORITY,
         "cert-file": identity / CERTIFICATE,
         "key-file": identity / KEY,
+        "snapshot-count": 1,
         "quota-backend-bytes": _QUOTA_BYTES,
     }
     line = [*_AS_ETCD, "etcd", "--force-new-cluster", *(f"--{n}={v}" for n, v in options.items())]

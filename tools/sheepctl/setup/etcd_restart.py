@@ -71,7 +71,7 @@ class EtcdRestart:
     async def _check_others(self) -> None:
         members = await self._session.store.members()
         others = [member for member in members if not self._is_mine(member)]
-        away = [member.name for member in others if not member.answers]
+        away = [member.name for member in others if not member.is_usable]
         # With one or two members none can be spared: a short outage is unavoidable.
         if len(members) > 2 and len(others) - len(away) <= len(members) // 2:
             raise TerminalError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -9,7 +10,7 @@ from typing import NamedTuple
 
 import trio
 
-from sheepctl.setup.host_etcd import DATA, HostEtcd, endpoints
+from sheepctl.setup.host_etcd import DATA, LOG_FILE_BYTES, HostEtcd, endpoints
 from sheepfs.api.session import Where
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.etcd_identity import RUNBOOK
@@ -17,8 +18,6 @@ from sheepfs.metadata.etcd_probe import State, probe
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
 
-_LOG_FILE_BYTES = 64_000_000
-"""etcd allocates a log file of this size at each start."""
 _WITHOUT_MAJORITY = (
     "Start etcd's other hosts, and mend the network. Only if most members are lost for good, run"
     f" `sheepctl metadata recover` on a host that still has etcd's data. See {RUNBOOK}"
@@ -84,8 +83,13 @@ class Members(NamedTuple):
             )
         if not has_data:
             return (
-                "this host's member of etcd has no data. Run this on a host that has it. If none"
-                f" has, restore the cluster: see {RUNBOOK}"
+                "this host's member of etcd has no data, or only a part. Run this on a host that"
+                f" has all of it. If none has, see {RUNBOOK}"
+            )
+        if State.DIFFERS in self.states.values():
+            return (
+                "the members differ. Run `systemctl stop etcd` on all hosts. Then recover where"
+                " --dry-run counts all your disks, and the fewest nodes have seen newer metadata"
             )
         if running := [host for host in self.others if self.states[host].is_running]:
             return (
@@ -133,14 +137,18 @@ async def explain_outage(where: Where) -> list[str]:
     members = await look_at_members(where, hosts, etcd.address if etcd else "")
     if {State.WORKS, State.DENIES} & set(members.states.values()):
         return []  # etcd is not down, and the error says what else is wrong.
-    is_stopped_here = members.states.get(members.own) is State.STOPPED
-    return [*members.describe(), *([_why_stopped()] if is_stopped_here else []), _WITHOUT_MAJORITY]
+    lines = members.describe()
+    if members.states.get(members.own) is State.STOPPED and os.geteuid() == 0:
+        lines.append(_why_stopped(has_others=len(hosts) > 1))
+    return [*lines, _WITHOUT_MAJORITY if len(hosts) > 1 else f"See {RUNBOOK}"]
 
 
-def _why_stopped() -> str:
-    with suppress(OSError):  # Only root may look into etcd's directory.
-        if shutil.disk_usage(DATA.parent).free < _LOG_FILE_BYTES:
+def _why_stopped(*, has_others: bool) -> str:
+    with suppress(OSError):
+        if shutil.disk_usage(DATA.parent).free < LOG_FILE_BYTES:
             return f"The file system of {DATA} is full. Make room, and etcd starts by itself."
+        if not (HostEtcd.has_data() or has_others):
+            return "etcd's only member is empty. Bring the metadata back: sheepctl cluster restore"
         if not HostEtcd.has_data():
             return (
                 "This host's member of etcd is empty. Start the other hosts, then replace this"

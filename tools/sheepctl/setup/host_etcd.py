@@ -28,6 +28,7 @@ from sheepctl.setup.steps import UNITS, run, sync, with_settings, without_settin
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.units import format_size
 
 SETTINGS = Path("/etc/default/etcd")
 DATA = Path("/var/lib/etcd/default")
@@ -36,6 +37,8 @@ MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs clust
 READY_S = 60.0
 DROP_IN = "etcd.service.d/sheepfs.conf"
 _DROP_IN_SOURCE = Path(__file__).with_name("etcd-drop-in.conf")
+LOG_FILE_BYTES = 64_000_000
+"""etcd allocates its log in files of this size, and one more in advance."""
 _SNAPSHOT_COUNT = "1000"
 """Changes between two of etcd's snapshots; its default is 100,000. etcd 3.5.1 to 3.5.19 do not
 write a learner's promotion to their database. etcd 3.6 repairs that from the last snapshot, and
@@ -167,7 +170,11 @@ class HostEtcd:
             for member in self.list(others)
             if member.get("name") and self._peer not in member["peerURLs"]
         }
-        self._start(there, "existing")
+        try:
+            self._start(there, "existing")
+        except TerminalError as error:
+            error.add_note("if etcd's data here is damaged, run: sheepctl metadata rejoin")
+            raise
         # A learner serves no clients until it is promoted.
         self._wait("etcd on this host to have what the others have", lambda: self._promote(others))
         self._wait_for_answer()
@@ -210,10 +217,14 @@ class HostEtcd:
         run("systemctl", "enable", "etcd")
         run("systemctl", "start", "etcd")
         self._wait_for_answer()
-        # Before 3.5.25, etcd may keep a learner then, and would admit no second one.
-        for member in self.list([self.address]):
-            if member.get("isLearner"):
-                self._etcdctl([self.address], "member", "remove", f"{member['ID']:x}")
+        self.remove_stopped_learners([self.address])
+
+    def remove_stopped_learners(self, hosts: Sequence[str]) -> None:
+        """Remove what an abandoned join has left, since etcd admits only one learner at a time."""
+        for member in self.list(hosts):
+            peer = urlsplit(member["peerURLs"][0])
+            if member.get("isLearner") and not listens(peer.hostname or "", peer.port or PEERS):
+                self._etcdctl(hosts, "member", "remove", f"{member['ID']:x}")
 
     @classmethod
     def set_aside(cls) -> None:
@@ -355,6 +366,26 @@ class HostEtcd:
 def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
+
+
+def listens(host: str, port: int) -> bool:
+    """Return whether a host accepts connections at a port."""
+    try:
+        socket.create_connection((host, port), timeout=2).close()
+    except OSError:
+        return False
+    return True
+
+
+def check_room() -> None:
+    """Raise TerminalError unless a second member's data fits beside that of this one."""
+    needed = 2 * LOG_FILE_BYTES + sum(file.stat().st_size for file in DATA.glob("member/*/*"))
+    place = next(path for path in (DATA, *DATA.parents) if path.exists())
+    if shutil.disk_usage(place).free < needed:
+        raise TerminalError(
+            f"this needs {format_size(needed)} free in {place}. Make room first: a member that"
+            " has only run out of room then starts by itself"
+        )
 
 
 def place_for_former_data() -> Path:
