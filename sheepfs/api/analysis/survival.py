@@ -18,6 +18,7 @@ from sheepfs.core.outage import awaited, last_members
 from sheepfs.core.pools import copies_in
 
 LOSES_DATA, STOPS_DISKS, STOPS_ETCD = "lose data", "stall disks", "stop etcd"
+LOSES_ETCD = "lose etcd's data"
 
 
 class Risk(NamedTuple):
@@ -52,9 +53,11 @@ class Survival(NamedTuple):
         if not self.after:
             exception = ", except for disks with one copy" if self.has_single_copies else ""
             yield f"Afterwards the cluster survives the loss of any one host{exception}."
-        for effect in (LOSES_DATA, STOPS_DISKS, STOPS_ETCD):
+        for effect in (LOSES_DATA, STOPS_DISKS, LOSES_ETCD, STOPS_ETCD):
             hosts = sorted(risk.host for risk in self.after if risk.effect == effect)
-            if Risk(effect) in self.after:
+            if Risk(effect) in self.after & self.before:
+                yield f"Too few hosts are running already, which can {effect}."
+            elif Risk(effect) in self.after:
                 yield f"Too few hosts will be running, which will {effect}."
             elif hosts:
                 yield f"Afterwards the loss of {' or '.join(hosts)} would {effect}."
@@ -62,7 +65,7 @@ class Survival(NamedTuple):
 
 def etcd_risks(answering: Sequence[str], members: int) -> set[Risk]:
     """Return the risks of an etcd with so many members, given the hosts of those that answer."""
-    return _risks(STOPS_ETCD, answering, members // 2 + 1)
+    return _risks(STOPS_ETCD, answering, members // 2 + 1) | _risks(LOSES_ETCD, answering, 1)
 
 
 def data_risks(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tempfile
 from argparse import Namespace
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -39,7 +40,7 @@ from sheepctl.setup.sealing import SAVE_THE_KEY
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import Address, open_session
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.host_settings import read_file
 from sheepfs.identity.authority import new_id
@@ -104,13 +105,24 @@ async def _plan_init(plan: HostPlan, address: str) -> Plan:
                 " there. To start over, run `sheepctl host reset` there first"
             )
     drive = plan.disk or DISK
-    # Only an earlier attempt may have left a node there. Any other cluster's data is refused.
-    begun = content_of(drive) if is_init_begun() else None
     get_identity = None if has_identity() else partial(make_authority, plan.cluster, address)
     return replace(
-        await plan_drive(drive, DISK, begun.cluster if begun else ""),
+        await plan_drive(drive, DISK, await _begun_cluster(plan)),
         steps=list(steps(plan, address, get_identity, [])),
     )
+
+
+async def _begun_cluster(plan: HostPlan) -> str:
+    """Return the id of the cluster for which an earlier attempt has made a node; or nothing."""
+    if not (is_init_begun() and has_identity() and content_of(plan.disk or DISK)):
+        return ""
+    if in_place := content_of(DISK):
+        return in_place.cluster
+    TCP.use_identity(IDENTITY)
+    with suppress(SheepError):
+        async with open_session(plan) as session:
+            return session.config.cluster
+    return ""
 
 
 def _ports(clients: int, peers: int | None) -> Ports:

@@ -199,20 +199,20 @@ def _is_at(node: NodeRecord, path: Path) -> bool:
 
 
 def _unfinished_place(drive: Path) -> Path | None:
-    """Return the data directory of a drive that was set up here, but never became a node."""
+    """Return the data directory of a drive that was set up here, but whose node never ran here."""
     place = host_disks.place_for(drive)
     is_listed = host_plan.listed_places(drive).get(place)
     if not (is_listed or host_plan.is_used(drive, place) or drive.absolute() == place):
         return None
-    found = content_of(drive)
-    return None if (found and found.node) or place not in host_disks.all_places() else place
+    return place if place in host_disks.all_places() else None
 
 
 async def _plan_cleanup(place: Path) -> Plan:
     return Plan(
         [host_disks.stop_daemon(place), host_disks.release_place(place)],
-        notes=[f"The drive at {place} never became a node. Nothing on it is erased."],
-        refusals=[f"the node at {place} has just started"] if host_plan.is_running(place) else [],
+        warnings=[f"{place} has a node's data."] if host_plan.has_node(place) else [],
+        notes=[f"The cluster knows no node at {place}. Nothing there is erased."],
+        refusals=[f"the node at {place} is running"] if host_plan.is_running(place) else [],
     )
 
 

@@ -61,7 +61,9 @@ async def _plan(accept_loss: bool) -> Plan:
     absent = [p for p in places if p in host_plan.listed_places(p) and not host_plan.is_mounted(p)]
     stores = [place for place in places if place not in absent and host_plan.has_node(place)]
     plan = await _plan_for_cluster(stores)
-    steps = list(_steps(places, stores))
+    # With neither nodes nor etcd, as after a purge, nothing shows that the exports are spare.
+    exports = _exports() if accept_loss or stores or HostEtcd.is_ours() else []
+    steps = list(_steps(places, stores, exports))
     if plan.survival and stores and not accept_loss:
         stop = partial(_stop_unless_needed, stores)
         steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
@@ -69,11 +71,13 @@ async def _plan(accept_loss: bool) -> Plan:
     notes = [note for each in files for note in each.notes]
     notes += [f"{place} is not erased: its drive is not mounted." for place in absent]
     notes += [f"{path} is kept: other hosts may share it." for path in STATE if _is_shared(path)]
+    if _exports() and not exports:
+        notes.append("The exports of the metadata are kept, unless you add --accept-loss.")
     summary = f"{socket.gethostname()} will lose its certificate and its setup."
     return replace(
         plan,
         steps=steps,
-        erases=[*(erasure for each in files for erasure in each.erases), *_other_erasures()],
+        erases=[*(erasure for each in files for erasure in each.erases), *_other_erasures(exports)],
         warnings=[summary, *plan.warnings],
         notes=notes,
     )
@@ -121,7 +125,7 @@ async def _plan_with(view: ClusterView, stores: list[Path]) -> Plan:
             nodes.add(node)
         elif not (is_known or _is_released(place)):
             unknown.append(f"the data in {place.resolve()}, which the cluster does not recognize")
-    plan = await view.plan_loss(nodes, own)
+    plan = await view.plan_loss(nodes, own if HostEtcd.is_ours() else ())
     survival = plan.survival if len(own) < len(view.hosts) else None
     return Plan(last_copies=[*plan.last_copies, *unknown], survival=survival)
 
@@ -161,14 +165,16 @@ def _membership_warning(hosts: Sequence[Host] | None) -> str:
     )
 
 
-def _other_erasures() -> Iterator[Erasure]:
+def _other_erasures(exported: list[Path]) -> Iterator[Erasure]:
     if HostEtcd.is_ours():
         yield departure.etcd_erasure()
     alerts, exports = STATE
     if alerts.exists() and not _is_shared(alerts):
         yield node_files.erasure_of(alerts, "its copy of the alert receivers")
-    if files := _exports():
-        yield erasure_on(exports, "its hourly exports of the metadata", node_files.size_of(files))
+    if exported:
+        yield erasure_on(
+            exports, "its hourly exports of the metadata", node_files.size_of(exported)
+        )
 
 
 def _is_shared(directory: Path) -> bool:
@@ -201,7 +207,7 @@ async def _stop_unless_needed(stores: list[Path]) -> None:
         raise
 
 
-def _steps(places: list[Path], stores: list[Path]) -> Iterator[Step]:
+def _steps(places: list[Path], stores: list[Path], exported: list[Path]) -> Iterator[Step]:
     yield departure.end_mounts()
     yield departure.end_services()
     yield Step("etcd on this host ends", HostEtcd.end, lambda: not HostEtcd.is_ours())
@@ -209,7 +215,7 @@ def _steps(places: list[Path], stores: list[Path]) -> Iterator[Step]:
         if place in stores:
             yield Step(f"erase the node's files in {place.resolve()}", partial(_erase, place))
         yield host_disks.release_place(place)
-    yield Step("delete the files of its services", _forget_services)
+    yield Step("delete the files of its services", partial(_forget_services, exported))
     yield departure.forget_cluster()
 
 
@@ -221,12 +227,11 @@ def _erase(place: Path) -> None:
         say(f"{place} is not erased: {error}")
 
 
-def _forget_services() -> None:
+def _forget_services(exported: list[Path]) -> None:
     alerts, exports = STATE
     if alerts.exists() and not _is_shared(alerts):
         shutil.rmtree(alerts)
-    if files := _exports():
-        node_files.delete([*files, *{file.parent for file in files}])
+    node_files.delete([*exported, *{file.parent for file in exported}])
     with suppress(OSError):  # It is gone, is shared, or has other files.
         exports.rmdir()
     for file in host_disks.settings_files():

@@ -217,10 +217,12 @@ async def _plan_storage(plan: HostPlan, cluster: KnownCluster) -> Plan:
     if not plan.keeps_data:
         return Plan()
     node = _check_drive(plan, cluster)
+    use = await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed)
     # The drive proves that this is the same host, and not another one with the same name.
     if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
-        return Plan([Step("revoke this host's former certificate", partial(_revoke_former, plan))])
-    return await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed)
+        revoke = Step("revoke this host's former certificate", partial(_revoke_former, plan))
+        return dataclasses.replace(use, steps=[revoke])
+    return use
 
 
 async def _revoke_former(plan: HostPlan) -> None:

@@ -9,7 +9,7 @@ from sheepctl.setup.guard import Plan
 from sheepfs.api.analysis.decommission import data_objections
 from sheepfs.api.analysis.drives import Drive
 from sheepfs.api.analysis.hosts import Host, hosts_of, is_at
-from sheepfs.api.analysis.node_groups import removal_problem
+from sheepfs.api.analysis.node_groups import removal_problem, shard_problem
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.survival import Risk, Survival, data_risks, etcd_risks, pools_that_need
 from sheepfs.api.disks import trash_items
@@ -74,6 +74,8 @@ class ClusterView:
 
     async def is_empty(self) -> bool:
         """Return whether the cluster has no disk and no snapshot, not even in the trash."""
+        if self.map.restore:
+            return False  # The drives may have disks that the restored metadata lacks.
         catalog = self.session.catalog
         return not (
             await catalog.vdis.all() or await catalog.snapshots.all() or await trash_items(catalog)
@@ -103,21 +105,22 @@ class ClusterView:
             refusals += data_objections(drained, self.map, self.statuses)
         members = [member for member in self.members if not (host and is_at(member, host))]
         left = {number: node for number, node in self.map.nodes.items() if number not in nodes}
+        last_copies = await self._last_data(dropped) + await self._last_metadata(members)
         return Plan(
             refusals=refusals,
-            last_copies=await self._last_data(dropped),
+            last_copies=last_copies,
             survival=self._survival(replace(self.map, nodes=left), nodes, drained, members),
         )
 
     async def plan_loss(self, nodes: Collection[int], hosts: Collection[Host]) -> Plan:
         """Return what it costs if nodes, and etcd on hosts, vanish without being removed."""
         members = [
-            member._replace(answers=False) if any(is_at(member, h) for h in hosts) else member
+            member._replace(answers=False, is_asked=True)
+            if any(is_at(member, h) for h in hosts)
+            else member
             for member in self.members
         ]
-        last_copies = await self._last_data(nodes)
-        if not any(member.answers for member in members) and not await self.is_empty():
-            last_copies.append(METADATA)
+        last_copies = await self._last_data(nodes) + await self._last_metadata(members)
         return Plan(last_copies=last_copies, survival=self._survival(self.map, nodes, (), members))
 
     def _survival(
@@ -139,14 +142,23 @@ class ClusterView:
         answering = [
             next((host.name for host in self.hosts if is_at(member, host)), member.name)
             for member in members
-            if member.is_usable
+            if member.is_usable or not member.is_asked
         ]
         return etcd_risks(answering, len(members))
+
+    async def _last_metadata(self, members: Sequence[EtcdMember]) -> list[str]:
+        """Name the metadata if a plan leaves only these members, and none is known to be intact."""
+        is_kept = any(member.is_usable for member in members)
+        return (
+            [] if is_kept or members == list(self.members) or await self.is_empty() else [METADATA]
+        )
 
     async def _last_data(self, nodes: Collection[int]) -> list[str]:
         """Name the data on these nodes that no other running node can supply."""
         real = ShardGaps.of({n: s for n, s in self.statuses.items() if n not in nodes})
         pools = pools_that_need(real.applied_to(self.map), nodes, self.running)
+        if any(shard_problem(self.map, node, ShardGaps.of(self.statuses)) for node in nodes):
+            pools.update(self.map.cold)
         if not pools or await self.is_empty():
             return []
         disks = {name: record.pool for name, record, _ in await self.session.catalog.vdis.all()}

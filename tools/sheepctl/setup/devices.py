@@ -34,6 +34,7 @@ _CLEARED = (
     ("FAT", 0, rb"\0.\x90[ -~]{8}\0[\x02\x10].{497}\0\0"),
     ("NTFS or exFAT", 0, rb"\xeb[\x52\x76]\x90\0{8}"),
     ("ZFS", 0x4000, rb"\x01\x01\0\0.{16}\0\0\0\x07version"),
+    ("an ISO image", 0x8000, rb"\x01\0{5}\x01\0[ -~]{64}"),
     ("Ceph", 0, rb"\0{22}\n[0-9a-f-]{36}\n"),
 )
 """What `wipefs --all` leaves of a format: its name, an offset, and a pattern of the bytes there.

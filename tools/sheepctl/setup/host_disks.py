@@ -6,12 +6,14 @@ import os
 import re
 import shlex
 import socket
+from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 
-from sheepctl.setup import departure, host_plan
+from sheepctl.setup import departure, devices, host_plan
+from sheepctl.setup.guard import Plan, get_consent
 from sheepctl.setup.steps import Step, carry_out, exclusively, run, sync, with_settings, write
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NodeRecord
@@ -29,7 +31,10 @@ _PLACING = ("--listen", "--advertise", "--zone", "--rack")
 def add_disk(disk: Path, *, dry_run: bool) -> None:
     """Add a block device or an empty directory. Raises SheepError; a retry resumes."""
     with exclusively():
-        carry_out(list(disk_steps(disk)), dry_run=dry_run)
+        erases = [devices.formatting(disk)] if host_plan.needs_format(disk) else []
+        plan = Plan(list(disk_steps(disk)), erases)
+        get_consent(Namespace(dry_run=dry_run), plan)
+        carry_out(plan.steps, dry_run=dry_run)
 
 
 def refuse_other_cluster(etcd: str, cluster: str) -> None:

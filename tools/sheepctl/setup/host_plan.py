@@ -500,9 +500,10 @@ def _start_daemon(place: Path, unit: str) -> None:
 def _give_to_user(place: Path) -> None:
     """Give a node's files the owner of their directory. Other files there keep theirs."""
     try:
-        owner = place.stat()
+        owner, exports = place.stat(), place.resolve() / "metadata"
         for entry in node_files.own_entries(place):
-            os.lchown(entry, owner.st_uid, owner.st_gid)
+            if not entry.is_relative_to(exports):  # These are root's.
+                os.lchown(entry, owner.st_uid, owner.st_gid)
     except OSError as error:
         raise TerminalError(f"cannot change the owner in {place}: {error.strerror}") from error
 

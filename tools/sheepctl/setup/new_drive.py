@@ -2,7 +2,7 @@
 
 Always holds:
 - A drive with other files or another cluster's data is refused before anything is changed.
-- If a new node does not start, its unit, settings, mount and line in fstab are taken back. The
+- If the node does not start, its unit, settings, mount and line in fstab are taken back. The
   files of a node that the cluster knows are never deleted by that.
 """
 
@@ -38,26 +38,27 @@ async def plan_drive(drive: Path, place: Path, cluster: str, removed: Collection
     Raises:
         UsageError: the drive will not do.
     """
-    node = node_on(drive, cluster)
+    node, undo = node_on(drive, cluster), _Attempt(drive, place).undo
     if node in removed:
         return replace(
             plan_erasure(drive),
             steps=[Step(f"erase the data of node {node}", partial(erase, place))],
             warnings=[erasure_warning(drive, node, removed)],
             refusals=_other_files(drive),
-            undo=_Attempt(drive, place).undo,
+            undo=undo,
         )
     if node is not None:
-        return Plan()
+        return Plan(undo=undo)
     if not host_plan.needs_format(drive):
-        return Plan(refusals=_other_files(drive), undo=_Attempt(drive, place).undo)
+        return Plan(refusals=_other_files(drive), undo=undo)
     erasure = devices.formatting(drive)
     if erasure.size_bytes < SMALLEST_BYTES:
         raise UsageError(
             f"{erasure.label} is too small: a node needs at least {format_size(SMALLEST_BYTES)}."
             " `lsblk -o NAME,SIZE,SERIAL` lists this host's drives"
         )
-    return Plan(erases=[erasure], undo=_Attempt(drive, place).undo)
+    # That a device is blank is judged from samples, so a person gets to check its name.
+    return Plan(erases=[erasure], asks_at_terminal=True, undo=undo)
 
 
 def _other_files(drive: Path) -> list[str]:
@@ -79,7 +80,7 @@ class _Attempt:
         settings = host_disks.settings_of(place)
         self._settings = settings.read_text() if settings.exists() else None
         self._directory = drive.stat() if drive.is_dir() else None
-        self._was_empty = drive.is_dir() and not any(node_files.own_entries(drive))
+        self._was_empty = drive.is_dir() and set(os.listdir(drive)) <= {"lost+found"}
         self._was_enabled = host_disks.is_enabled(place)
         is_listed = place in host_plan.listed_places(place)
         self._was_prepared = is_listed or host_plan.is_mounted(place) or place.is_symlink()
@@ -102,3 +103,5 @@ class _Attempt:
         else:
             write(host_disks.settings_of(place), self._settings)
         say(f"the attempt is undone: this host does not use {drive}")
+        if self._was_prepared:
+            say(f"{place} was there before. To take it away: sheepctl drive remove {place}")

@@ -44,12 +44,16 @@ def own_entries(place: Path) -> Iterator[Path]:
 
 
 def other_entries(place: Path) -> list[Path]:
-    """Return the files and whole directories that no node wrote. Raises OSError."""
-    others = (Path(path) for path, is_own in _survey(place) if not is_own)
+    """Return the files and whole directories that no node wrote. Raises OSError.
+
+    It skips the directories of placement groups, which may have millions of files.
+    """
+    others = (Path(path) for path, is_own in _survey(place, depth=2) if not is_own)
     return sorted(path for path in others if path.name != "lost+found")
 
 
-def _survey(place: Path) -> Iterator[tuple[str, bool]]:
+def _survey(place: Path, depth: int = 3) -> Iterator[tuple[str, bool]]:
+    """Yield each path up to `depth` directories down, and whether it is the node's."""
     mount_points = set(map(str, mountinfo.by_path()))
 
     def walk(directory: str, prefix: str) -> Iterator[tuple[str, bool]]:
@@ -58,7 +62,8 @@ def _survey(place: Path) -> Iterator[tuple[str, bool]]:
             if entry.path in mount_points or entry.is_symlink():
                 yield entry.path, False
             elif entry.is_dir() and _DIRECTORIES.fullmatch(name):
-                yield from walk(entry.path, f"{name}/")
+                if name.count("/") < depth:
+                    yield from walk(entry.path, f"{name}/")
                 yield entry.path, True
             else:
                 yield entry.path, entry.is_file() and bool(_FILES.fullmatch(name))

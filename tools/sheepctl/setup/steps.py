@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from sheepfs import durable
 from sheepfs.core.errors import TerminalError
+from sheepfs.feedback import note
 from sheepfs.host_settings import BYTE_ORDER_MARK
 
 _ENABLED_UNITS = Path("/etc/systemd/system")
@@ -73,7 +74,11 @@ def exclusively() -> Iterator[None]:
     except OSError as error:
         raise TerminalError(f"cannot open {LOCK}: {error.strerror}") from error
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            note("waiting for another sheepctl command that changes this host")
+            fcntl.flock(lock, fcntl.LOCK_EX)
         yield
     finally:
         os.close(lock)
