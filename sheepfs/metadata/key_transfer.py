@@ -7,6 +7,7 @@ Source: docs/internals/secrets.md.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,6 +21,8 @@ from sheepfs.identity.credentials import read_certificate
 from sheepfs.identity.key_holder import KeyHolder
 from sheepfs.net.link import Link, connect_node
 from sheepfs.tasks import gather, plain_errors
+
+log = logging.getLogger(__name__)
 
 TIMEOUT_S = 10.0
 
@@ -47,7 +50,7 @@ class KeyTransfer:
         self.failures: dict[int, str] = {}
 
     async def fetch(self, key_id: str = "") -> ClusterKey | None:
-        """Return the key with this id, or any key, from the first daemon that has it."""
+        """Return the key with this id from the first daemon that has it; by default the newest."""
         found: list[ClusterKey] = []
 
         async def get(link: Link) -> None:
@@ -57,12 +60,13 @@ class KeyTransfer:
             if key is None or key_id not in ("", key.id):
                 raise UsageError("it has another key")
             found.append(key)
-            nursery.cancel_scope.cancel()
+            if key_id:
+                nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             for node in self._map.nodes:
                 nursery.start_soon(self._ask, node, get)
-        return found[0] if found else None
+        return max(found, key=lambda key: key.generation, default=None)
 
     async def hand_out(self, key: ClusterKey) -> list[Copy]:
         """Have each daemon wrap a key for itself. Nothing changes until the copies are stored."""
@@ -103,6 +107,8 @@ def answer(
         if key is None:
             raise UsageError("it lacks the key too")
         reply["wrapped"] = shared.wrap(key).decode()
+        peer = read_certificate(str(asked["certificate"]).encode())
+        log.info("gave the cluster key to %r (%s)", peer.name, peer.id)
     elif asked["cluster_key"] == "wrap":
         given = shared.unwrap(str(asked.get("wrapped")).encode(errors="replace"))
         if given is None:

@@ -33,6 +33,11 @@ if TYPE_CHECKING:
     from sheepfs.identity.key_holder import KeyHolder
     from sheepfs.metadata.key_transfer import Copy, KeyTransfer
 
+_WENT_BACK = (
+    "If you have restored etcd from older data, give the saved key: sheepctl cluster key --install"
+    " FILE. If not, somebody has tampered with etcd"
+)
+
 _R = TypeVar("_R", bound=Record)
 _T = TypeVar("_T")
 
@@ -60,6 +65,10 @@ class _Snapshot:
     copies: Mapping[str, bytes]
     """By the id of their identity."""
     secrets: Mapping[str, KeyValue]
+
+    @property
+    def has_sealed(self) -> bool:
+        return any(map(_is_sealed, self.secrets.values()))
 
 
 class Secrets:
@@ -133,9 +142,11 @@ class Secrets:
 
         async def decide(draft: Draft) -> None:
             snapshot = await self._snapshot()
-            if (current := snapshot.seal.key_id) not in ("", key.id):
+            current = snapshot.seal.key_id
+            # The record may be wrong, but a key that opens the authority is the right one.
+            if current not in ("", key.id) and not self._opens_authority(key, snapshot):
                 raise UsageError(f"this is the key {key.id}, but the cluster's key is {current}")
-            is_sealed = current or any(map(_is_sealed, snapshot.secrets.values()))
+            is_sealed = current or snapshot.has_sealed
             self._draft_sealing(draft, snapshot, key if is_sealed else None, key, exported or {})
 
         await self._records.commit(decide)
@@ -161,12 +172,26 @@ class Secrets:
         await self._records.commit(decide)
         self._pin(new)
 
-    async def recall_key(self) -> bool:
-        """Pin a key that etcd has forgotten, if a daemon still has one. Raises UsageError."""
+    async def recall_key(self) -> None:
+        """If etcd names no key, pin the newest that a daemon still has. Raises UsageError."""
+        if (await self._snapshot()).seal.key_id:
+            return
         transfer = await self.transfer()
-        if key := await transfer.fetch():
+        key, pinned = await transfer.fetch(), self.pinned
+        if key and (pinned is None or key.generation > pinned.generation):
             self._holder().pin(self._keys.cluster_name, key)
-        return key is not None
+
+    async def keep_copy(self) -> None:
+        """Store this identity's copy of the key in etcd, if it has only pinned it."""
+        snapshot, holder = await self._snapshot(), self._holder()
+        key = await self._key(snapshot)
+        if key and holder.own.unwrap(snapshot.copies.get(holder.me.id, b"")) != key:
+            await self._store_copy(holder, snapshot, key)
+
+    async def plain_names(self) -> list[str]:
+        """Return the secrets that are not sealed, by their paths below the prefix."""
+        found = (await self._snapshot()).secrets
+        return [self._label(path) for path, kv in found.items() if not _is_sealed(kv)]
 
     async def transfer(self) -> KeyTransfer:
         """Return the means to pass a key to and from the storage daemons."""
@@ -195,6 +220,11 @@ class Secrets:
 
         return describe(self._store.identity).role in ROLES
 
+    @property
+    def pinned(self) -> ClusterKey | None:
+        """The key in this identity's directory."""
+        return self._holder().pinned(self._keys.cluster_name)
+
     def _holder(self) -> KeyHolder:
         from sheepfs.identity.key_holder import KeyHolder
         from sheepfs.metadata.etcd_errors import DeniedError
@@ -209,7 +239,8 @@ class Secrets:
         copies, secrets = {}, {}
         for kv in found:
             if kv.key == self._keys.seal:
-                seal, revision = SealRecord.decode(kv.value), kv.mod_revision
+                decoded = self._records.parsed(kv, lambda kv: SealRecord.decode(kv.value))
+                seal, revision = decoded or SealRecord("unknown"), kv.mod_revision
             elif kv.key.startswith(self._keys.key_copies):
                 copies[kv.key.removeprefix(self._keys.key_copies)] = kv.value
             else:
@@ -222,14 +253,14 @@ class Secrets:
             return None
         holder = self._holder()
         pinned = holder.pinned(self._keys.cluster_name)
+        if pinned and not wanted and snapshot.secrets and not snapshot.has_sealed:
+            raise NoKeyError(f"the secrets in etcd are no longer sealed. {_WENT_BACK}")
         if not wanted or (pinned and pinned.id == wanted):
             return pinned
         key = self._own_key(holder, snapshot) or await self._fetch(holder, snapshot)
         if pinned and key.generation <= pinned.generation:
             raise NoKeyError(
-                "etcd names a cluster key that was replaced. If you have restored etcd from older"
-                f" data, delete {holder.pin_file(self._keys.cluster_name)}. If not, somebody has"
-                " tampered with etcd"
+                f"etcd names the cluster key {wanted}, which was replaced. {_WENT_BACK}"
             )
         self._pin(key)
         return key
@@ -251,12 +282,15 @@ class Secrets:
                 f" ({next(reasons, 'there is none')}). Start the other hosts, or give the saved"
                 " key: sheepctl cluster key --install FILE"
             )
+        await self._store_copy(holder, snapshot, key)
+        return key
+
+    async def _store_copy(self, holder: KeyHolder, snapshot: _Snapshot, key: ClusterKey) -> None:
         # An expired token must be harmless, but would open its copy for good.
         if not holder.me.is_token:
             unchanged = Unchanged(self._keys.seal, snapshot.seal_revision)
             copy = Put(self._keys.key_copies + holder.me.id, holder.own.wrap(key))
             await self._store.commit(Transaction([unchanged], [copy]))
-        return key
 
     def _pin(self, key: ClusterKey) -> None:
         # Services cannot write the identity's directory. The host's daily upkeep does it for them.
@@ -295,6 +329,12 @@ class Secrets:
                 " sheepctl cluster key --install FILE"
             )
         return kv.value
+
+    def _opens_authority(self, key: ClusterKey, snapshot: _Snapshot) -> bool:
+        with suppress(KeyError, UsageError):
+            self._open(key, snapshot.secrets[self._keys.authority])
+            return True
+        return False
 
     def _label(self, path: str) -> str:
         return path.removeprefix(self._keys.secrets)

@@ -6,8 +6,11 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
-from sheepctl.output import answer
+import trio
+
+from sheepctl.output import answer, say
 from sheepfs.api.session import Session, open_session
+from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.cluster_key import ClusterKey, sealed_by
 from sheepfs.identity.files import write
@@ -32,6 +35,11 @@ async def cluster_key(arguments: Namespace) -> int:
         )
     if not arguments.out:
         return answer(arguments, {"id": key.id, "key": key.text}, key.text)
+    if await trio.Path(arguments.out).exists():
+        raise UsageError(
+            f"{arguments.out} is there already: choose another name. Keep an earlier key, which"
+            " older copies of the metadata need"
+        )
     heading = f"# The key of the sheepfs cluster {arguments.cluster}. It opens all its secrets."
     write(Path(arguments.out), f"{heading}\n{key.text}\n".encode(), 0o600)
     return answer(
@@ -43,12 +51,16 @@ async def cluster_key(arguments: Namespace) -> int:
 
 async def _install(session: Session, key: ClusterKey) -> None:
     found, _ = await session.store.list(session.keys.secrets)
-    if not any(sealed_by(kv.value) == key.id for kv in found):
+    secrets = session.catalog.secrets
+    if key != secrets.pinned and not any(sealed_by(kv.value) == key.id for kv in found):
         raise UsageError(
             f"no secret here is sealed with the key {key.id}: it is another cluster's, or a"
             " rotation of the authority has replaced it"
         )
-    await session.catalog.secrets.install(key)
+    plain = set(await secrets.plain_names())
+    await secrets.install(key)
+    for name in sorted(plain - set(await secrets.plain_names())):
+        say(printable(f"sealed {name}: delete it unless you have added it"))
 
 
 def read_cluster_key(path: str) -> ClusterKey:

@@ -7,7 +7,7 @@ from argparse import Namespace
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup.sealing import keep_sealed
+from sheepctl.setup.sealing import SAVE_THE_KEY, keep_sealed
 from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
@@ -46,6 +46,10 @@ async def cluster_upgrade(arguments: Namespace) -> int:
             left = await _behind(session)
         await identities.finish_upgrade()
         sealing = await keep_sealed(session)
+        secrets = session.catalog.secrets
+        # The daily upkeep may have made the key, and told only its log.
+        if SAVE_THE_KEY not in sealing and secrets.may_hold_key and await secrets.key():
+            sealing += ["The secrets in etcd are sealed.", SAVE_THE_KEY]
     print(
         f"All storage daemons have version {__version__}. Now the mounts, on each host, in any"
         " order; VMs go on meanwhile:\n  systemctl restart 'sheepfs-mount@*'"

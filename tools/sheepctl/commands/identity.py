@@ -181,7 +181,9 @@ async def _replace_key(session: Session) -> None:
     """Replace the cluster key before a rotation, or a stolen key would open the new authority."""
     identities = Identities(session.store, session.keys)
     await identities.authority()  # Without one, no rotation can follow.
-    if not (await identities.security()).rotation and await replace_key(session):
+    if (await identities.security()).rotation:
+        say("a rotation is already running. After a new leak, finish it and begin another")
+    elif await replace_key(session):
         say(f"The cluster has a new key. {SAVE_THE_KEY}")
 
 

@@ -118,7 +118,8 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
 
 async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
     identities = Identities(store, keys)
-    if await identities.secrets.key() is None:
+    # An authority that is there already may be another cluster's, which `adopt` refuses.
+    if not await store.get(keys.authority) and await identities.secrets.key() is None:
         await identities.secrets.install(ClusterKey.generate())
     await identities.adopt(authority)
 

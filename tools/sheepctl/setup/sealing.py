@@ -10,6 +10,7 @@ from sheepctl.setup.token import Token
 from sheepfs.api.alerts.status import ServiceRecord, service_key
 from sheepfs.api.schedules.records import HostRecord, ScheduleKeys
 from sheepfs.api.session import Session
+from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import SecurityRecord
@@ -32,18 +33,29 @@ async def keep_sealed(session: Session) -> list[str]:
 
     This also fetches and pins the key, if this identity lacks it.
     """
-    if not session.catalog.secrets.may_hold_key:
+    secrets = session.catalog.secrets
+    if not secrets.may_hold_key:
         return []
     security = await session.setting("security", SecurityRecord())
     if not (security.etcd_users or await session.store.get(session.keys.authority)):
         return []
-    return [*await seal(session), *await drop_history(session)]
+    lines = await seal(session)
+    await secrets.keep_copy()
+    if await secrets.key() and (plain := await secrets.plain_names()):
+        lines.append(
+            f"These secrets are not sealed, so they are ignored: {printable(name_some(plain))}. If"
+            " an older sheepctl has added them, count them as leaked, and replace them."
+        )
+    return [*lines, *await drop_history(session)]
 
 
 async def seal(session: Session) -> list[str]:
     """Give a cluster its first key, unless a program needs plain secrets; return lines to show."""
     secrets = session.catalog.secrets
-    if not secrets.may_hold_key or await secrets.key() or await secrets.recall_key():
+    if not secrets.may_hold_key:
+        return []
+    await secrets.recall_key()
+    if await secrets.key():
         return []
     key, transfer = ClusterKey.generate(), await secrets.transfer()
     waiting = await _older_programs(session)
@@ -78,14 +90,22 @@ async def take_key(token: Token, identity: Path) -> None:
 async def replace_key(session: Session) -> bool:
     """Seal the secrets with a new key, which revoked hosts do not get. False: they are plain.
 
-    Raises TerminalError: no daemon takes the key, so only this identity would have it.
+    Raises TerminalError: too few daemons take the key, so it could be lost with one host.
     """
     secrets = session.catalog.secrets
     if (old := await secrets.key()) is None:
         return False
     new, transfer = ClusterKey.generate(old.generation + 1), await secrets.transfer()
-    if not (copies := await transfer.hand_out(new)):
-        raise TerminalError("no storage daemon takes a new cluster key: start them, and try again")
+    copies = await transfer.hand_out(new)
+    assert session.store.identity is not None
+    holders = {describe(session.store.identity).id, *(copy.identity for copy in copies)}
+    absent = [f"node {node}" for node in sorted(transfer.failures)]
+    if not copies or (absent and len(holders) < 2):
+        raise TerminalError(
+            "too few storage hosts answer to keep a new cluster key safe: start or remove"
+            f" {name_some(absent) or 'their nodes'}. If one answers, a witness or an admin"
+            " can run this too"
+        )
     await secrets.change_key(old, new, copies)
     return True
 
@@ -96,15 +116,20 @@ async def drop_history(session: Session) -> list[str]:
     found = await records.get(path, SealRecord)
     if found is None or not found.has_history:
         return []
-    if (await session.setting("security", SecurityRecord())).etcd_users:
+    members = await session.store.members()
+    # A member answers nothing while it rewrites its database, so the others must be a majority.
+    if absent := [one.name for one in members if one.is_asked and not one.answers]:
+        return [f"etcd on {name_some(absent)} is down: a later upkeep drops the secrets' history."]
+    # An etcd without sheepfs's users may serve other programs, which need its history.
+    is_dedicated = (await session.setting("security", SecurityRecord())).etcd_users
+    if is_dedicated:
         await session.store.make_room()
-        members = await session.store.members()
-        if absent := [one.name for one in members if one.is_asked and not one.answers]:
-            return [f"etcd on {name_some(absent)} is down: a later upkeep cleans its database."]
-        lines = []
-    else:
-        # Other programs may share this etcd, and need its history.
-        lines = ["etcd's history still has the secrets. Drop it: sheepctl metadata compact"]
+    lines = []
+    if not (is_dedicated and all(one.is_asked for one in members)):
+        lines.append(
+            "etcd may still have the secrets' history. To drop it, name all its members in --etcd,"
+            " and run: sheepctl metadata compact"
+        )
 
     async def decide(draft: Draft) -> None:
         if await draft.get(path, SealRecord) == found:
