@@ -1,0 +1,456 @@
+"""Every command that erases a drive or gives up copies passes the guard, in each kind of cluster.
+
+The guard's steps are not run here, so whatever changes has bypassed it.
+tests/e2e/test_host_jobs.py runs the steps on booted hosts.
+"""
+
+import argparse
+import importlib
+import inspect
+import shutil
+import socket
+import subprocess
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from e2e.soak import slow
+from fakes.sheepctl_bench import CLUSTER
+from fakes.snapshot_taker import KEYS
+from sheepctl.commandline.parser import build_parser
+from sheepctl.commands import cluster_recover, cluster_restore, join
+from sheepctl.setup import (
+    drive_content,
+    etcd_alone,
+    etcd_states,
+    guard,
+    host_disks,
+    host_etcd,
+    host_plan,
+    node_files,
+)
+from sheepctl.setup.host_etcd import HostEtcd
+from sheepctl.setup.restore_source import Source
+from sheepctl.setup.token import Token
+from sheepfs.api import losses, nodes, session
+from sheepfs.api.analysis.loss_assessment import Assessment
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.errors import TerminalError, UnreachableError
+from sheepfs.core.metadata_export import Export
+from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.identity.roles import Role
+from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.etcd_probe import State
+from sheepfs.net.transport import TCP
+from storaged.store import superblock
+
+FREE, YES, LOSS, NEVER = "", "--yes", "--yes --accept-loss", None
+STATES = ("healthy", "degraded", "unreachable")
+GUARDED = {
+    ("cluster init", "10.0.0.3 --drive BLANK"): (FREE, FREE, FREE),
+    ("cluster init", "10.0.0.3 --drive USED"): (YES, YES, YES),
+    ("join", "TOKEN --drive BLANK"): (FREE, FREE, NEVER),
+    ("join", "TOKEN --drive USED"): (YES, YES, NEVER),
+    ("drive add", "BLANK"): (FREE, FREE, NEVER),
+    ("drive add", "USED"): (YES, YES, NEVER),
+    ("host add-disk", "USED"): (YES, YES, NEVER),
+    ("drive replace", "3 BLANK"): (YES, YES, NEVER),
+    ("drive remove", "3"): (YES, NEVER, NEVER),
+    ("node remove", "4 --drain"): (FREE, FREE, NEVER),
+    ("node remove", "3 --drain"): (YES, NEVER, NEVER),
+    ("leave", ""): (YES, NEVER, NEVER),
+    ("host remove", "host1"): (NEVER, YES, NEVER),
+    ("host reset", ""): (YES, LOSS, LOSS),
+    ("metadata rejoin", ""): (FREE, NEVER, NEVER),
+    ("metadata recover", "--lost 10.0.0.1 10.0.0.2"): (NEVER, NEVER, YES),
+    ("cluster restore", ""): (NEVER, NEVER, YES),
+    ("cluster recover", ""): (NEVER, LOSS, NEVER),
+}
+"""For each call on host3: the flags without which a script cannot run it, in each of the states."""
+
+DELETE_WHAT_IS_NAMED = {
+    "vdi": "delete resize rollback copies restore",
+    "snapshot": "delete rollback",
+    "trash": "purge",
+    "cold": "delete",
+    "backup": "prune forget",
+    "schedule": "add run serve remove release promote",
+    "node": "quarantine",
+}
+"""They act on one disk, backup or retention that the user names, and have their own protections."""
+CHOOSE_A_VERSION = {"cluster": "check damage", "metadata": "import accept resume release"}
+"""They decide between versions of data after a loss, by an assessment of their own."""
+HARMLESS = {
+    "": "quickstart status top events inspect rescue units completion man",
+    "cluster": "token key status history recovery copies groups hot-class security upgrade",
+    "host": "list ok-to-stop maintenance check-settings await-locks linger upkeep",
+    "drive": "list",
+    "node": "list info ok-to-stop drain weight rack class flapping",
+    "scrub": "status start pause resume set",
+    "vdi": "create list info rename unlock check snapshot clone flatten limit class default-class"
+    " cold import export backup diff set get",
+    "object": "locate",
+    "snapshot": "create list tree info rename protect unprotect",
+    "trash": "list restore",
+    "cold": "create list default pause resume",
+    "backup": "run list restore verify",
+    "backup target": "add list remove",
+    "schedule": "list pause resume",
+    "alert": "add list remove test serve",
+    "console user": "create list delete",
+    "ebs key": "create list delete",
+    "ebs region": "add list remove",
+    "identity": "authority adopt save issue renew rotate list revoke show",
+    "metadata": "export backup compact adopt fetch",
+}
+"""They erase no drive, and drop a copy only after another has taken its place."""
+DESTROYERS = {
+    *(drive_content.erase, node_files.delete, host_plan.use_disk, host_disks.release_place),
+    *(nodes.remove, losses.accept_loss, HostEtcd.end, HostEtcd.set_aside, HostEtcd.remove_dead),
+}
+"""Functions that only a guarded command may use."""
+TOKEN = Token("test", "https://10.0.0.1:2379", {"identity.key": "secret"}).encode()
+ETCD = host_etcd.endpoints(["10.0.0.1", "10.0.0.2", "10.0.0.3"])
+COPY_OF_ETCD = session.Address("copy:1", "test")
+APPROVED = "the guard has let the steps through"
+
+
+def all_commands(parser):
+    """Return the parser of each command, by its name."""
+    groups = [each for each in parser._actions if isinstance(each, argparse._SubParsersAction)]
+    if not groups:
+        return {parser.prog.removeprefix("sheepctl "): parser}
+    return {n: p for each in groups[0].choices.values() for n, p in all_commands(each).items()}
+
+
+@pytest.fixture(scope="module")
+def parser():
+    return build_parser()
+
+
+@pytest.fixture(scope="module")
+def commands(parser):
+    return all_commands(parser)
+
+
+def module_of(parser):
+    return f"sheepctl.commands.{parser.get_default('module')}"
+
+
+def test_every_command_is_classified(commands):
+    others = [
+        f"{area} {verb}".strip()
+        for table in (DELETE_WHAT_IS_NAMED, CHOOSE_A_VERSION, HARMLESS)
+        for area, verbs in table.items()
+        for verb in verbs.split()
+    ]
+    assert sorted(commands) == sorted([*others, *{name for name, _ in GUARDED}])
+
+
+def names_in(code):
+    inner = (name for each in code.co_consts if inspect.iscode(each) for name in names_in(each))
+    return {*code.co_names, *inner}
+
+
+def reachable(function, found):
+    """Add the functions that a function names, and those that sheepctl's among them name."""
+    if inspect.isfunction(function) and function not in found:
+        found.add(function)
+        if function.__module__.startswith("sheepctl."):
+            function = inspect.unwrap(function)
+            names = names_in(function.__code__)
+            used = [function.__globals__.get(name) for name in names]
+            owners = [each for each in used if inspect.ismodule(each) or inspect.isclass(each)]
+            # `join` is far more often that of a string.
+            used += [getattr(o, n) for o in owners for n in names - {"join"} if n in vars(o)]
+            for each in used:
+                reachable(each, found)
+    return found
+
+
+@slow
+def test_exactly_the_guarded_commands_can_destroy(commands):
+    for name, parser in commands.items():
+        if name not in ("completion", "man"):
+            module = importlib.import_module(module_of(parser))
+            used = reachable(getattr(module, parser.get_default("function")), set())
+            assert (guard.get_consent in used) == (name in dict(GUARDED.keys())), name
+            assert guard.get_consent in used or not used & DESTROYERS, name
+
+
+class Site:
+    """Three hosts with etcd and nodes 1 to 3; host1 also has node 4. This is host3."""
+
+    def __init__(self, sheepctl, root, monkeypatch):
+        self.sheepctl, self.root, self.monkeypatch = sheepctl, root, monkeypatch
+        self.silent, self.programs = set(), []
+        self.words = {"TOKEN": TOKEN, "BLANK": str(root / "sdb"), "USED": str(root / "sdc")}
+        for name, content in (("sdb", b""), ("sdc", b"a database without a file system")):
+            with (root / name).open("wb") as file:
+                file.write(content)
+                file.truncate(64 << 20)
+        (root / "run").mkdir()
+        # Leases would expire at random, because each run of trio has its own clock.
+        sheepctl.server.expire = lambda: None
+        sheepctl.good("vdi create accounts 1M --copies 3")
+        self.set_map()
+
+    def set_map(self, down=(), groups=((1, 2, 3), (4, 2, 3)), hosts=(1, 2, 3, 1)):
+        nodes, self.silent = {}, set(down)
+        for n, host in enumerate(hosts, 1):
+            state = NodeState.DOWN if n in down else NodeState.ACTIVE
+            nodes[n] = Node(n, state, f"10.0.0.{host}:700{n}", n, f"host{host}", 1.0)
+            unit = f"sheepfs-storaged@disk{hosts[:n].count(host)}.service"
+            place = NodeRecord(n, f"u{n}", 0, f"host{host}", "/data", "/", unit)
+            self.sheepctl.put(KEYS.place(n), place.encode())
+        pool = tuple(PlacementGroup(1, sync) for sync in groups)
+        self.sheepctl.put(KEYS.map, ClusterMap(1, CLUSTER, nodes, {3: pool}).encoded)
+        self.sheepctl.server.members = [
+            EtcdMember(f"host{n}", (f"10.0.0.{n}",), n != 1 or n not in down) for n in (1, 2, 3)
+        ]
+
+    def enter(self, state):
+        etcd, members = session.Etcd, [State.WORKS] * 3
+
+        def only_the_copy(where):
+            if where != COPY_OF_ETCD.etcd:
+                raise UnreachableError("etcd does not answer")
+            return etcd(where)
+
+        if state == "degraded":  # host1 is dead, and so is the drive of host2.
+            self.set_map(down=(1, 2, 4), groups=((3,), (2,)))
+            members[0] = State.SILENT
+        elif state == "unreachable":
+            self.monkeypatch.setattr(session, "Etcd", only_the_copy)
+            members = [State.SILENT, State.SILENT, State.WAITS]
+        self.monkeypatch.setattr(etcd_states, "probe", lambda *_: members)
+        is_open = AsyncMock(return_value=True if State.WORKS in members else None)
+        self.monkeypatch.setattr(cluster_restore, "_is_open", is_open)
+
+    def set_up_host(self):
+        member = "ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.3:2379\n"
+        self.write("etc/default/etcd", host_etcd.MARK + member)
+        self.write("etc/default/sheepfs", "SHEEPFS_ETCD=10.0.0.3:2379\nSHEEPFS_CLUSTER=test\n")
+        self.write("etc/sheepfs/identity/identity.key")
+        self.write("var/lib/etcd/default/member/snap/db")
+        self.write("etc/systemd/system/a.wants/sheepfs-storaged@disk1.service")
+        self.write("var/lib/etcd/default/member/wal/0.wal")
+        self.store_node("disk1", 3)
+
+    def store_node(self, name, node):
+        content = superblock._encode(superblock.Superblock(CLUSTER, f"u{node}", node)).decode()
+        self.write(f"var/lib/sheepfs/{name}/sheepfs.json", content)
+
+    def write(self, name, text="x"):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(text)
+        return self.root / name
+
+    async def ask(self, nodes, *_):
+        said = {"total": 100, "free": 60, "heard": False}
+        return {n.id: "no answer" if n.id in self.silent else dict(said) for n in nodes}
+
+    def run_program(self, line, **_):
+        """Stand in for all programs. No unit is active, and no device has a signature."""
+        only_reads = {"--noheadings", "systemd-escape", "is-active", "list-units", "get"}
+        if only_reads.isdisjoint(line):
+            self.programs.append(" ".join(line))
+        fails = "is-active" in line or line[0] == "etcdctl"
+        return subprocess.CompletedProcess(line, int(fails), "", "")
+
+    def type(self, line):
+        return self.sheepctl(
+            f"--etcd {ETCD}", *(self.words.get(word, word) for word in line.split())
+        )
+
+    def state(self):
+        paths = (path for path in self.root.rglob("*") if self.root / "run" not in path.parents)
+        files = {path: path.is_file() and path.stat().st_mtime_ns for path in paths}
+        return files, self.sheepctl.server.revision, list(self.programs)
+
+
+def move_host_into(root, monkeypatch):
+    """Point all of sheepctl's paths below a directory, and let that pass for a prepared host."""
+    stand_ins = {
+        "check_host": lambda **_: None,
+        "refuse_other_cluster": lambda *_: None,
+        "refuse_expired": lambda _: None,
+        "listens": lambda *_: False,
+        "connections": list,
+        "address_towards": lambda _: "10.0.0.3",
+        "_is_device": lambda path: path.name.startswith("sd"),
+    }
+
+    def moved(value):
+        if type(value) is tuple:
+            return tuple(map(moved, value))
+        is_of_host = str(value).startswith(("/etc/", "/var/lib/", "/run/"))
+        return type(value)(f"{root}{value}") if is_of_host else value
+
+    for module in [m for name, m in sys.modules.items() if name.startswith("sheepctl.")]:
+        for name, value in list(vars(module).items()):
+            if name in stand_ins:
+                monkeypatch.setattr(module, name, stand_ins[name])
+            elif name.isupper() and isinstance(value, str | Path | tuple):
+                monkeypatch.setattr(module, name, moved(value))
+
+
+@pytest.fixture
+def site(sheepctl, parser, commands, tmp_path, monkeypatch):
+    async def assess(client):
+        found, _ = await client.session.known_map()
+        return found, Assessment()
+
+    for name, _ in GUARDED:
+        importlib.import_module(module_of(commands[name]))
+    monkeypatch.setattr("sheepctl.__main__.build_parser", lambda _: parser)
+    site = Site(sheepctl, tmp_path, monkeypatch)
+    move_host_into(tmp_path, monkeypatch)
+    monkeypatch.setattr(host_plan, "HIDDEN", ())
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(socket, "gethostname", lambda: "host3")
+    monkeypatch.setattr(subprocess, "run", site.run_program)
+    monkeypatch.setattr(session.Session, "ask", site.ask)
+    monkeypatch.setattr(type(TCP), "use_identity", lambda *_: None)
+    monkeypatch.setattr(join, "describe", lambda _: SimpleNamespace(role=Role.NODE, is_over=False))
+    monkeypatch.setattr(join, "_certificate", AsyncMock(return_value=None))
+    monkeypatch.setattr(cluster_recover, "assess_loss", assess)
+    export = Export(CLUSTER, "test", 0.0, 1, {}, {"etcd": ETCD})
+    monkeypatch.setattr(
+        cluster_restore, "_source", AsyncMock(return_value=Source(export, None, {}))
+    )
+    voters = [{"peerURLs": [url]} for url in ETCD.split(",")]
+    monkeypatch.setattr(HostEtcd, "list", lambda *_: voters)
+    monkeypatch.setattr(etcd_alone, "trial", lambda *_: nullcontext(COPY_OF_ETCD))
+    monkeypatch.setattr(type(TCP), "connect", AsyncMock(side_effect=UnreachableError("no answer")))
+    return site
+
+
+@slow
+@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize(("name", "rest"), GUARDED)
+def test_a_command_needs_consent_to_what_it_destroys(
+    site, commands, monkeypatch, name, rest, state
+):
+    async def stop_at_the_steps(*_, dry_run=False, **__):
+        if not dry_run:
+            raise TerminalError(APPROVED)
+
+    monkeypatch.setattr(guard, "perform", stop_at_the_steps)
+    monkeypatch.setattr(cluster_recover, "accept_loss", stop_at_the_steps)
+    if name not in ("cluster init", "join"):
+        site.set_up_host()
+    site.enter(state)
+    before, known = site.state(), commands[name]._option_string_actions
+    tried = [flags for flags in (FREE, YES, LOSS) if all(flag in known for flag in flags.split())]
+    results = {flags: site.type(f"{name} {rest} {flags}") for flags in tried}
+    least = next((flags for flags in tried if APPROVED in results[flags].err), NEVER)
+    assert least == GUARDED[name, rest][STATES.index(state)], results
+    if "--dry-run" in known:
+        dry = site.type(f"{name} {rest} --dry-run")
+        assert (dry.code == 0) == (least is not NEVER), dry
+        assert least is NEVER or dry.out.startswith(results[least].out)
+    assert site.state() == before
+
+
+@slow
+class TestOnOneHost:
+    """Single slips. Here the steps do run, on the host's directory."""
+
+    @pytest.fixture(autouse=True)
+    def _joined(self, site):
+        site.set_up_host()
+
+    def test_a_reset_keeps_what_sheepfs_did_not_write(self, site):
+        exports = f"var/lib/sheepfs-metadata/{CLUSTER}"
+        own = site.write(f"{exports}/000001-20270101T000000Z.json")
+        kept = [site.write("var/lib/sheepfs/disk1/iso/debian.iso"), site.write(f"{exports}/mine")]
+        assert "are kept: iso" in site.type("host reset --yes").out
+        assert not any((own.exists(), host_plan.has_node(host_plan.DISK)))
+        assert all(path.exists() for path in kept)
+
+    def test_a_reset_counts_no_copy_on_a_node_that_has_just_died(self, site):
+        site.silent = {1, 2}
+        assert "ONLY COPY of data of accounts.raw" in site.type("host reset --yes").out
+        assert host_plan.has_node(host_plan.DISK)
+
+    def test_a_member_that_differs_is_no_copy_of_the_metadata(self, site):
+        members = site.sheepctl.server.members
+        members[:2] = [member._replace(differs=True) for member in members[:2]]
+        assert "ONLY COPY of the cluster's metadata" in site.type("host reset --yes").out
+
+    def test_a_reset_after_a_purge_keeps_the_exports(self, site):
+        for name in ("etc", "var"):
+            shutil.rmtree(site.root / name)
+        export = site.write(f"var/lib/sheepfs-metadata/{CLUSTER}/000001-20270101T000000Z.json")
+        assert site.type("host reset --yes").code == 0
+        assert export.exists()
+
+    def test_a_person_is_asked_before_any_format(self, site, monkeypatch):
+        monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+        monkeypatch.setattr("builtins.input", lambda _: "no")
+        assert "nothing was changed" in site.type("drive add BLANK").err
+        assert site.programs == []
+
+    def test_hosts_that_are_reset_at_once_keep_the_data(self, site, monkeypatch):
+        def others_stop_too(_):
+            site.silent = {1, 2, 3, 4}
+            return True
+
+        monkeypatch.setattr(host_plan, "is_running", others_stop_too)
+        assert "nothing was erased" in site.type("host reset --yes").err
+        assert [line.split()[1] for line in site.programs] == ["stop", "start"]
+
+    def test_a_yes_does_not_cover_what_has_failed_since_the_question(self, site, monkeypatch):
+        monkeypatch.setattr(guard, "confirm", lambda *_: site.silent.update({1, 2}))
+        before = site.state()
+        assert "more is at stake now" in site.type("host reset").err
+        assert site.state() == before
+
+    def test_without_settings_only_a_drive_that_has_left_is_spare(self, site):
+        for name in ("etcd", "sheepfs"):
+            (site.root / "etc/default" / name).unlink()
+        next(site.root.rglob("*@disk1.service")).unlink()
+        assert "--accept-loss" in site.type("host reset --yes").err
+        (host_plan.DISK / node_files.RELEASED).touch()
+        assert site.type("host reset --yes").code == 0
+        assert not host_plan.DISK.exists()
+
+    def test_a_plan_says_what_the_cluster_survives(self, site):
+        said = site.type("leave --dry-run").out
+        assert "All copies will then be on host1 and host2" in said
+        assert "loss of host1 would stall disks" in said
+        assert "loss of host1 or host2 would stop etcd" in said
+        assert "survives the loss of any one" in site.type("drive replace 3 BLANK --dry-run").out
+
+    def test_the_wrong_drive_is_not_advised_to_stop(self, site):
+        site.set_map(down=(2,), groups=((1, 3),))
+        site.sheepctl.put(KEYS.wish(2), NodeWish(2, failure="EIO", failure_of=2).encode())
+        said = site.type("drive remove 3 --yes").err
+        assert "Node 2 has failed: did you mean that one?" in said
+        assert "stop the daemon" not in said
+
+    def test_another_nodes_drive_is_no_replacement_unless_it_was_added_as_one(self, site):
+        site.set_map(hosts=(1, 2, 3, 1, 3))
+        site.store_node("disk2", 5)
+        line = f"drive replace 3 {host_plan.DISK.with_name('disk2')} --dry-run"
+        assert "is already node 5" in site.type(line).err
+        site.write("etc/default/sheepfs-storaged-disk2", "# This drive replaces node 3.\n")
+        assert site.type(line).code == 0
+
+    @pytest.mark.parametrize("ending", [TerminalError, KeyboardInterrupt])
+    def test_a_failed_addition_is_undone(self, site, monkeypatch, ending):
+        def start(*_):
+            raise ending("it does not start")
+
+        monkeypatch.setattr(host_plan, "_start_daemon", start)
+        (drive := site.root / "second").mkdir()
+        files, *_ = site.state()
+        assert site.type(f"drive add {drive}").code != 0
+        if ending is KeyboardInterrupt:
+            assert site.type(f"drive remove {drive}").code == 0
+        assert site.state()[0] == files

@@ -1,0 +1,76 @@
+"""What counts as blank on a device, and as a node's in a directory."""
+
+import random
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from e2e.soak import slow
+from sheepctl.setup import devices, node_files
+from sheepctl.setup.drive_content import erase
+
+MIB = 1 << 20
+STORED = sorted((Path(__file__).parents[1] / "offline").rglob("*.tar.xz"))
+
+
+@pytest.fixture
+def device(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+    with (tmp_path / "sdb").open("wb") as file:
+        file.truncate(320 * MIB)
+    yield tmp_path / "sdb"
+    (tmp_path / "sdb").unlink()
+
+
+def write_data(device, offset, length):
+    with device.open("r+b") as file:
+        file.seek(offset)
+        file.write(random.Random(1).randbytes(length))
+
+
+@pytest.mark.parametrize(("offset", "length"), [(0, 9), (99 * MIB, 2 * MIB), (319 * MIB, 9)])
+def test_a_device_with_data_is_not_blank(device, offset, length):
+    assert devices.formatting(device).is_harmless
+    write_data(device, offset, length)
+    assert not devices.formatting(device).is_harmless
+
+
+@slow
+@pytest.mark.parametrize("maker", ["mkfs.ext4 -q", "mkfs.xfs -q", "mkswap"])
+def test_a_device_that_wipefs_has_cleared_needs_no_consent(device, maker):
+    if not shutil.which(maker.split()[0]):
+        pytest.skip(f"{maker} is not installed")
+    subprocess.run([*maker.split(), device], check=True, capture_output=True)
+    write_data(device, 2 * MIB, MIB)
+    assert not devices.formatting(device).is_harmless
+    subprocess.run(["wipefs", "--all", "--quiet", device], check=True)
+    assert devices.formatting(device).is_harmless
+
+
+@slow
+@pytest.mark.parametrize("archive", STORED, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_all_files_of_each_format_are_known(tmp_path, archive):
+    with tarfile.open(archive) as stored:
+        for member in filter(tarfile.TarInfo.isfile, stored):
+            (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / member.name).touch()
+    places = [file.parent for file in tmp_path.rglob("sheepfs.json")]
+    assert places
+    for place in places:
+        erase(place)
+        assert list(place.iterdir()) == []
+
+
+def test_other_files_stay_even_under_a_nodes_names(tmp_path):
+    others = ["log/syslog", "index/a", "packs/ab/cd", "tmp/mine/a", "metadata/key", "away/0"]
+    for name in (*others, "sheepfs.json", "segments/0"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "tables").symlink_to("away")
+    erase(tmp_path)
+    assert all((tmp_path / name).exists() for name in others)
+    assert not any(path.is_file() for path in node_files.own_entries(tmp_path))
+    assert not (tmp_path / "segments").exists()
