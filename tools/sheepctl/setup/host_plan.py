@@ -210,7 +210,7 @@ def member_steps(
 def service_steps(plan: HostPlan, address: str | None) -> Iterator[Step]:
     """Yield the rest of `steps`, which starts sheepfs's own programs."""
     yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
-    if address is not None or plan.keeps_data:
+    if address is not None or (plan.keeps_data and not plan.is_witness):
         yield Step("hourly metadata exports", lambda: _enable(EXPORT), lambda: _is_active(EXPORT))
     if plan.is_witness:
         # On other hosts, the storage daemons start it.

@@ -1,0 +1,155 @@
+"""After a restore, all that came later gets a record, and keeps its bytes through a reclaim."""
+
+import pytest
+import trio
+from api import scheduling
+
+from e2e.soak import slow
+from sheepfs.api.adoption import Adoption, adopt, swap_contents
+from sheepfs.api.client import Client
+from sheepfs.api.health import check_consistency
+from sheepfs.cluster.unknown_layers import record_unknown_layers
+from sheepfs.core.errors import HeldElsewhereError, UsageError
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.metadata.restore_hold import release
+from sim.packed_cluster import DISK, noise, told
+from sim.test_restored_metadata import etcd, exported, files, mounted, restore
+
+pytestmark = slow
+
+
+async def id_of(cold, name=DISK):
+    return (await cold.mount.lookup(name)).id
+
+
+async def add_unchanging_object(cold):
+    """As on any real disk. Only shared data shows whose snapshot a map is."""
+    cold.content[DISK] = cold.content[DISK].ljust(4 << 20, b"\0")
+    await cold.write(4 << 20, noise("unchanging"))
+
+
+async def assert_all_stays(world, cold):
+    """Write to each disk, which must change no other, and free all that has no name."""
+    await cold.check_reads()
+    for name in cold.content:
+        if "@" not in name:
+            await cold.write(0, noise(name), name)
+    await record_unknown_layers(cold.mount, unnamed=False)
+    await release(etcd(world), world.keys)
+    await trio.sleep(1)
+    assert (await check_consistency(cold.mount, repair=True)).findings.clean
+    await cold.check_reads()
+
+
+@told()
+async def test_later_writes_snapshots_clones_and_disks_come_back(world, cold):
+    await add_unchanging_object(cold)
+    await cold.mount.catalog.vdis.create("empty.raw", 1 << 20, 3)
+    export, snapshots = await exported(world), []
+    for hour in range(2):
+        await cold.write(0, noise(hour))
+        await cold.mount.snapshot(await id_of(cold), f"hour{hour}")
+        snapshots.append(bytes(cold.content[DISK]))
+    await cold.mount.clone(await id_of(cold), "clone.raw")
+    cold.content |= {"clone.raw": cold.content[DISK].copy(), "empty.raw": bytearray()}
+    await cold.create("new.raw")
+    for name in cold.content:
+        await cold.write(0, noise(f"later {name}", 2), name)
+    await restore(world, cold, export)
+    before = files(world, "objects/")
+    async with mounted(world, cold):
+        await world.wait_whole()
+        planned = await adopt(cold.mount, dry_run=True)
+        done = await adopt(cold.mount)
+        assert done == planned
+        assert await adopt(cold.mount) == Adoption()
+        assert files(world, "objects/") == before
+        assert done.extended == ["empty.raw"]
+        assert (await cold.mount.lookup("empty.raw")).size == 1 << 20
+        for disk in done.disks:
+            former = "clone.raw" if disk.origins == [DISK] else "new.raw"
+            cold.content[disk.name] = cold.content.pop(former)
+        cold.content |= dict(zip(done.snapshots, snapshots, strict=True))
+        await assert_all_stays(world, cold)
+
+
+@told()
+async def test_a_disk_that_changed_its_class_later_gets_its_data_back(world, cold):
+    await add_unchanging_object(cold)
+    export = await exported(world)
+    await cold.mount.change_class(await id_of(cold), "ssd")
+    await cold.mount.snapshot(await id_of(cold), "moved")
+    snapshot = bytes(cold.content[DISK])
+    await cold.write(0, noise(1))
+    await cold.until("the old pool is empty", lambda: not any(map(cold.objects, cold.members)))
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        done = await adopt(cold.mount)
+        (found,) = done.disks
+        assert found.origins == done.gone == [DISK]
+        await swap_contents(cold.mount, DISK, found.name)
+        await cold.mount.catalog.vdis.delete(found.name, 0)
+        assert (await cold.mount.catalog.vdis.get(DISK))[0].device_class == "ssd"
+        cold.content[done.snapshots[0]] = snapshot
+        await assert_all_stays(world, cold)
+
+
+@told()
+async def test_a_later_rollback_is_swapped_in(world, cold):
+    await cold.mount.snapshot(await id_of(cold), "good")
+    good = cold.content[DISK].copy()
+    await cold.write(0, noise(1, 3))
+    export, bad = await exported(world), cold.content[DISK]
+    snapshot = await cold.mount.catalog.snapshots.get(DISK, "good")
+    await cold.mount.rollback(await id_of(cold), snapshot.record, keep_s=3600)
+    cold.content[DISK] = good
+    await cold.write(0, noise(2))
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        (found,) = (await adopt(cold.mount)).disks
+        async with cold.attached():
+            with pytest.raises(HeldElsewhereError):
+                await swap_contents(cold.mount, DISK, found.name)
+        await swap_contents(cold.mount, DISK, found.name)
+        cold.content[found.name] = bad
+        await assert_all_stays(world, cold)
+        with pytest.raises(UsageError, match="its release"):
+            await swap_contents(cold.mount, DISK, found.name)
+
+
+@told()
+async def test_an_interrupted_move_keeps_its_pool(world, cold):
+    async def crash(*_):
+        raise UsageError("the site is lost")
+
+    export = await exported(world)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sheepfs.cluster.rewriting.Rewriting._move_map", crash)
+        with pytest.raises(UsageError):
+            await cold.mount.change_copies(await id_of(cold), 2)
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        assert (await adopt(cold.mount)).half_moved == [DISK]
+        assert not (await cold.mount.catalog.roots.empty_pools([2])).pools
+        await assert_all_stays(world, cold)
+
+
+@told()
+async def test_schedules_wait_for_the_adoption(world, cold):
+    export = await exported(world)
+    await cold.write(0, noise(1))
+    await restore(world, cold, export)
+    world.etcd.commit(Transaction([], [Put(world.keys.unadopted, b"")]))
+    async with mounted(world, cold):
+        await world.wait_whole()
+        client = Client.over(cold.mount)
+        await scheduling.add(client)
+        async with scheduling.serving(client):
+            await trio.sleep(25)
+            assert not await client.catalog.snapshots.all()
+            await adopt(client)
+            await scheduling.ended(client)
+            assert await client.catalog.snapshots.all()

@@ -1,0 +1,206 @@
+"""Copies of the metadata reach the drives and the targets, and a restore finds the newest."""
+
+import shutil
+import threading
+from argparse import Namespace
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import trio
+from api.test_metadata_backups import cluster
+
+from sheepctl.commands.metadata_restore import metadata_fetch
+from sheepctl.setup import host_disks, host_plan, metadata_copies, restore_source
+from sheepctl.setup.drive_content import node_on
+from sheepfs import durable
+from sheepfs.api import export_directory, metadata_backups
+from sheepfs.api.backups import metadata_copies as in_targets
+from sheepfs.api.backups import pruning, targets
+from sheepfs.api.backups.directory import DirectoryStore
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.store import DeniedError
+from sheepfs.api.client import Client
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.metadata_export import named_maps
+from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.identity.roles import Role
+from storaged.store import superblock
+
+KEY = ClusterKey(bytes(range(32)))
+FORMAT_1 = Path(__file__).with_name("metadata_format_1")
+
+
+def make_drive(path, cluster_id="c" * 32):
+    path.mkdir()
+    (path / superblock.NAME).write_bytes(superblock._encode(superblock.Superblock(cluster_id, "u")))
+    return path
+
+
+@pytest.fixture
+def drives(tmp_path, monkeypatch):
+    places = [make_drive(tmp_path / f"disk{number}") for number in (1, 2)]
+    monkeypatch.setattr(host_disks, "all_places", lambda: places)
+    monkeypatch.setattr(host_plan, "IDENTITY", tmp_path / "new-identity")
+    monkeypatch.setattr(metadata_backups, "DIRECTORY", tmp_path / "system")
+    monkeypatch.setattr(export_directory, "RESERVE_BYTES", 1 << 20)
+    monkeypatch.setattr(durable, "sync", lambda path: None)
+    return places
+
+
+@pytest.fixture
+async def client(tmp_path, drives):
+    session = await cluster(1)
+    session.store.identity = tmp_path / "identity"
+    Authority.create("test").issue(new_id(Role.NODE), "host1", session.store.identity)
+    await session.catalog.secrets.install(KEY, {"authority": b"top secret"})
+    client = Client(session, None)
+    await targets.add(client, "nas", str(tmp_path / "nas"), str(tmp_path / "nas.key"))
+    return client
+
+
+async def back_up(client):
+    return (await metadata_copies.back_up_everywhere(client, "https://127.0.0.1:2379"))[1]
+
+
+async def test_the_cluster_key_alone_opens_each_copy(client, drives, tmp_path):
+    assert (await back_up(client)).copies == [*map(str, drives), "target nas"]
+    assert not any(b"top secret" in file.read_bytes() for file in tmp_path.glob("*/*/*"))
+    shutil.rmtree(tmp_path / "system")
+    export = restore_source.newest_copy([])
+    assert restore_source.with_secrets(export, KEY).secrets["authority"] == b"top secret"
+    for wrong in None, ClusterKey.generate():
+        with pytest.raises(UsageError, match=f"{KEY.id}.*--without-key"):
+            restore_source.with_secrets(export, wrong)
+    (tmp_path / "key").write_text(KEY.text)
+    paths = {"location": "nas", "directory": "out", "key": "key"}
+    unset = dict.fromkeys(("json", "force", "access_key", "endpoint", "region", "ca"), "")
+    await metadata_fetch(Namespace(**unset, **{k: str(tmp_path / v) for k, v in paths.items()}))
+    assert (tmp_path / "out/metadata.json").read_bytes() == export.encode()
+    assert (tmp_path / "out/nas.key").read_text() in (tmp_path / "nas.key").read_text()
+
+
+@pytest.mark.parametrize("fault", ["full", "unmounted", "link"])
+async def test_a_bad_drive_and_a_lost_target_stop_no_other(
+    client, drives, tmp_path, monkeypatch, fault
+):
+    bad, usage = drives[0], shutil.disk_usage(tmp_path)
+    shutil.rmtree(tmp_path / "nas")
+    if fault == "full":
+        full = {bad / "metadata": usage._replace(free=0)}
+        monkeypatch.setattr(shutil, "disk_usage", lambda path: full.get(path.resolve(), usage))
+    elif fault == "unmounted":
+        (bad / superblock.NAME).unlink()
+    else:
+        (bad / "metadata").symlink_to(tmp_path / "identity")
+    done = await back_up(client)
+    assert (done.copies, set(done.failed)) == ([str(drives[1])], {str(bad), "target nas"})
+    assert not list(bad.glob("metadata/*.json"))
+    assert not (tmp_path / "nas").exists()
+
+
+async def test_a_hung_drive_stops_no_other(client, drives, monkeypatch, mock_clock):
+    write, ends, other_is_done = metadata_copies._write_to_drive, threading.Event(), trio.Event()
+
+    def hang_on_the_first(place, export):
+        if place == drives[0]:
+            ends.wait()
+        else:
+            write(place, export)
+
+    async def to_drive(place, export, to_drive=metadata_copies._to_drive):
+        await to_drive(place, export)
+        other_is_done.set()
+
+    async def let_time_pass():
+        await other_is_done.wait()
+        mock_clock.jump(metadata_copies.PATIENCE_S + 1)
+
+    monkeypatch.setattr(metadata_copies, "_write_to_drive", hang_on_the_first)
+    monkeypatch.setattr(metadata_copies, "_to_drive", to_drive)
+    await targets.remove(client, "nas")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(let_time_pass)
+        done = await back_up(client)
+    ends.set()
+    assert "no answer" in done.failed[str(drives[0])]
+    assert export_directory.last_good(drives[1] / "metadata")
+
+
+async def test_the_drives_get_a_copy_although_the_system_takes_none(client, tmp_path):
+    (tmp_path / "system").touch()
+    with pytest.raises(SheepError, match="cannot export"):
+        await back_up(client)
+    assert restore_source.newest_copy([])
+
+
+async def test_a_restore_takes_the_newest_intact_copy_of_one_cluster(client, drives, tmp_path):
+    with pytest.raises(UsageError, match="no copy"):
+        restore_source.newest_copy([])
+    await back_up(client)
+    await client.catalog.vdis.create("later.raw", 1 << 20, 1)
+    await back_up(client)
+    shutil.rmtree(tmp_path / "system")
+    export_directory.generations(drives[1] / "metadata")[-1].write_text("{")
+    assert len(named_maps(restore_source.newest_copy([]))) == 2
+    with pytest.raises(UsageError, match="belongs to cluster"):
+        restore_source.newest_copy([make_drive(tmp_path / "foreign", "d" * 32)])
+
+
+async def test_an_interrupted_restore_without_the_key_keeps_its_new_authority(client):
+    await back_up(client)
+    first = restore_source.without_secrets(restore_source.newest_copy([]))
+    restore_source.note_begun(first)
+    assert restore_source.without_secrets(restore_source.unfinished()) == first
+    with pytest.raises(UsageError, match="has begun"):
+        restore_source.with_secrets(restore_source.unfinished(), KEY)
+
+
+@pytest.mark.parametrize("may_delete", [True, False])
+async def test_a_target_keeps_few_copies_and_the_last_of_a_former_key(client, tmp_path, may_delete):
+    def deny(names):
+        raise DeniedError("denied")
+
+    export, store = await metadata_backups.full_export(client, {}), DirectoryStore(tmp_path / "nas")
+    store.delete = store.delete if may_delete else deny
+    new = ClusterKey.generate()
+    for day in range(12):
+        copy = replace(export, revision=day, created=day * 86400.0)
+        in_targets.add(store, copy, KEY if day < 2 else new)
+    if not may_delete:
+        async with targets.opened(client, "nas") as repository:
+            await pruning.prune(repository, Keep())
+    names = [each.name for each in store.list("backups/")]
+    assert len(names) == export_directory.DAILY + 1
+    store.put(names[-1], b"damaged")
+    assert [in_targets.newest(store, key).revision for key in (KEY, new)] == [1, 10]
+
+
+async def test_a_replaced_key_opens_the_secrets_of_an_earlier_copy(client):
+    await back_up(client)
+    await client.catalog.secrets.change_key(KEY, ClusterKey.generate(2))
+    await client.catalog.vdis.create("later.raw", 1 << 20, 1)
+    await back_up(client)
+    source = restore_source.with_secrets(restore_source.newest_copy([], key=KEY), KEY)
+    assert len(named_maps(source.export)) == 2
+
+
+@pytest.mark.parametrize("keeps_data", [True, False])
+def test_a_host_with_drives_exports_even_without_etcd(monkeypatch, keeps_data):
+    monkeypatch.setattr(host_plan, "run", lambda *_: "unit")
+    plan = host_plan.HostPlan("test", [], None, Path("/mnt/vdis"), keeps_data)
+    planned = [step.what for step in host_plan.service_steps(plan, None)]
+    assert ("hourly metadata exports" in planned) == keeps_data
+
+
+def test_format_1_opens():
+    export = in_targets.newest(DirectoryStore(FORMAT_1), KEY)
+    assert [each.name for each in named_maps(export)] == ["vm0.raw"]
+    assert metadata_backups.secrets_in(export, KEY) == {"authority": b"top secret"}
+
+
+def test_init_points_to_the_restore_and_not_to_an_erasure(drives):
+    with pytest.raises(UsageError, match="sheepctl cluster restore --drive") as refusal:
+        node_on(drives[0], cluster="")
+    assert "erase" not in str(refusal.value)
