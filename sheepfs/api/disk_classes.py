@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 
+import trio
+
 from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
@@ -19,11 +21,14 @@ from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
 from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, describe_pool, make_pool
 from sheepfs.core.quoting import command, excerpt
-from sheepfs.core.records import EntryRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.records import EntryRecord, NodeWish, SnapshotRecord, VdiRecord
 from sheepfs.feedback import note
 from sheepfs.metadata.older_programs import name_some, programs_without
 
 INHERIT = "inherit"
+_LEADER_S = 5.0
+"""How long to wait for the leader to put a node's new class into the map."""
+_POLL_S = 0.1
 
 
 def parse_class(text: str, none: str = ANY) -> str:
@@ -50,7 +55,7 @@ async def set_default_class(client: Client, folder: str, device_class: str) -> s
     if device_class != INHERIT:
         # A disk may ask for fewer copies than the default, so one drive is enough here.
         pool = make_pool(await client.catalog.vdis.default_copies(), parse_class(device_class))
-        found = await client.session.cluster_map()
+        found = await _map_with_classes(client.session)
         check_class(found, make_pool(1, class_of_pool(pool)))
         await _enable(client, found, pool)
         if why := class_shortfall(found, pool):
@@ -82,6 +87,22 @@ async def class_for(client: Client, name: str, device_class: str | None) -> str:
     return parse_class(device_class)
 
 
+async def _map_with_classes(session: Session) -> ClusterMap:
+    """Read the map. Right after `node class`, wait until it shows that change."""
+    wishes = await session.catalog.records.read_all(
+        session.keys.wishes, lambda kv: NodeWish.decode(kv.value)
+    )
+    wanted = {wish.id: wish.device_class for wish in wishes if wish.device_class}
+    give_up = trio.current_time() + _LEADER_S
+    while True:
+        found = await session.cluster_map()
+        nodes = wanted.keys() & found.nodes.keys()
+        is_shown = all(found.nodes[node].device_class == wanted[node] for node in nodes)
+        if is_shown or trio.current_time() >= give_up:
+            return found
+        await trio.sleep(_POLL_S)
+
+
 async def prepare(client: Client, pool: int, size: int) -> None:
     """Make sure that a pool can take a disk of `size` bytes.
 
@@ -91,7 +112,7 @@ async def prepare(client: Client, pool: int, size: int) -> None:
     """
     if class_of_pool(pool):
         check_size_in(pool, size)
-        found = await client.session.cluster_map()
+        found = await _map_with_classes(client.session)
         check_class(found, pool)
         await _enable(client, found, pool)
 
@@ -104,7 +125,7 @@ async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chose
         TerminalError: too many drives of the class are down.
     """
     pool = make_pool(record.copies, chosen)
-    found = await client.session.cluster_map()
+    found = await _map_with_classes(client.session)
     check_class(found, pool)
     # A move redirects the VM's writes at once, and cannot be taken back while they wait.
     if not _takes_writes(found, pool):

@@ -41,6 +41,13 @@ def with_three_hard_disks(story):
 
 
 @with_three_hard_disks
+async def test_a_class_can_be_used_as_soon_as_a_drive_was_given_it(cluster, client, ids, kill):
+    await classes.set_node_class(client, ids[3], "hdd")
+    made = await vdis.create(client, "v.raw", MIB, copies=4, device_class="hdd")
+    assert made.copies == 4
+
+
+@with_three_hard_disks
 async def test_no_disk_moves_to_a_class_that_takes_no_writes(cluster, client, ids, kill):
     await vdis.create(client, "v.raw", MIB, device_class="ssd")
     await kill(2)
