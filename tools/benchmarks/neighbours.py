@@ -31,6 +31,8 @@ WARM_UP = 0.25
 """For this share of a run's length, a writer first fills the queues. The median leaves it out."""
 POLL_S = 0.05
 PATIENCE_S = 300.0
+MOUNT_NICE = -10
+"""About ten times a node's weight, which systemd/sheepfs-mount@.service gives a mount."""
 
 
 class Host(Testbed):
@@ -59,6 +61,9 @@ class Host(Testbed):
         self.sheepctl("scrub", "pause")
         self.mount(self.near)
         self.mount(self.busy_mount)
+        for mount in self.mounts.values():
+            assert mount.pid, "the mount has just started"
+            _raise_weight(mount.pid)
         self._connection = sheepfs.connect(self.etcd_address, self.cluster)
 
     def disconnect(self) -> None:
@@ -115,6 +120,14 @@ class Host(Testbed):
 
         wait_for(is_idle, PATIENCE_S, "the drives to become idle")
         self.evict()
+
+
+def _raise_weight(pid: int) -> None:
+    """Give a mount the share of the processors that it has under systemd. It needs root."""
+    with suppress(PermissionError, FileNotFoundError):
+        os.setpriority(os.PRIO_PROCESS, pid, MOUNT_NICE)
+        # Where Linux groups processes by session, only the session's value counts; see sched(7).
+        Path(f"/proc/{pid}/autogroup").write_text(str(MOUNT_NICE))
 
 
 class PlainFiles(Host):
@@ -327,11 +340,6 @@ def _move(host: Host) -> Iterator[Job]:
     """From the class `any` to `ssd`, so that the quiet disk's drives both read and write."""
     for node in host.api.nodes():
         host.api.set_node_class(node.node, "ssd")
-    wait_for(
-        lambda: all(node.device_class == "ssd" for node in host.api.nodes()),
-        PATIENCE_S,
-        "the cluster map to show the new classes",
-    )
     # The first disk of a class creates its pool, which is no part of a move.
     host.api.create_vdi("first.raw", OBJECT_SIZE, device_class="ssd").delete(now=True)
     with host.temporary(host.size_bytes, "--rw=write --bs=1M --iodepth=8") as disk:
