@@ -44,10 +44,10 @@ SLOW_TURN_S = 0.008
 """A longer turn has probably queued at a drive. See `Lane.adapt`."""
 FRESH_S = 0.03
 """An older turn leaves the shared window: it waits for a slow drive, which others may not need."""
-LONGEST_PAUSE_S = 0.007
+LONGEST_PAUSE_S = 0.025
 """Busy disks start nothing while a quiet one flushes, for at most this long.
 
-The limit doubles if the shared window is full, because the flush first waits for all that work.
+The flush first waits for all that they have in flight, so this must cover a full shared window.
 """
 RUN_AFTER_PAUSE = 0.5
 """Of a pause's length: how long they then run, however many flushes come."""
@@ -226,7 +226,7 @@ class Lane:
         if self.waiting or self.in_flight >= self.window() or now < self.rests_until:
             return False
         needs_shared = party.gives_way and self.in_flight + cost > SMALL_COST
-        if needs_shared and (scheduler.is_full or scheduler.shared_room_at(party, now) > now):
+        if needs_shared and (scheduler.is_full or scheduler.shared_room_at(self, now) > now):
             return False
         party.used += cost * party.price
         return True
@@ -242,7 +242,7 @@ class Lane:
         window = WIDE_WINDOW
         if party.gives_way:
             now, share = scheduler.now(), min(self.window(), SHARED_WINDOW / len(scheduler.active))
-            is_open = scheduler.shared_room_at(party, now) <= now
+            is_open = scheduler.shared_room_at(self, now) <= now
             window = max(SMALL_COST, int(share) if is_open else 0)
         return window - self.in_flight
 
@@ -331,7 +331,7 @@ class Scheduler:
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
         self._paused_until = self._may_pause_at = -inf
-        self._last_pause_at, self._served_at = -inf, self.now()
+        self._paused_from, self._served_at = -inf, self.now()
         self._quiet_use = 0.0
         """A disk that has used less is quiet, and one that has used more pauses for its flushes."""
         self._alarms: set[float] = set()
@@ -371,10 +371,11 @@ class Scheduler:
         self.is_contended = any(party.gives_way for party in self.active)
         self._on_contention(self.is_contended)
 
-    def shared_room_at(self, party: Party, now: float) -> float:
+    def shared_room_at(self, lane: Lane, now: float) -> float:
         """Return `now` if the shared window has room, or else when to ask again."""
-        is_busy_disk = party.used >= self._quiet_use and not party.is_background
-        if is_busy_disk and now < self._paused_until:
+        is_busy_disk = lane.party.used >= self._quiet_use and not lane.party.is_background
+        # A lane that adapts its limit keeps its queue short without a pause.
+        if is_busy_disk and not lane.least_limit and self._paused_from <= now < self._paused_until:
             return self._paused_until
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
@@ -389,22 +390,21 @@ class Scheduler:
     def pause_for_flush(self, party: Party, done: Callable[[_T], None]) -> Callable[[_T], None]:
         """Close the shared window to busy disks while a quieter one flushes.
 
+        If they have not yet run for long enough since their last pause, it closes when they have.
         Returns the function to call in place of `done` when the flush has ended.
         """
-        if party.used >= self._quiet_use or (began := self.now()) < self._may_pause_at:
+        if party.used >= self._quiet_use or (now := self.now()) < self._paused_until:
             return done
-        if self._backlogged and self._served_at <= self._last_pause_at:
+        if self._backlogged and self._served_at <= self._paused_from:
             return done  # The event loop is late, and has started nothing since the last pause.
-        self._last_pause_at = began
-        in_flight = sum([turn.cost for turn in self.fresh])
-        longest_s = LONGEST_PAUSE_S * (2 if in_flight >= SHARED_WINDOW else 1)
-        self._paused_until = began + longest_s
-        self._may_pause_at = began + longest_s * (1 + RUN_AFTER_PAUSE)
+        began = self._paused_from = max(now, self._may_pause_at)
+        self._paused_until = began + LONGEST_PAUSE_S
+        self._may_pause_at = began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
 
         def ended(result: _T) -> None:
-            if self._last_pause_at == began:
-                now, self._paused_until = self.now(), -inf
-                self._may_pause_at = min(self._may_pause_at, now + (now - began) * RUN_AFTER_PAUSE)
+            if self._paused_from == began:
+                paused_s, self._paused_until = max(self.now() - began, 0), -inf
+                self._may_pause_at = began + min(paused_s, LONGEST_PAUSE_S) * (1 + RUN_AFTER_PAUSE)
                 self._wake_at(-inf)
             done(result)
 
@@ -456,7 +456,7 @@ class Scheduler:
             if (cost and lane.in_flight >= lane.window()) or start in lane.unready:
                 return lane.moved_at + STUCK_S
             needs_shared = cost and party.gives_way and lane.in_flight + cost > SMALL_COST
-            if needs_shared and (room_at := self.shared_room_at(party, now)) > now:
+            if needs_shared and (room_at := self.shared_room_at(lane, now)) > now:
                 self.is_full = True
                 return room_at
             party.used += cost * party.price

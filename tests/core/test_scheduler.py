@@ -155,16 +155,41 @@ async def test_a_busy_disk_pauses_briefly_for_a_flush(host, autojump_clock, flus
     assert flushed == [0]
 
 
-async def test_the_pause_is_longer_behind_a_full_shared_window(host, autojump_clock):
-    source, target, quiet = host.lane(), host.lane(), host.lane()
-    for lane, cost in (source, MIB), (target, MIB), (quiet, SMALL):
-        lane.submit(cost, Turn.end)
-    turns = [await source.turn(MIB), await target.turn(MIB)]
+async def test_a_flush_right_after_a_pause_gets_its_own_a_little_later(host, autojump_clock):
+    busy, quiet = host.lane(), host.lane()
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
+    first_done = host.scheduler.pause_for_flush(quiet.party, lambda _: None)
+    await trio.sleep(0.01)
+    first_done(0)
+
     host.scheduler.pause_for_flush(quiet.party, lambda _: None)
-    for turn in turns:
-        turn.end()
-    await source.turn(MIB)
-    assert trio.current_time() == pytest.approx(2 * LONGEST_PAUSE_S)
+    await trio.sleep(0.004)
+    assert busy.admit(NARROW_WINDOW // 2)
+    await trio.sleep(0.002)
+    await busy.turn(NARROW_WINDOW // 2)
+    assert trio.current_time() == pytest.approx(0.015 + LONGEST_PAUSE_S)
+
+
+@pytest.mark.parametrize("flush_s", [0.001, 0.01, 5])
+async def test_flushes_without_end_leave_a_busy_disk_a_third(host, autojump_clock, flush_s):
+    busy = host.busy(NARROW_WINDOW // 2)
+
+    async def commit_forever(lane):
+        while True:
+            lane.submit(1, Turn.end)
+            done = host.scheduler.pause_for_flush(lane.party, lambda _: None)
+            await trio.sleep(flush_s)
+            done(0)
+
+    for _ in range(3):
+        host.nursery.start_soon(commit_forever, host.lane())
+        await trio.sleep(0.0017)
+    await trio.sleep(0.1)
+    before = host.served[busy]
+    await trio.sleep(0.2)
+    assert busy.party.gives_way
+    assert host.served[busy] - before >= 0.2 * RATE / 3
 
 
 async def test_a_large_piece_of_background_work_leaves_room_for_disks(host, autojump_clock):
