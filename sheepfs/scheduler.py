@@ -374,8 +374,9 @@ class Scheduler:
     def shared_room_at(self, lane: Lane, now: float) -> float:
         """Return `now` if the shared window has room, or else when to ask again."""
         is_busy_disk = lane.party.used >= self._quiet_use and not lane.party.is_background
-        # A lane that adapts its limit keeps its queue short without a pause.
-        if is_busy_disk and not lane.least_limit and self._paused_from <= now < self._paused_until:
+        # A window that shrinks keeps its queue short without a pause.
+        can_shrink = 0 < lane.least_limit < NARROW_WINDOW
+        if is_busy_disk and not can_shrink and self._paused_from <= now < self._paused_until:
             return self._paused_until
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
@@ -405,6 +406,8 @@ class Scheduler:
             if self._paused_from == began:
                 paused_s, self._paused_until = max(self.now() - began, 0), -inf
                 self._may_pause_at = began + min(paused_s, LONGEST_PAUSE_S) * (1 + RUN_AFTER_PAUSE)
+                if not paused_s:
+                    self._paused_from = -inf  # The flush has ended before its pause began.
                 self._wake_at(-inf)
             done(result)
 

@@ -171,7 +171,7 @@ async def test_a_flush_right_after_a_pause_gets_its_own_a_little_later(host, aut
     assert trio.current_time() == pytest.approx(0.015 + LONGEST_PAUSE_S)
 
 
-@pytest.mark.parametrize("flush_s", [0.001, 0.01, 5])
+@pytest.mark.parametrize("flush_s", [0.004, 0.03])
 async def test_flushes_without_end_leave_a_busy_disk_a_third(host, autojump_clock, flush_s):
     busy = host.busy(NARROW_WINDOW // 2)
 

@@ -70,3 +70,5 @@ async def test_small_reads_do_not_pause_for_another_disks_flush(nursery, autojum
         handles.scheduler.pause_for_flush(quiet.party, lambda _: None)
         assert lanes.reads.admit(MEDIUM_WINDOW // 4)
         assert not lanes.large_reads.admit(MEDIUM_WINDOW // 4)
+        lanes.set_drives(8)
+        assert not lanes.reads.admit(MEDIUM_WINDOW // 4), "this window cannot shrink instead"

@@ -48,7 +48,8 @@ def test_daemons_mount_and_etcd_get_a_slice_beside_those_of_the_vms(host, tmp_pa
         assert setting(unit, "MemoryLow")
         assert setting(parent, "MemoryLow")
         assert int(setting(unit, "OOMScoreAdjust")) < 0
-    assert int(setting("sheepfs-mount@.service", "CPUWeight")) > 100, "it comes before the nodes"
+    for unit in ("sheepfs-mount@.service", host_etcd.DROP_IN):
+        assert int(setting(unit, "CPUWeight")) > 100, "it comes before the nodes"
 
 
 @pytest.mark.parametrize("programs", ["/root/venv/bin", "/srv/my venv/bin", "/srv/100%/bin"])
