@@ -28,7 +28,7 @@ def members(tmp_path, monkeypatch):
     """Three members. On a busy machine, none of them is skipped for being slow."""
     monkeypatch.setattr(etcd_survey, "MOMENT_S", WAIT_S)
     monkeypatch.setattr(etcd_probe, "WAIT_S", WAIT_S)
-    monkeypatch.setattr(client, "identify", lambda found: etcd_survey.identify(found, WAIT_S))
+    monkeypatch.setattr(client, "identify", lambda found, *_: etcd_survey.identify(found, WAIT_S))
     monkeypatch.setattr(client, "differing", lambda found: etcd_survey.differing(found, WAIT_S))
     three = [EtcdProcess(tmp_path / f"host{n}", f"host{n}") for n in (1, 2, 3)]
     with ExitStack() as cleanup:
