@@ -33,8 +33,8 @@ def write(system, disk, at_mib=0):
 def contents(system):
     """Return the checksum of each disk and snapshot."""
     wait_until(system, "systemctl is-active sheepfs-mount@mnt-vdis")
-    lines = system.type("cd /mnt/vdis; timeout 120 sha256sum *.raw").splitlines()
-    return {name: checksum for checksum, name in map(str.split, lines)}
+    read = "set -o pipefail; dd if=/mnt/vdis/{} bs=4M status=none | sha256sum"
+    return {name: system.type(read.format(name)) for name in system.type("ls /mnt/vdis").split()}
 
 
 def set_up(first, second, third):
@@ -68,7 +68,7 @@ def work_after_the_last_copy(system):
     system.type("sheepctl vdi class vm2 ssd; sheepctl vdi create vm4 16M")
     for hour in 1, 2:
         write(system, "vm1", at_mib=3 * hour)
-        system.type(f"sheepctl snapshot create vm1 hour{hour}")
+        system.type(f"sheepctl snapshot create vm1 --tag hour{hour}")
     for disk in "vm1", "vm2", "vm3", "vm4":
         write(system, disk, at_mib=10)
     wait_until(system, "sheepctl cluster check")  # The former map of vm2 is then gone.
@@ -79,6 +79,8 @@ def assert_back(system, expected):
     found = contents(system)
     assert sorted(found.values()) == sorted(expected.values())
     assert all(expected[name] == found[name] for name in found if "found-" not in name)
+    # As its VM would, this takes vm1 from the holder that the restored metadata names.
+    system.type("dd if=/mnt/vdis/vm1.raw of=/mnt/vdis/vm1.raw count=1 conv=notrunc,fsync")
     typed(system, "sheepctl metadata release --yes")
     wait_healthy(system, read_steps(), nodes=5)
     typed(system, "timeout 120 sheepctl cluster check --repair")
@@ -108,7 +110,7 @@ def restore_after_a_reinstall(site, key):
     typed(third, f"sheepctl vdi delete --now {swap.split()[-1]}")
     assert "offsite" in third.type("sheepctl backup target list")
     wait_until(third, "systemctl is-active sheepfs-scheduler")
-    assert len(re.findall("vm1@found-", " ".join(contents(third)))) == 2
+    assert said.count("vm1@found-") == 2
 
 
 def restore_a_lost_etcd(first, second, third):

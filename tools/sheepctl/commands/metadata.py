@@ -225,7 +225,8 @@ async def metadata_release(arguments: Namespace) -> int:
             for reason in () if arguments.json else hold.reasons:
                 print(f"held because {reason}")
             if not arguments.json:
-                print(_RELEASING, *map(printable, await at_stake(client)), sep="\n")
+                stakes = await at_stake(client) or ["All later data has a name by now."]
+                print(_RELEASING, *map(printable, stakes), sep="\n")
             _confirm(
                 arguments, "Permanently delete all data that belongs to no known disk or snapshot?"
             )
