@@ -34,7 +34,14 @@ from sheepfs.core.geometry import OBJECT_SIZE, most_bytes_in, pool_of_layer, ser
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.pools import class_of_pool, copies_in
-from sheepfs.core.records import FencingRecord, LayerRecord, Purpose, SnapshotRecord, VdiRecord
+from sheepfs.core.records import (
+    FencingRecord,
+    HolderRecord,
+    LayerRecord,
+    Purpose,
+    SnapshotRecord,
+    VdiRecord,
+)
 from sheepfs.feedback import progress
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.stored_map import read_map
@@ -104,6 +111,7 @@ async def swap_contents(cluster: Cluster, first: str, second: str) -> None:
     _, other = await find_vdi(cluster.catalog, second)
     if one.id == other.id:
         raise UsageError("name two different disks")
+    unreadable = [disk.id for disk in (one, other) if await _is_map_lost(cluster, disk)]
     layers = {
         one.id: await _new_layer(cluster, one.id, other.family, other.pool),
         other.id: await _new_layer(cluster, other.id, one.family, one.pool),
@@ -117,9 +125,19 @@ async def swap_contents(cluster: Cluster, first: str, second: str) -> None:
                 size=max(disk.size, source.size), allocated=source.allocated,
                 generation=max(disk.generation, source.last_generation), is_moving=source.is_moving,
             )  # fmt: skip
-            draft.put(cluster.keys.vdi(name), await _reopened(cluster, changed, layers[disk.id]))
+            changed = await _reopened(cluster, changed, layers[disk.id], draft)
+            # Mounts would keep trying to resync a lost map, and so keep its disk from deletion.
+            draft.put(cluster.keys.vdi(name), replace(changed, clean=source.id in unreadable))
 
     await _commit(cluster, decide)
+
+
+async def _is_map_lost(cluster: Cluster, disk: VdiRecord) -> bool:
+    try:
+        await MapSurvey(cluster.router).read(disk.map, disk.maps)
+    except (CorruptError, ObjectNotFoundError) as error:
+        return isinstance(error, ObjectNotFoundError)
+    return False
 
 
 class _Adopter:
@@ -221,7 +239,9 @@ class _Adopter:
                 allocated=summary.objects * OBJECT_SIZE,
                 is_moving=current.is_moving or has_other_class,
             )  # fmt: skip
-            draft.put(cluster.keys.vdi(current_name), await _reopened(cluster, changed, layer))
+            draft.put(
+                cluster.keys.vdi(current_name), await _reopened(cluster, changed, layer, draft)
+            )
             await self._record_map(summary, disk.id, disk.family, draft)
 
         if not self._dry_run:
@@ -246,7 +266,7 @@ class _Adopter:
         )  # fmt: skip
 
         async def decide(layer: int, draft: Draft) -> None:
-            await self._catalog.vdis.add(name, await _reopened(cluster, disk, layer), draft)
+            await self._catalog.vdis.add(name, await _reopened(cluster, disk, layer, draft), draft)
             await self._record_map(summary, vdi, found.family, draft)
 
         if not self._dry_run:
@@ -300,13 +320,16 @@ async def _new_layer(cluster: Cluster, vdi: int, family: int, pool: int) -> int:
     return layer
 
 
-async def _reopened(cluster: Cluster, disk: VdiRecord, layer: int) -> VdiRecord:
-    """Return a disk's record with a new open layer, and without any former holder's claim."""
+async def _reopened(cluster: Cluster, disk: VdiRecord, layer: int, draft: Draft) -> VdiRecord:
+    """Return a disk's record with a new open layer, and draft the end of its last hold."""
     records = cluster.catalog.records
     fencing = await records.get(cluster.keys.fencing, FencingRecord) or FencingRecord()
+    generation = fencing.generation_after(disk.last_generation)
+    # Without this record, the last mount that the nodes know as its holder would count as its user.
+    draft.put(cluster.keys.holder(disk.id), HolderRecord(generation, cluster.catalog.claims.owner))
     return replace(
         disk, layer=layer, next=0, copies=copies_in(pool_of_layer(layer)), clean=False,
-        generation=fencing.generation_after(disk.last_generation),
+        generation=generation,
         modified=next_time(disk.modified, records.clock()),
     )  # fmt: skip
 

@@ -26,6 +26,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
 from sheepfs.feedback import note
+from sheepfs.identity.files import AUTHORITY
 from sheepfs.metadata.transfer import export_metadata
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ DIRECTORY = Path("/var/lib/sheepfs-metadata")
 RETRY_S = 0.2
 SECRETS = "secrets"
 """Their name in `Export.site`."""
+TRUSTED = "trusted"
+"""Among them, the authorities that the exporting host trusts. etcd's own list may be forged."""
 
 
 class NotStoredError(SheepError):
@@ -77,6 +80,8 @@ async def full_export(session: Session, site: Mapping[str, str]) -> Export:
     try:
         if secrets.may_hold_key and (key := await secrets.key()):
             texts = {name: value.decode() for name, value in (await secrets.export()).items()}
+            assert session.store.identity is not None
+            texts[TRUSTED] = await trio.Path(session.store.identity / AUTHORITY).read_text()
             sealed = key.seal(_label(export), json.dumps(texts).encode())
             site = {**site, SECRETS: sealed.decode()}
     except SheepError as error:
@@ -85,7 +90,7 @@ async def full_export(session: Session, site: Mapping[str, str]) -> Export:
 
 
 def secrets_in(export: Export, key: ClusterKey) -> dict[str, bytes]:
-    """Return an export's secrets, for `Secrets.install`. Raises SealError."""
+    """Return an export's secrets as `Secrets.export` does, and `TRUSTED`. Raises SealError."""
     texts = json.loads(key.open(_label(export), export.site.get(SECRETS, "").encode()))
     return {name: text.encode() for name, text in texts.items()}
 

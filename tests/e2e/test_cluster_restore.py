@@ -163,3 +163,5 @@ def test_every_byte_comes_back(site):
         expected = contents(hosts["host2"])
         restore()
         assert_back(hosts["host2"], expected)
+        for name in "host2", "host3":
+            hosts[name].type("systemctl start sheepfs-export")

@@ -8,6 +8,7 @@ from e2e.soak import slow
 from sheepfs.api.adoption import Adoption, adopt, swap_contents
 from sheepfs.api.client import Client
 from sheepfs.api.health import check_consistency
+from sheepfs.cluster.abandoned import abandoned
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.errors import HeldElsewhereError, UsageError
 from sheepfs.core.kv import Put, Transaction
@@ -89,6 +90,7 @@ async def test_a_disk_that_changed_its_class_later_gets_its_data_back(world, col
         (found,) = done.disks
         assert found.origins == done.gone == [DISK]
         await swap_contents(cold.mount, DISK, found.name)
+        assert await abandoned(cold.mount) == [await id_of(cold)]
         await cold.mount.catalog.vdis.delete(found.name, 0)
         assert (await cold.mount.catalog.vdis.get(DISK))[0].device_class == "ssd"
         cold.content[done.snapshots[0]] = snapshot

@@ -1,5 +1,6 @@
 """Copies of the metadata reach the drives and the targets, and a restore finds the newest."""
 
+import json
 import shutil
 import threading
 from argparse import Namespace
@@ -23,8 +24,10 @@ from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.metadata_export import named_maps
+from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.identity.files import AUTHORITY
 from sheepfs.identity.roles import Role
 from storaged.store import superblock
 
@@ -192,6 +195,16 @@ def test_a_host_with_drives_exports_even_without_etcd(monkeypatch, keeps_data):
     plan = host_plan.HostPlan("test", [], None, Path("/mnt/vdis"), keeps_data)
     planned = [step.what for step in host_plan.service_steps(plan, None)]
     assert ("hourly metadata exports" in planned) == keeps_data
+
+
+async def test_a_restore_trusts_no_authority_that_only_etcd_lists(client, tmp_path):
+    former = (tmp_path / "identity" / AUTHORITY).read_text()
+    current, stranger = Authority.create("test"), Authority.create("test")
+    await client.catalog.secrets.install(KEY, {"authority": json.dumps(current.pack()).encode()})
+    listed = {"former": former, "stranger": stranger.certificate, current.id: current.certificate}
+    await client.session.change_setting("security", SecurityRecord(), authorities=listed)
+    source = restore_source.with_secrets(await metadata_backups.full_export(client, {}), KEY)
+    assert source.trusted == former + current.certificate
 
 
 def test_format_1_opens():

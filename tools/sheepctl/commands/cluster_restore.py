@@ -219,7 +219,7 @@ def _begin(source: Source, etcd: HostEtcd) -> None:
 def _certify(source: Source, address: str) -> None:
     """Give this host a certificate. It keeps its private key, which opens its cluster key."""
     authority, known_at = source.authority, addresses(address)
-    trusted = "".join(source.security.authorities.values()) or authority.certificate
+    trusted = source.trusted
     if host_plan.has_identity():
         public = read_key(IDENTITY).public_key()
         new = authority.certify(describe(IDENTITY).id, host_name(), public, addresses=known_at)

@@ -14,11 +14,12 @@ from pathlib import Path
 from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.drive_content import content_of, opened
+from sheepctl.setup.enrollment import trusted_in
 from sheepctl.setup.metadata_copies import ON_DRIVE
 from sheepctl.setup.steps import sync
 from sheepfs import durable
 from sheepfs.api import export_directory, metadata_backups
-from sheepfs.api.metadata_backups import SECRETS, secrets_in
+from sheepfs.api.metadata_backups import SECRETS, TRUSTED, secrets_in
 from sheepfs.api.text import moment
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.metadata_export import Export
@@ -44,6 +45,16 @@ class Source:
     export: Export = field(repr=False)
     key: ClusterKey | None
     secrets: Mapping[str, bytes] = field(repr=False)
+    trusted_before: str = ""
+
+    @property
+    def trusted(self) -> str:
+        """The certificates of the authorities to trust: only those that the sealed data has."""
+        known = trusted_in(self.authority.certificate + self.trusted_before)
+        if successor := self.secrets.get("next-authority"):
+            known.add(Authority.unpack(json.loads(successor)).certificate)
+        listed = (pem for pem in self.security.authorities.values() if pem in known)
+        return "".join(listed) or self.authority.certificate
 
     @property
     def authority(self) -> Authority:
@@ -181,7 +192,8 @@ def with_secrets(export: Export, key: ClusterKey | None) -> Source:
             f" key is lost, {_WITHOUT}"
         )
     secrets = secrets_in(export, key)
-    source = Source(export, key, secrets)
+    trusted_before = secrets.pop(TRUSTED, b"").decode()
+    source = Source(export, key, secrets, trusted_before)
     signs = source.security.signs
     if "authority" not in secrets or (signs and signs != source.authority.id):
         raise UsageError(f"the secrets under this key lack the current authority. {_WITHOUT}")

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import departure
+from sheepctl.setup import departure, host_disks, host_plan
+from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.steps import run
@@ -23,7 +24,9 @@ from sheepfs.units import format_size
 
 SERVING_S = 120.0
 """How long the groups may take to serve, once their nodes run."""
-POLL_S = 2.0
+ANNOUNCED_S = 30.0
+"""A daemon reports its start to systemd before it appears in etcd."""
+POLL_S = 1.0
 _ADOPT = "sheepctl metadata adopt"
 
 
@@ -48,8 +51,13 @@ def start_services() -> None:
 
 
 async def update_addresses(where: Where) -> None:
-    """See `restore_hold.update_addresses`."""
+    """See `restore_hold.update_addresses`. This host's nodes first get time to tell theirs."""
+    started = map(content_of, filter(host_plan.is_running, host_disks.all_places()))
+    nodes = [found.node for found in started if found and found.node]
     async with open_store(where) as (store, keys):
+        with trio.move_on_after(ANNOUNCED_S):
+            while not all([await store.get(keys.alive_node(node)) for node in nodes]):
+                await trio.sleep(POLL_S)
         await restore_hold.update_addresses(store, keys)
 
 
