@@ -25,7 +25,6 @@ pytestmark = in_soak
 
 REJOIN = "sheepctl metadata rejoin"
 RECOVER = "sheepctl metadata recover"
-LOST = "--lost 10.0.0.1 10.0.0.2"
 MEMBER = "/var/lib/etcd/default/member"
 FILES = "/mnt/vdis/vm1.raw /mnt/vdis/vm1@before.raw"
 
@@ -76,6 +75,10 @@ class Data:
             assert system.type(f"cat {FILES} | sha256sum") == self._digest
 
 
+def lost(*systems):
+    return " ".join(["--lost", *(system.name.replace("host", "10.0.0.") for system in systems)])
+
+
 def crash_etcd(system, damage):
     system.type("systemctl stop --no-block etcd; systemctl kill -s KILL etcd || true")
     system.type(f"systemctl stop etcd; {damage}; systemctl start --no-block etcd")
@@ -85,18 +88,18 @@ def kill_in_second_step(system, command):
     system.type(f"exec 3< <(exec {command}); grep -q '^.2/' <&3; kill -9 $!")
 
 
-def test_a_lost_member_and_a_lost_majority_are_repaired_under_a_guest(site):
-    first, second, third, _ = site.systems.values()
-    data = Data(third)
+def lose_one_member(data, first, second, third):
     assert "nothing to replace" in first.type(f"{REJOIN} --yes")
 
     crash_etcd(first, f"rm -r {MEMBER}")
     wait_until(third, f"sheepctl status | grep '{REJOIN}'")
     assert "host whose member is lost" in refused(second, f"{REJOIN} --yes")
-    assert "has a majority" in refused(third, f"{RECOVER} {LOST} --yes")
+    assert "has a majority" in refused(third, f"{RECOVER} {lost(first, second)} --yes")
     typed(first, REJOIN)
     data.assert_whole(first)
 
+
+def lose_two_members(data, first, second, third):
     crash_etcd(first, f"rm -r {MEMBER}")
     crash_etcd(second, f"shred -n 1 {MEMBER}/snap/db")
     assert "member of etcd is empty" in refused(first, "sheepctl status")
@@ -104,9 +107,9 @@ def test_a_lost_member_and_a_lost_majority_are_repaired_under_a_guest(site):
     assert "still runs on 10.0.0.3" in refused(second, f"{RECOVER} --yes")
     assert "no majority" in refused(third, f"{REJOIN} --yes")
     data.writer.wait_commits()
-    kill_in_second_step(third, f"{RECOVER} {LOST} --yes")
-    typed(third, f"{RECOVER} {LOST} --yes")
-    assert "nothing left" in third.type(f"{RECOVER} {LOST} --yes")
+    kill_in_second_step(third, f"{RECOVER} {lost(first, second)} --yes")
+    typed(third, f"{RECOVER} {lost(first, second)} --yes")
+    assert "nothing left" in third.type(f"{RECOVER} {lost(first, second)} --yes")
     assert "only its member on host3" in third.type("sheepctl status || true")
     kill_in_second_step(first, REJOIN)
     assert "add --yes" in refused(second, REJOIN)
@@ -115,9 +118,8 @@ def test_a_lost_member_and_a_lost_majority_are_repaired_under_a_guest(site):
     data.assert_whole(first, second, third)
 
 
-def test_members_that_were_given_up_come_back_and_form_no_second_etcd(site):
-    first, second, third, _ = site.systems.values()
-    data = Data(third)
+def give_up_members_that_come_back(data, first, second, third):
+    """They form no second etcd. An outdated member is not recovered by mistake."""
     crash_etcd(first, f"cp -a {MEMBER} /root/outdated")
     wait_healthy(third, read_steps())
     third.type("sheepctl vdi create newer 4M")
@@ -125,18 +127,18 @@ def test_members_that_were_given_up_come_back_and_form_no_second_etcd(site):
     for system in (first, second):
         system.unplug()
     crash_etcd(first, f"mv {MEMBER} /root/current; mv /root/outdated {MEMBER}")
-    assert "is outdated" in refused(first, f"{RECOVER} --lost 10.0.0.2 10.0.0.3 --yes")
+    assert "is outdated" in refused(first, f"{RECOVER} {lost(second, third)} --yes")
     crash_etcd(first, f"rm -r {MEMBER}; mv /root/current {MEMBER}")
-    assert LOST in refused(third, f"{RECOVER} --yes")
+    assert lost(first, second) in refused(third, f"{RECOVER} --yes")
     for system in (first, second):
         system.switch_off()
-    typed(third, f"{RECOVER} {LOST} --yes")
+    typed(third, f"{RECOVER} {lost(first, second)} --yes")
     third.type("sheepctl vdi create later 4M")
     power_on([first, second])
     for system in (first, second):
         wait_until(system, "journalctl -b -u etcd | grep 'permanently removed'")
         wait_until(system, "sheepctl vdi list | grep later")
-    assert "has a majority" in refused(first, f"{RECOVER} --lost 10.0.0.2 10.0.0.3 --yes")
+    assert "has a majority" in refused(first, f"{RECOVER} {lost(second, third)} --yes")
     for system in (first, second):
         typed(system, f"{REJOIN} --yes")
     data.assert_whole(first, second, third)
@@ -150,9 +152,7 @@ def remove_host(survivor, dead):
     return typed(survivor, f"{command} --yes").splitlines()[-1]
 
 
-def test_one_dead_host_is_replaced_and_then_two(site):
-    first, second, third, spare = site.systems.values()
-    data = Data(third)
+def replace_one_host(data, first, third, spare):
     first.switch_off()
     spare.boot()
     typed(spare, f"{remove_host(third, first)} --drive /dev/sdb")
@@ -160,10 +160,12 @@ def test_one_dead_host_is_replaced_and_then_two(site):
     data.assert_whole(spare)
     typed(third, "sheepctl host list")
 
+
+def replace_two_hosts(data, site, second, third, spare):
     for system in (second, spare):
         system.unplug()
     heirs = [site.install(system.name) for system in (second, spare)]
-    typed(third, f"{RECOVER} --lost 10.0.0.2 10.0.0.4 --yes")
+    typed(third, f"{RECOVER} {lost(second, spare)} --yes")
     wait_until(third, "sheepctl node list | grep -c ' down ' | grep 2")
     joins = [remove_host(third, dead) for dead in (second, spare)]
     data.writer.wait_commits()
@@ -173,3 +175,14 @@ def test_one_dead_host_is_replaced_and_then_two(site):
     for heir, join in zip(heirs, joins, strict=True):
         typed(heir, f"{join} --drive /dev/sdc")
     data.assert_whole(*heirs)
+    return heirs
+
+
+def test_lost_members_and_dead_hosts_are_replaced_under_a_guest(site):
+    first, second, third, spare = site.systems.values()
+    data = Data(third)
+    lose_one_member(data, first, second, third)
+    lose_two_members(data, first, second, third)
+    replace_one_host(data, first, third, spare)
+    heirs = replace_two_hosts(data, site, second, third, spare)
+    give_up_members_that_come_back(data, *heirs, third)

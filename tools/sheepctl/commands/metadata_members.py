@@ -165,7 +165,7 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
         _, revision = await session.store.list(session.keys.config)
         disks = len(await session.catalog.vdis.all())
         witnesses = await ask_witnesses(session)
-    notes = [*members.describe(), f"This member has {disks} disks, at revision {revision}."]
+    notes = [*members.describe(), f"This member is at revision {revision}. Disks: {disks}"]
     notes += witnesses.describe()
     if witnesses.ahead:
         notes.append("This member is outdated. Try the member of another host first.")
