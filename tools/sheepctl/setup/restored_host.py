@@ -56,8 +56,9 @@ async def update_addresses(where: Where) -> None:
     nodes = [found.node for found in started if found and found.node]
     async with open_store(where) as (store, keys):
         with trio.move_on_after(ANNOUNCED_S):
-            while not all([await store.get(keys.alive_node(node)) for node in nodes]):
-                await trio.sleep(POLL_S)
+            async with store.watch(keys.alive, poll_s=POLL_S) as hints:
+                while not all([await store.get(keys.alive_node(node)) for node in nodes]):
+                    await hints.receive()
         await restore_hold.update_addresses(store, keys)
 
 
