@@ -98,7 +98,13 @@ def test_another_authority_takes_over_under_a_writer(
     writer, began = StampingWriter(secure.create("written", "32M"), tmp_path / "writer"), now()
     try:
         assert is_let_in()
+        old_key, new_key = str(tmp_path / "old.key"), str(tmp_path / "new.key")
+        cluster.sheepctl("cluster", "key", "--out", old_key)
         assert rotate("--begin") == ("trust", everybody)
+        cluster.sheepctl("cluster", "key", "--out", new_key)
+        refused = cluster.sheepctl("cluster", "key", "--install", old_key, check=False).stderr
+        assert "has replaced it" in refused
+        cluster.sheepctl("cluster", "key", "--install", new_key)
         renew_all(cluster)
         refused = cluster.sheepctl("identity", "rotate", check=False).stderr
         assert "systemctl restart etcd" in refused

@@ -14,6 +14,10 @@ from e2e.three_hosts import NAMES, installed, made_of, read_steps, typed, wait_h
 from harness.scratch import SCRATCH
 from releases import LATEST
 from sheepctl.quickstart.processes import wait_for
+from sheepctl.setup.enrollment import is_renewal_due, read_key
+from sheepctl.setup.stored_authority import stored_authority
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.files import CERTIFICATE
 
 GUESTS = "libvirt-guests"
 MOUNT = "sheepfs-mount@mnt-vdis"
@@ -32,7 +36,7 @@ def hosts():
     try:
         trees = installed(read_steps(), "bookworm", directory, release=LATEST)
         shutil.copytree(debian_hosts.packages("bookworm", directory / "new"), trees[0] / "root/new")
-        with made_of(trees, NAMES) as made:
+        with made_of(trees, (*NAMES, "host4")) as made:
             yield made
     finally:
         shutil.rmtree(directory, ignore_errors=True)
@@ -45,9 +49,52 @@ def slice_of(host, unit):
     return next(part for part in path.split("/") if part.endswith(".slice"))
 
 
+def set_up_secrets(host):
+    host.type("sheepctl backup target add offsite /srv/backups --key-file /root/offsite.key")
+    host.type("head -c 1M /dev/urandom >/root/small.raw; sheepctl vdi import /root/small.raw small")
+    host.type("sheepctl backup run offsite small")
+    host.type("sheepctl identity issue admin laptop --to /root/laptop")
+    host.type("systemctl start sheepfs-scheduler")
+
+
+def has_plain_secrets(host):
+    content = (host.root / "var/lib/etcd/default/member/snap/db").read_bytes()
+    return b"PRIVATE KEY" in content or b"AGE-SECRET-KEY" in content
+
+
+def seal_secrets(hosts):
+    first, second, _ = hosts
+    assert "the scheduler on host2" in typed(first, "sheepctl cluster upgrade")
+    assert all(map(has_plain_secrets, hosts))
+    second.type("systemctl restart sheepfs-scheduler")
+    wait_for(lambda: "sealed now" in typed(first, "sheepctl cluster upgrade"), PATIENCE_S, "a key")
+    assert not any(map(has_plain_secrets, hosts))
+
+
+def renew_expired(host):
+    """No command has run on this host since the sealing, so its only copy of the key is in etcd."""
+    identity = host.root / "etc/sheepfs/identity"
+    assert not list(identity.glob("*.cluster-key"))
+    me, key = describe(identity), read_key(identity).public_key()
+    authority = stored_authority(host.root / "var/lib/etcd/default", identity)
+    (identity / CERTIFICATE).write_bytes(authority.certify(me.id, me.name, key, 0, me.addresses))
+    assert "sheepctl identity renew" in host.type("! sheepctl host upkeep 2>&1")
+    typed(host, "sheepctl identity renew")
+    typed(host, "systemctl start sheepfs-upkeep")
+    assert not is_renewal_due(identity)
+    assert list(identity.glob("*.cluster-key"))
+
+
+def use_secrets(host):
+    typed(host, "sheepctl --identity /root/laptop backup restore offsite small --file /root/back")
+    host.type("cmp /root/small.raw /root/back")
+    typed(host, "sheepctl backup run offsite small; sheepctl backup verify offsite")
+
+
 @in_soak
-def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts):
+def test_guests_keep_their_files_and_the_cluster_its_secrets(hosts):
     steps = read_steps()
+    *hosts, newcomer = hosts
     first, second, third = hosts
     for host in hosts:
         host.boot()
@@ -56,6 +103,7 @@ def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts)
     for host in (second, third):
         typed(host, join)
     wait_healthy(first, steps)
+    set_up_secrets(second)
     writers = [Writer(host, GUESTS) for host in (first, third)]
 
     def wait_commits():
@@ -67,11 +115,15 @@ def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts)
         typed(host, f"{INSTALL}; systemctl restart etcd; systemctl restart 'sheepfs-storaged@*'")
         wait_commits()
         wait_healthy(host, steps)
-    typed(first, "sheepctl cluster upgrade")
+    assert "a mount or service on" in typed(first, "sheepctl cluster upgrade")
     for host in hosts:
         typed(host, "systemctl restart 'sheepfs-mount@*'")
         assert {slice_of(host, unit) for unit in DAEMONS} == {"sheepfs.slice"}
     wait_commits()
+    seal_secrets(hosts)
+    renew_expired(third)
+    wait_commits()
+    use_secrets(second)
 
     # The old version's keeper still runs, so the mount's unit has its former control group.
     first.type(f"systemctl kill --kill-whom=main --signal=KILL {MOUNT}")
@@ -87,3 +139,9 @@ def test_guests_keep_their_files_while_the_services_move_into_their_slice(hosts)
     wait_commits()  # The guest has read all its commits first.
     wait_healthy(first, steps)
     assert slice_of(first, MOUNT) == "sheepfs.slice"
+
+    newcomer.boot()
+    typed(newcomer, f"{INSTALL}; {join}")  # The old version has made this token.
+    assert list((newcomer.root / "etc/sheepfs/identity").glob("*.cluster-key"))
+    assert newcomer.type("sheepctl cluster key") == first.type("sheepctl cluster key")
+    wait_commits()
