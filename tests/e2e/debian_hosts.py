@@ -330,7 +330,11 @@ class System:
 
     def _run(self, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            self.enter(argv), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            self.enter(argv),
+            stdin=subprocess.DEVNULL,  # At a terminal, sheepctl would ask before it formats.
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
         )
 
 
