@@ -82,7 +82,7 @@ class KeyTransfer:
 
     async def _call(self, link: Link, what: str, **more: str) -> Mapping[str, Any]:
         asked = {"cluster_key": what, "certificate": self._holder.certificate, **more}
-        return await link.call_json(Op.CERTIFY, asked)
+        return dict(await link.call_json(Op.CERTIFY, asked))
 
     async def _ask(self, node: int, talk: Callable[[Link], Awaitable[_T]]) -> _T | None:
         address = self._map.nodes[node].address
