@@ -72,7 +72,7 @@ class Adoption:
         extended: disks that had data which their records did not cover.
         half_moved: disks whose change of class or copies was interrupted.
         gone: disks and snapshots whose maps no node has.
-        empty: disks without data. If they were moved or copied into, a found disk has theirs.
+        empty: disks without data. If they were moved or copied into, a found map has theirs.
         trashed: disks in the trash, which may have left it later.
         problems: why something was left as it is.
     """
@@ -88,15 +88,21 @@ class Adoption:
 
 
 @with_cluster
-async def adopt(cluster: Cluster, *, dry_run: bool = False) -> Adoption:
+async def adopt(
+    cluster: Cluster, *, dry_run: bool = False, force: bool = False, so_far: Adoption | None = None
+) -> Adoption:
     """Bring back the disks, snapshots and writes that came after the restored metadata.
+
+    Args:
+        force: let writers and schedules go on even if there are problems.
+        so_far: collects the result. A second attempt does not find what a failed one has adopted.
 
     Raises SheepError: etcd or a node does not answer, or some data is not served.
     """
-    adopter = _Adopter(cluster, dry_run)
+    adopter = _Adopter(cluster, dry_run, so_far or Adoption())
     if restore := cluster.router.map.restore:
         await adopter.run(restore.seen.layer)
-    if not dry_run:
+    if not dry_run and (force or not adopter.done.problems):
         await cluster.store.commit(Transaction([], [Delete(cluster.keys.unadopted)]))
     return adopter.done
 
@@ -143,7 +149,7 @@ async def _is_map_lost(cluster: Cluster, disk: VdiRecord) -> bool:
 class _Adopter:
     """One run of `adopt`. It takes one tag at a time, since only maps of one tag share data."""
 
-    def __init__(self, cluster: Cluster, dry_run: bool) -> None:
+    def __init__(self, cluster: Cluster, dry_run: bool, done: Adoption) -> None:
         self._cluster = cluster
         self._catalog = cluster.catalog
         self._dry_run = dry_run
@@ -151,7 +157,7 @@ class _Adopter:
         self._disks: dict[int, tuple[str, VdiRecord]] = {}
         """By their maps."""
         self._layers: dict[int, LayerRecord] = {}
-        self.done = Adoption()
+        self.done = done
 
     async def run(self, last_serial: int) -> None:
         """Adopt the maps up to a serial. Those beyond it were made after the restore."""
@@ -188,8 +194,10 @@ class _Adopter:
         self._disks = {disk.map: (name, disk) for name, disk, _ in await catalog.vdis.all_alive()}
         records: dict[str, VdiRecord | SnapshotRecord] = dict(self._disks.values())
         records |= {each.file: each.record for each in await catalog.snapshots.all()}
-        self.done.trashed.extend(item.name for item, _ in await catalog.trash.all() if not item.tag)
+        self.done.trashed[:] = [item.name for item, _ in await catalog.trash.all() if not item.tag]
         await self._survey.list_maps()
+        for of_last_attempt in (self.done.gone, self.done.empty, self.done.problems):
+            of_last_attempt.clear()
         for name, record in records.items():
             if record.map in self._survey.stored:
                 continue

@@ -109,17 +109,38 @@ async def back_up(
         SheepError: etcd went back or does not answer, or the file cannot be written. All earlier
             exports stay.
     """
+    made = await store_export(session, directory, site or {})
+    # Only now: a full etcd takes no changes, but is worth exporting.
+    await record_export(session)
+    return made
+
+
+@with_session
+async def store_export(
+    session: Session, directory: Path, site: Mapping[str, str]
+) -> MetadataBackup:
+    """Like `back_up`, but the export does not count for health until `record_export`."""
     await session.refuse_restored()
     try:
-        made = await _add_in_turn(session, directory / session.config.cluster, site or {})
+        return await _add_in_turn(session, directory / session.config.cluster, site)
     except OSError as error:
         await expect_exports(session)
         raise NotStoredError(f"cannot export to {directory}: {error.strerror}") from error
-    # Only now: a full etcd takes no changes, but is worth exporting.
+
+
+@with_session
+async def record_export(session: Session) -> None:
+    """Tell the cluster that this host has just made an export."""
     await expect_exports(session)
     host = socket.gethostname()
     await session.change_setting(EXPORTS, ExportsRecord(), made=time.time(), host=host)
-    return made
+
+
+@with_session
+async def is_overdue(session: Session) -> bool:
+    """Return whether health warns that no host has recorded an export lately."""
+    record = await session.setting(EXPORTS, ExportsRecord())
+    return bool(record.status(time.time()).get("export_overdue"))
 
 
 async def _add_in_turn(

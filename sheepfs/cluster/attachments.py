@@ -27,6 +27,7 @@ from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
     SheepError,
+    TerminalError,
     UnreachableError,
     VdiNotFoundError,
     to_errno,
@@ -39,6 +40,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import held_by
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.merged_calls import shared
+from sheepfs.metadata.restore_hold import awaits_adoption
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock, unlock_silent
@@ -123,6 +125,7 @@ class Attachments:
         Raises:
             HeldElsewhereError: another mount holds it.
             FencedError: another mount has held it since our previous process did.
+            TerminalError: a restored cluster awaits the adoption.
         """
         await self.tell(vdi)
         if self.resumes(vdi) and purpose is not Purpose.USE:
@@ -139,7 +142,18 @@ class Attachments:
         self._on_change()
         return attachment
 
+    async def _refuse_unadopted(self) -> None:
+        """A restored record may lack map objects, and a flush would create them anew, empty."""
+        catalog = self._catalog
+        if self._router.map.restore and await awaits_adoption(catalog.store, catalog.keys):
+            raise TerminalError(
+                "the cluster was restored, and a write could destroy a disk's later data. Shut the"
+                " VMs down, and run: sheepctl metadata adopt"
+            )
+
     async def _attach(self, vdi: int, purpose: Purpose, goes_on: bool) -> Attachment:
+        if purpose is Purpose.USE and not goes_on:
+            await self._refuse_unadopted()
         give_up = trio.current_time() + PATIENCE_S
         while True:
             await self._refuse_went_back()
@@ -262,6 +276,7 @@ class Attachments:
 
     async def use(self, attachment: Attachment) -> None:
         """Say in etcd that programs use a held VDI."""
+        await self._refuse_unadopted()
         await attachment.use()
 
     async def save(self, attachment: Attachment, record: VdiRecord) -> None:

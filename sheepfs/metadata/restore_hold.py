@@ -16,7 +16,7 @@ from dataclasses import replace
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Put
+from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.votes import count_votes
@@ -88,12 +88,20 @@ async def running_nodes(store: Store, keys: Keys) -> list[AliveRecord]:
     return [AliveRecord.decode(kv.value) for kv in found]
 
 
+async def require_adoption(store: Store, keys: Keys) -> None:
+    """Have writers and schedules wait for the adoption. Raises SheepError; safe to repeat."""
+    found = await read_map(store, keys)
+    if found and (restore := found.map.restore):
+        # The key may outlive this restore, in etcd or in an export, and must not bind a later one.
+        await store.commit(Transaction([], [Put(keys.unadopted, b"%d" % restore.epoch)]))
+
+
 async def awaits_adoption(store: Store, keys: Keys) -> bool:
     """Return whether disks may still lack their later data, after `sheepctl cluster restore`."""
-    if await store.get(keys.unadopted) is None:
+    if (mark := await store.get(keys.unadopted)) is None:
         return False
     found = await read_map(store, keys)
-    return bool(found and found.map.restore)
+    return bool(found and found.map.restore and mark.value == b"%d" % found.map.restore.epoch)
 
 
 def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = False) -> list[int]:

@@ -1,18 +1,30 @@
 """After a restore, all that came later gets a record, and keeps its bytes through a reclaim."""
 
+from argparse import Namespace
+from contextlib import nullcontext
+from unittest import mock
+
 import pytest
 import trio
 from api import scheduling
 
 from e2e.soak import slow
-from sheepfs.api.adoption import Adoption, adopt, swap_contents
+from sheepctl.commands import metadata
+from sheepctl.setup import restored_host
+from sheepfs.api.adoption import Adoption, FoundDisk, _Adopter, adopt, swap_contents
+from sheepfs.api.analysis.map_survey import MapSurvey
 from sheepfs.api.client import Client
 from sheepfs.api.health import check_consistency
 from sheepfs.cluster.abandoned import abandoned
 from sheepfs.cluster.unknown_layers import record_unknown_layers
-from sheepfs.core.errors import HeldElsewhereError, UsageError
-from sheepfs.core.kv import Put, Transaction
-from sheepfs.metadata.restore_hold import release
+from sheepfs.core.errors import (
+    CorruptError,
+    HeldElsewhereError,
+    TerminalError,
+    UnreachableError,
+    UsageError,
+)
+from sheepfs.metadata.restore_hold import awaits_adoption, release, require_adoption
 from sim.packed_cluster import DISK, noise, told
 from sim.test_restored_metadata import etcd, exported, files, mounted, restore
 
@@ -27,6 +39,22 @@ async def add_unchanging_object(cold):
     """As on any real disk. Only shared data shows whose snapshot a map is."""
     cold.content[DISK] = cold.content[DISK].ljust(4 << 20, b"\0")
     await cold.write(4 << 20, noise("unchanging"))
+
+
+def first_snapshot_fails():
+    real = _Adopter._add_snapshot
+
+    async def fail(*_):
+        _Adopter._add_snapshot = real
+        raise UnreachableError("a node restarts")
+
+    return mock.patch.object(_Adopter, "_add_snapshot", fail)
+
+
+async def release_with_yes(cold, **flags):
+    opened = nullcontext(Client.over(cold.mount))
+    with mock.patch.object(metadata, "open_client", return_value=opened):
+        await metadata.metadata_release(Namespace(json=True, yes=True, **flags))
 
 
 async def assert_all_stays(world, cold):
@@ -86,7 +114,9 @@ async def test_a_disk_that_changed_its_class_later_gets_its_data_back(world, col
     await restore(world, cold, export)
     async with mounted(world, cold):
         await world.wait_whole()
-        done = await adopt(cold.mount)
+        assert f"moved later: {DISK}" in "".join(await restored_host.at_stake(cold.mount))
+        with first_snapshot_fails():
+            done = await restored_host.adopt_when_served(cold.mount)
         (found,) = done.disks
         assert found.origins == done.gone == [DISK]
         await swap_contents(cold.mount, DISK, found.name)
@@ -144,7 +174,7 @@ async def test_schedules_wait_for_the_adoption(world, cold):
     export = await exported(world)
     await cold.write(0, noise(1))
     await restore(world, cold, export)
-    world.etcd.commit(Transaction([], [Put(world.keys.unadopted, b"")]))
+    await require_adoption(etcd(world), world.keys)
     async with mounted(world, cold):
         await world.wait_whole()
         client = Client.over(cold.mount)
@@ -155,3 +185,63 @@ async def test_schedules_wait_for_the_adoption(world, cold):
             await adopt(client)
             await scheduling.ended(client)
             assert await client.catalog.snapshots.all()
+
+
+@told()
+async def test_writers_and_the_release_wait_for_a_complete_adoption(world, cold):
+    await cold.mount.catalog.vdis.create("empty.raw", 1 << 20, 3)
+    cold.content["empty.raw"] = bytearray()
+    export = await exported(world)
+    await cold.write(0, noise(1, 2), "empty.raw")
+    await restore(world, cold, export)
+    await require_adoption(etcd(world), world.keys)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        with mock.patch.object(MapSurvey, "read", side_effect=CorruptError("damaged")):
+            assert (await adopt(cold.mount)).problems
+            with pytest.raises(TerminalError, match="sheepctl metadata adopt"):
+                await cold.write(0, noise(2), "empty.raw")
+            async with cold.mount.opened(await id_of(cold, "empty.raw")) as volume:
+                await volume.borrow()
+                with pytest.raises(TerminalError, match="sheepctl metadata adopt"):
+                    await volume.attach()
+            with pytest.raises(TerminalError, match="--accept-loss"):
+                await release_with_yes(cold)
+            await adopt(cold.mount, force=True)
+        await cold.write(0, noise(3))
+        assert (await adopt(cold.mount)).extended == ["empty.raw"]
+        await assert_all_stays(world, cold)
+
+
+@told()
+async def test_a_plain_import_awaits_no_adoption_of_an_earlier_restore(world, cold):
+    async with cold.attached():
+        export = await exported(world)
+    await restore(world, cold, export)
+    await require_adoption(etcd(world), world.keys)
+    assert await awaits_adoption(etcd(world), world.keys)
+    await restore(world, cold, await exported(world))
+    async with mounted(world, cold):
+        await world.wait_whole()
+        await cold.write(0, noise(1))
+        await release_with_yes(cold, dry_run=True)
+        assert world.map().restore
+        await release_with_yes(cold)
+        assert not world.map().restore
+
+
+async def test_a_failed_adoption_says_what_it_has_found(monkeypatch, capsys):
+    async def fail(_, so_far, **__):
+        so_far.disks.append(FoundDisk("found-1.raw", 1, [DISK]))
+        raise UnreachableError("no answer")
+
+    monkeypatch.setattr(restored_host, "adopt", fail)
+    monkeypatch.setattr(restored_host, "SERVING_S", -1)
+    with pytest.raises(TerminalError):
+        await restored_host.adopt_when_served(None)
+    assert f"--swap {DISK} found-1.raw" in capsys.readouterr().err
+
+
+def test_an_empty_disk_is_named_if_a_found_snapshot_may_have_its_data():
+    done = Adoption(snapshots=["template@found-1.raw"], empty=["copy.raw"])
+    assert "These disks are empty: copy.raw" in restored_host.describe_adoption(done)

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -42,6 +43,8 @@ from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.core.metadata_export import Export
 from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.core.restore import Restore
+from sheepfs.core.seen import HighestSeen
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
@@ -67,6 +70,7 @@ GUARDED = {
     ("host reset", ""): (YES, LOSS, LOSS),
     ("metadata rejoin", ""): (FREE, NEVER, NEVER),
     ("metadata recover", "--lost 10.0.0.1 10.0.0.2"): (NEVER, NEVER, YES),
+    ("metadata release", ""): (LOSS, NEVER, NEVER),
     ("cluster restore", ""): (NEVER, NEVER, YES),
     ("cluster recover", ""): (NEVER, LOSS, NEVER),
 }
@@ -82,7 +86,7 @@ DELETE_WHAT_IS_NAMED = {
     "node": "quarantine",
 }
 """They act on one disk, backup or retention that the user names, and have their own protections."""
-CHOOSE_A_VERSION = {"cluster": "check damage", "metadata": "import accept resume release"}
+CHOOSE_A_VERSION = {"cluster": "check damage", "metadata": "import accept resume"}
 """They decide between versions of data after a loss, by an assessment of their own."""
 HARMLESS = {
     "": "quickstart status top events inspect rescue units completion man",
@@ -208,7 +212,8 @@ class Site:
             place = NodeRecord(n, f"u{n}", 0, f"host{host}", "/data", "/", unit)
             self.sheepctl.put(KEYS.place(n), place.encode())
         pool = tuple(PlacementGroup(1, sync) for sync in groups)
-        self.sheepctl.put(KEYS.map, ClusterMap(1, CLUSTER, nodes, {3: pool}).encoded)
+        self.map = ClusterMap(1, CLUSTER, nodes, {3: pool})
+        self.sheepctl.put(KEYS.map, self.map.encoded)
         self.sheepctl.server.members = [
             EtcdMember(f"host{n}", (f"10.0.0.{n}",), n != 1 or n not in down) for n in (1, 2, 3)
         ]
@@ -230,6 +235,12 @@ class Site:
         self.monkeypatch.setattr(etcd_states, "probe", lambda *_: members)
         is_open = AsyncMock(return_value=True if State.WORKS in members else None)
         self.monkeypatch.setattr(cluster_restore, "_is_open", is_open)
+
+    def await_adoption(self):
+        restored = replace(self.map, epoch=2, restore=Restore(1, 1, HighestSeen()))
+        self.sheepctl.put(KEYS.map, restored.encoded)
+        self.sheepctl.put(KEYS.unadopted, b"1")
+        self.monkeypatch.setattr("sheepctl.commands.metadata.at_stake", AsyncMock(return_value=[]))
 
     def set_up_host(self):
         member = "ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.3:2379\n"
@@ -345,6 +356,8 @@ def test_a_command_needs_consent_to_what_it_destroys(
     if name not in ("cluster init", "join"):
         site.set_up_host()
     site.enter(state)
+    if name == "metadata release":
+        site.await_adoption()
     before, known = site.state(), commands[name]._option_string_actions
     tried = [flags for flags in (FREE, YES, LOSS) if all(flag in known for flag in flags.split())]
     results = {flags: site.type(f"{name} {rest} {flags}") for flags in tried}

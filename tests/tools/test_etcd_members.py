@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from sheepctl.commands import join as join_command
 from sheepctl.commands import metadata_members
 from sheepctl.setup import host_etcd
 from sheepctl.setup.etcd_states import Members
@@ -29,6 +31,7 @@ class Host:
 
     def __init__(self):
         self.members = {1, 2, 3}
+        self.learners = set()
         self.started_with = []
         self.failing = None
 
@@ -38,11 +41,14 @@ class Host:
             self.started_with.append(host_etcd.SETTINGS.read_text())
         if line == self.failing:
             raise TerminalError(line)
-        if line == "etcdctl member remove 1":
-            self.members.remove(1)
+        if line.startswith("etcdctl member remove"):
+            self.members.remove(int(command[-1]))
         if command[0] == "mv":
             os.rename(*command[-2:])
-        members = [{"ID": n, "peerURLs": [f"https://h{n}:2380"]} for n in self.members]
+        members = [
+            {"ID": n, "peerURLs": [f"https://h{n}:2380"], "isLearner": n in self.learners}
+            for n in self.members
+        ]
         return json.dumps({"members": members})
 
 
@@ -172,3 +178,25 @@ async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monk
     with pytest.raises(TerminalError, match="while the one on h2 is down"):
         join.do()
     assert host.members == {2, 3, 4, 5}
+
+
+async def test_a_join_at_a_new_address_sets_the_data_aside_and_says_so(host):
+    make_member("snap/db", "wal/0.wal")
+    host_etcd.SETTINGS.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
+    (host_etcd.DATA / "former-1").mkdir()
+    plan = await join_command._plan_join(Namespace(keeps_data=False), None, "h9")
+    assert "former-2" in plan.notes[0]
+    HostEtcd("h9", Path("identity")).join(["h2", "h3"])
+    assert host.members == {2, 3}
+    assert sorted(os.listdir(host_etcd.DATA)) == ["former-1", "former-2"]
+    assert (host_etcd.DATA / "former-2/snap/db").exists()
+
+
+def test_join_removes_only_another_hosts_learner_that_does_not_start(host, monkeypatch):
+    """h3 has given up. h4 starts while h1 waits, and then h5 begins to join."""
+    host.members, host.learners = {1, 2, 3, 4}, {1, 3, 4, 5}
+    clock = Namespace(monotonic=itertools.count().__next__, sleep=lambda _: host.members.add(5))
+    monkeypatch.setattr(host_etcd, "time", clock)
+    monkeypatch.setattr(host_etcd, "listens", lambda name, _: name == "h4" and 5 in host.members)
+    HostEtcd("h1", Path("identity")).join(["h2"])
+    assert host.members == {1, 2, 4, 5}

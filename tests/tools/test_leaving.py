@@ -143,7 +143,7 @@ def test_a_member_that_leaves_is_forgotten_by_the_others_before_it_ends(
     assert list(etcd.members) == [2, 3], "again is fine"
 
 
-def test_a_host_with_another_address_drops_its_data_only_once_the_others_agree(
+def test_a_host_with_another_address_sets_its_data_aside_only_once_the_others_agree(
     etcd: Etcdctl, tmp_path: Path
 ) -> None:
     (tmp_path / "etcd").write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:2379\n")
@@ -153,10 +153,11 @@ def test_a_host_with_another_address_drops_its_data_only_once_the_others_agree(
     with pytest.raises(TerminalError):
         moved.join(others, "10.0.0.1")
     assert (tmp_path / "data/member").exists()
+    assert not etcd.ran
     etcd.dead = ()
     moved.join(others, "10.0.0.1")
     assert list(etcd.members) == [2, 3]
-    assert not (tmp_path / "data").exists()
+    assert f"mv {tmp_path}/data/member {tmp_path}/data/former-1" in etcd.ran
     assert "ETCD_LISTEN_PEER_URLS=https://10.0.0.11:2380" in (tmp_path / "etcd").read_text()
 
 

@@ -11,6 +11,7 @@ import pytest
 import trio
 from api.test_metadata_backups import cluster
 
+from sheepctl.commands import cluster_restore
 from sheepctl.commands.metadata_restore import metadata_fetch
 from sheepctl.setup import host_disks, host_plan, metadata_copies, restore_source
 from sheepctl.setup.drive_content import node_on
@@ -23,6 +24,7 @@ from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import named_maps
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
@@ -217,3 +219,43 @@ def test_init_points_to_the_restore_and_not_to_an_erasure(drives):
     with pytest.raises(UsageError, match="sheepctl cluster restore --drive") as refusal:
         node_on(drives[0], cluster="")
     assert "erase" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("lost", [["nas"], ["disk1", "disk2"]])
+async def test_an_export_stays_overdue_without_a_drive_or_a_target(client, tmp_path, lost):
+    await client.session.change_setting(EXPORTS, ExportsRecord(), since=1.0)
+    for name in lost:
+        (tmp_path / name).rename(tmp_path / f"{name}.away")
+    with pytest.raises(SheepError, match="took a copy"):
+        await back_up(client)
+    assert await metadata_backups.is_overdue(client)
+    (tmp_path / f"{lost[0]}.away").rename(tmp_path / lost[0])
+    await back_up(client)
+    assert not await metadata_backups.is_overdue(client)
+
+
+async def test_without_a_key_an_export_counts_although_no_target_gets_it(drives, tmp_path):
+    client = Client(await cluster(1), None)
+    await targets.add(client, "nas", str(tmp_path / "nas"), str(tmp_path / "nas.key"))
+    await client.session.change_setting(EXPORTS, ExportsRecord(), since=1.0)
+    assert "no key" in (await back_up(client)).failed["target nas"]
+    assert not await metadata_backups.is_overdue(client)
+
+
+@pytest.mark.parametrize(
+    ("named", "listener", "is_refused"),
+    [("old1", "old2", True), ("new1 new2", "new2", True), ("new1 new2", "old2", False)],
+)
+async def test_only_a_listener_at_an_abandoned_address_may_be_a_stranger(
+    monkeypatch, named, listener, is_refused
+):
+    async def is_open(address):
+        return address[0] == listener
+
+    monkeypatch.setattr(cluster_restore, "_is_open", is_open)
+    monkeypatch.setattr(host_plan, "own_address", lambda _: None)
+    export = Namespace(site={"etcd": "https://old1:2379,https://old2:2379"}, epoch=lambda: 0)
+    setup = host_plan.HostPlan("test", named.split(), None, Path("/mnt/vdis"), False)
+    plan = await cluster_restore._other_hosts(export, setup)
+    assert bool(plan.refusals) == is_refused
+    assert listener in (plan.refusals or plan.warnings)[0]

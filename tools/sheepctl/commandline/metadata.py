@@ -36,7 +36,8 @@ AREA = Area(
           sheepctl metadata backup --off
 
         Without DIR, a copy also goes to each of this host's drives and to each
-        backup target. Its secrets are encrypted with the cluster key.
+        backup target. Its secrets are encrypted with the cluster key. The
+        export does not count if all drives or all targets fail.
 
         Hosts run this hourly (sheepfs-export.timer). After the first
         run, health warns if no host has made an export for three hours. The
@@ -159,7 +160,9 @@ AREA = Area(
         run `sheepctl metadata adopt`, and look through the trash.
         Afterwards, `sheepctl rescue` may no longer be able to rebuild them.
         """,
+        DRY_RUN,
         flag("--yes", "do not ask"),
+        flag("--accept-loss", "after `cluster restore`, give up the data that is not adopted"),
     ),
     Command(
         "compact",

@@ -55,7 +55,7 @@ examples:
   sheepctl snapshot list vm1               its snapshots
   sheepctl vdi delete vm1                  into the trash, for an hour
   sheepctl trash restore vm1               and back
-  sheepctl metadata export /backup/etcd    in case etcd is lost
+  sheepctl metadata backup                 in case etcd is lost
 
 names:
   vm1 means the disk vm1.raw.

@@ -91,6 +91,7 @@ ADOPT = Command(
     class or copies: give it back to that disk with --swap. No data is copied or
     deleted, and the command may be repeated. Run it before you start the VMs.
     After `sheepctl cluster restore`, the last host that joins runs it for you.
+    Until it has succeeded, no disk takes writes and no schedule runs.
     """,
     Argument(
         "--swap",
@@ -99,6 +100,7 @@ ADOPT = Command(
         completer=VDIS,
         help="instead, exchange the data of two disks; each keeps its name and snapshots",
     ),
+    flag("--force", "let VMs and schedules go on although something is NOT DONE"),
     flag("--dry-run", "show what would come back, and change nothing"),
     module="metadata_restore",
 )

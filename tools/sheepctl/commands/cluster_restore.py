@@ -3,7 +3,8 @@
 Always holds:
 - Nothing is erased. What is left of the former etcd's data is set aside.
 - It does not begin while etcd or a node runs on another host. The cluster may then be alive, and a
-  node reports its cluster map to a restored etcd only when it starts.
+  node reports its cluster map to a restored etcd only when it starts. A listener at an address that
+  the cluster has left may be a stranger, so that only needs consent.
 - No node starts before etcd has all metadata and secrets.
 """
 
@@ -35,7 +36,6 @@ from sheepfs.api.session import open_session, open_store
 from sheepfs.api.text import moment
 from sheepfs.core.clustermap import SECURE, ClusterMap
 from sheepfs.core.errors import UsageError
-from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, imported, named_maps
 from sheepfs.identity import files
 from sheepfs.identity.authority import new_id
@@ -43,6 +43,7 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
+from sheepfs.metadata.restore_hold import require_adoption
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.metadata.transfer import import_metadata
 from sheepfs.net.transport import TCP
@@ -163,13 +164,17 @@ def _local_refusals() -> Iterator[str]:
 
 async def _other_hosts(export: Export, plan: HostPlan) -> Plan:
     """Look for the cluster's programs by their ports, since this host may have no certificate."""
-    ports = {*_former_etcd(export), *((host, plan.ports.clients) for host in plan.hosts)}
+    ports = set(_former_etcd(export))
     for node in ClusterMap.decode(export.keys["map"]).nodes.values() if export.epoch() else ():
         host, _, port = node.address.removeprefix(SECURE).rpartition(":")
         ports.add((host.strip("[]"), int(port)))
+    has_new_addresses = not {host for host, _ in ports}.issuperset(plan.hosts)
+    ports.update((host, plan.ports.clients) for host in plan.hosts)
     others = [each for each in sorted(ports) if not host_plan.own_address(each[:1])]
     answers = await gather(_is_open, others)
-    if running := sorted({host for (host, _), is_open in answers if is_open}):
+    listening = {host for (host, _), is_open in answers if is_open}
+    former_only = listening.difference(plan.hosts) if has_new_addresses else set()
+    if running := sorted(listening - former_only):
         refusal = (
             f"etcd or a node still runs on {', '.join(running)}. If the cluster works there, or was"
             " restored there, join it: `sheepctl cluster token` prints the command. If one member"
@@ -178,8 +183,16 @@ async def _other_hosts(export: Export, plan: HostPlan) -> Plan:
         )
         return Plan(refusals=[refusal])
     silent = sorted({host for (host, _), is_open in answers if is_open is None})
-    warning = f"No answer from {', '.join(silent)}. Make sure that the cluster does not run there."
-    return Plan(warnings=[warning] if silent else [])
+    doubts = {
+        "A program listens at the former address": sorted(former_only),
+        "No answer from": silent,
+    }
+    warnings = [
+        f"{what} {', '.join(hosts)}. Make sure that the cluster does not run there."
+        for what, hosts in doubts.items()
+        if hosts
+    ]
+    return Plan(warnings=warnings)
 
 
 async def _is_open(address: tuple[str, int]) -> bool | None:
@@ -242,7 +255,7 @@ async def _fill_etcd(source: Source, plan: HostPlan) -> None:
             key = source.key or await identities.secrets.key() or ClusterKey.generate()
             await identities.secrets.install(key, source.secrets)
             await import_metadata(store, keys, source.export, time.time(), lambda _: None)
-        await store.commit(Transaction([], [Put(keys.unadopted, b"")]))
+        await require_adoption(store, keys)
         await identities.register(me.id, me.name, me.until, me.authority, source.security.trusted)
         await identities.limit_etcd()
     async with open_session(plan) as session:

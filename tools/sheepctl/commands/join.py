@@ -24,7 +24,7 @@ from sheepctl.setup.enrollment import (
 from sheepctl.setup.etcd_witnesses import ask_witnesses
 from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.host_disks import all_places, has_drives
-from sheepctl.setup.host_etcd import HostEtcd, Ports
+from sheepctl.setup.host_etcd import HostEtcd, Ports, place_for_former_data
 from sheepctl.setup.host_plan import (
     DISK,
     IDENTITY,
@@ -94,7 +94,7 @@ async def join(arguments: Namespace) -> int:
             is_restoring=cluster.is_restoring or bool(first_steps),
         )  # fmt: skip
         await _protect_member(token, plan)
-        (approved,) = await approve(arguments, partial(_plan_storage, plan, cluster))
+        (approved,) = await approve(arguments, partial(_plan_join, plan, cluster, address))
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
         plan = dataclasses.replace(plan, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
@@ -210,6 +210,18 @@ def _check_drive(plan: HostPlan, cluster: KnownCluster) -> int | None:
             " new one, with --drive. `lsblk -o NAME,LABEL,SERIAL` shows today's names"
         )
     return node_on(plan.disk or DISK, cluster.id)
+
+
+async def _plan_join(plan: HostPlan, cluster: KnownCluster, address: str | None) -> Plan:
+    storage = await _plan_storage(plan, cluster)
+    former = HostEtcd(address, IDENTITY).at_former_address() if address else None
+    if former is None or not former.has_data():
+        return storage
+    note = (
+        f"This host's etcd ran at {former.address}. Its data will be set aside in"
+        f" {place_for_former_data()}."
+    )
+    return dataclasses.replace(storage, notes=[*storage.notes, note])
 
 
 async def _plan_storage(plan: HostPlan, cluster: KnownCluster) -> Plan:

@@ -13,17 +13,20 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
+from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
 from sheepctl.setup.restored_host import at_stake
+from sheepctl.setup.steps import Step
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
-from sheepfs.api.client import open_client
+from sheepfs.api.client import Client, open_client
 from sheepfs.api.metadata_backups import back_up, expect_no_exports
-from sheepfs.api.restored_metadata import get_hold, release, resume
+from sheepfs.api.restored_metadata import Hold, get_hold, release, resume
 from sheepfs.api.session import Session, open_session, open_store
 from sheepfs.api.text import moment, printable
 from sheepfs.api.transfer.foreign_files import (
@@ -34,8 +37,9 @@ from sheepfs.api.transfer.foreign_files import (
     read_stream,
     write_file,
 )
-from sheepfs.core.errors import ProtocolError, SheepError, UsageError
+from sheepfs.core.errors import ProtocolError, SheepError, TerminalError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
+from sheepfs.metadata.restore_hold import awaits_adoption
 from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance
 from sheepfs.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory
@@ -221,17 +225,28 @@ async def metadata_release(arguments: Namespace) -> int:
             return answer(
                 arguments, facts, "Unused data is already being freed: nothing to release"
             )
-        if not hold.obstacle:
-            for reason in () if arguments.json else hold.reasons:
-                print(f"held because {reason}")
-            if not arguments.json:
-                stakes = await at_stake(client) or ["All later data has a name by now."]
-                print(_RELEASING, *map(printable, stakes), sep="\n")
-            _confirm(
-                arguments, "Permanently delete all data that belongs to no known disk or snapshot?"
-            )
-        await release(client, hold)
+        if hold.obstacle:
+            raise TerminalError(f"nothing was released: {hold.obstacle}")
+        if arguments.json and not (arguments.yes or has_flag(arguments, "dry_run")):
+            raise UsageError("nothing was changed: with --json, add --yes")
+        plan = await _plan_release(client, hold)
+        get_consent(arguments, plan)
+        await execute(arguments, plan, is_quiet=True)
+    facts |= plan.content()
+    if has_flag(arguments, "dry_run"):
+        return answer(arguments, facts | {"released": False}, "Nothing was changed")
     return answer(arguments, facts, "Released: the nodes free unused data again")
+
+
+async def _plan_release(client: Client, hold: Hold) -> Plan:
+    stakes = await at_stake(client) or ["All later data has a name by now."]
+    reasons = [f"held because {reason}" for reason in hold.reasons]
+    is_early = await awaits_adoption(client.session.store, client.session.keys)
+    return Plan(
+        [Step("let the nodes free unused data", partial(release, client, hold))],
+        warnings=[*reasons, *_RELEASING.splitlines(), *stakes],
+        last_copies=["the data that still awaits `sheepctl metadata adopt`"] if is_early else [],
+    )
 
 
 def _confirm(arguments: Namespace, question: str) -> None:

@@ -148,7 +148,6 @@ def _join(etcd: HostEtcd, sources: Sequence[str], down: Sequence[str]) -> None:
             " run `sheepctl metadata rejoin` there, or give its host up with `sheepctl host"
             " remove`. Then run this command again"
         )
-    etcd.remove_stopped_learners(sources)
     etcd.join(sources)
 
 

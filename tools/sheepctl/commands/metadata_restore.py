@@ -56,6 +56,7 @@ async def metadata_adopt(arguments: Namespace) -> int:
             return answer(arguments, {"swapped": arguments.swap}, text)
         if (await client.session.cluster_map()).restore is None:
             return answer(arguments, asdict(Adoption()), "No restore is under way: nothing to do")
-        done = await adopt_when_served(client, dry_run=arguments.dry_run)
-    answer(arguments, asdict(done), *describe_adoption(done, dry_run=arguments.dry_run))
-    return 1 if done.problems else 0
+        dry_run, force = arguments.dry_run, arguments.force
+        done = await adopt_when_served(client, dry_run=dry_run, force=force)
+    answer(arguments, asdict(done), *describe_adoption(done, dry_run=dry_run, force=force))
+    return 1 if done.problems and not force else 0

@@ -35,6 +35,8 @@ DATA = Path("/var/lib/etcd/default")
 CLIENTS, PEERS = 2379, 2380
 MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs cluster.\n"
 READY_S = 60.0
+STARTS_WITHIN_S = 30.0
+"""A host that joins is listed as a learner a moment before its etcd listens."""
 DROP_IN = "etcd.service.d/sheepfs.conf"
 _DROP_IN_SOURCE = Path(__file__).with_name("etcd-drop-in.conf")
 LOG_FILE_BYTES = 64_000_000
@@ -115,6 +117,11 @@ class HostEtcd:
         ports = Ports(clients.port or CLIENTS, peers.port or PEERS)
         return cls(clients.hostname or "", identity, ports)
 
+    def at_former_address(self) -> HostEtcd | None:
+        """Return the member configured on this host, if it has another address than this one."""
+        member = self.here(self._identity)
+        return member if member and member.address != self.address else None
+
     def refuse_others(self) -> None:
         """Raise UsageError if etcd on this host is in use for something else."""
         if self.is_ours():
@@ -145,12 +152,13 @@ class HostEtcd:
             replaced: address of a member's host that is gone for good, or will leave later; or
                 this host's own former address.
         """
-        if (former := self.here(self._identity)) and former.address != self.address:
-            # Its data goes only once the others have agreed, which shows that they have a quorum.
-            former.leave(others)
+        if former := self.at_former_address():
+            # Unlike `retire`, this asks first: the others may need its vote for the removal.
+            former._remove_own(others)
+            former.set_aside()
         for member in self.list(others)[:1]:
             self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
-        if not self.is_ours():
+        if former or not self.is_ours():
             self.remove_dead(others, {self.address, replaced})
         elif not (self.has_data() and self._own_entries(others)):
             self.retire(others)
@@ -163,6 +171,8 @@ class HostEtcd:
                     f"another host is called {_name()}, too, and etcd tells hosts apart by their"
                     " names: rename this one (hostnamectl set-hostname NAME), and join again"
                 )
+        with suppress(TerminalError):  # Another host that joins may remove them first.
+            self.remove_stopped_learners(others, STARTS_WITHIN_S)
         # etcd refuses new members for a few seconds after one has joined.
         self._wait("etcd to add this host", lambda: self._announce(others))
         there = {
@@ -219,12 +229,26 @@ class HostEtcd:
         self._wait_for_answer()
         self.remove_stopped_learners([self.address])
 
-    def remove_stopped_learners(self, hosts: Sequence[str]) -> None:
-        """Remove what an abandoned join has left, since etcd admits only one learner at a time."""
-        for member in self.list(hosts):
-            peer = urlsplit(member["peerURLs"][0])
-            if member.get("isLearner") and not listens(peer.hostname or "", peer.port or PEERS):
-                self._etcdctl(hosts, "member", "remove", f"{member['ID']:x}")
+    def remove_stopped_learners(self, hosts: Sequence[str], patience_s: float = 0.0) -> None:
+        """Remove what another host's abandoned join has left: etcd admits one learner at a time.
+
+        Args:
+            patience_s: a learner stays if it starts within this time.
+        """
+        stopped, until = self._stopped_learners(hosts), time.monotonic() + patience_s
+        while stopped and time.monotonic() < until:
+            time.sleep(0.5)
+            stopped &= self._stopped_learners(hosts)
+        for learner in stopped:
+            self._etcdctl(hosts, "member", "remove", f"{learner:x}")
+
+    def _stopped_learners(self, hosts: Sequence[str]) -> set[int]:
+        peers = {
+            member["ID"]: urlsplit(member["peerURLs"][0])
+            for member in self.list(hosts)
+            if member.get("isLearner") and self._peer not in member["peerURLs"]
+        }
+        return {n for n, at in peers.items() if not listens(at.hostname or "", at.port or PEERS)}
 
     @classmethod
     def set_aside(cls) -> None:

@@ -4,6 +4,7 @@ Always holds:
 - Each place is written by itself and within a time limit, so one that fails stops no other.
 - Only a directory with this cluster's superblock gets a copy. Any other is the mount point of a
   drive that is away, and a daemon would refuse to make a node there.
+- An export counts for health only if a drive and a target took it, where there are any.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from storaged.store import superblock
 ON_DRIVE = "metadata"
 """The directory of the copies, within a data directory."""
 PATIENCE_S = 120.0
+_NO_KEY = "the cluster has no key to encrypt it with: see `sheepctl cluster key`"
 
 _Writers = dict[str, Callable[[], Awaitable[None]]]
 
@@ -56,16 +58,31 @@ async def back_up_everywhere(
     """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
     site = _site(etcd)
     try:
-        made = await metadata_backups.back_up(client, metadata_backups.DIRECTORY, site=site)
+        made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)
     except NotStoredError:
         await _spread(client, await metadata_backups.full_export(client, site), to_targets)
         raise
     export = Export.decode(await trio.Path(made.file).read_bytes())
     copied = await _spread(client, export, to_targets)
+    await _record(client, made, copied)
+    return made, copied
+
+
+async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
+    """Tell the cluster of an export, if it has enough copies. Raises SheepError."""
+    await metadata_backups.expect_exports(client)
     drives = set(map(str, host_disks.all_places()))
     if drives and drives <= copied.failed.keys():
         raise TerminalError(f"none of this host's drives took a copy of {made.file}")
-    return made, copied
+    target_errors = {why for place, why in copied.failed.items() if place not in drives} - {_NO_KEY}
+    if not target_errors or set(copied.copies) - drives:
+        await metadata_backups.record_export(client)
+        return
+    problem = f"no backup target took a copy of {made.file}, so health does not count this export"
+    # Until then it is no failure: a target may be mounted only on other hosts.
+    if await metadata_backups.is_overdue(client):
+        raise TerminalError(problem)
+    say(problem)
 
 
 async def copy_to_drives(where: Where) -> None:
@@ -123,7 +140,7 @@ async def _target_writers(client: Client, export: Export) -> _Writers:
 
 async def _to_target(client: Client, name: str, export: Export, key: ClusterKey | None) -> None:
     if key is None:
-        raise TerminalError("the cluster has no key to encrypt it with: see `sheepctl cluster key`")
+        raise TerminalError(_NO_KEY)
     async with targets.opened(client, name) as repository:
         await in_thread(metadata_copies.add, repository.store, export, key)
 

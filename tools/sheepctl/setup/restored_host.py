@@ -86,20 +86,45 @@ async def continue_restore(where: Where) -> None:
     await copy_to_drives(where)
 
 
-async def adopt_when_served(client: Client, *, dry_run: bool = False) -> Adoption:
+async def adopt_when_served(
+    client: Client, *, dry_run: bool = False, force: bool = False
+) -> Adoption:
     """Like `adopt`, but give the nodes time to compare their copies first."""
-    give_up = trio.current_time() + SERVING_S
-    while True:
-        try:
-            return await adopt(client, dry_run=dry_run)
-        except RetryableError as error:
-            if trio.current_time() > give_up:
-                raise TerminalError(f"{error}. Then run: {_ADOPT}") from error
-        await trio.sleep(POLL_S)
+    give_up, so_far = trio.current_time() + SERVING_S, Adoption()
+    try:
+        while True:
+            try:
+                if dry_run:
+                    return await adopt(client, dry_run=True)
+                return await adopt(client, force=force, so_far=so_far)
+            except RetryableError as error:
+                if trio.current_time() > give_up:
+                    raise TerminalError(f"{error}. Then run: {_ADOPT}") from error
+            await trio.sleep(POLL_S)
+    except BaseException:
+        # The next run takes the found disks for known ones, and would not mention them.
+        for line in _findings(so_far):
+            say(line)
+        raise
 
 
-def describe_adoption(done: Adoption, *, dry_run: bool = False) -> Iterator[str]:
+def describe_adoption(
+    done: Adoption, *, dry_run: bool = False, force: bool = False
+) -> Iterator[str]:
     """Yield what was found, and what is left to do."""
+    yield from _findings(done)
+    if dry_run:
+        yield "This was a dry run: nothing was changed."
+    elif not done.problems:
+        yield "Once each disk has its data, start the VMs, and run: sheepctl metadata release"
+    elif force:
+        yield "Start the other VMs. Rescue what is NOT DONE before you write to it or release."
+    else:
+        yield f"Start no VM yet. Mend that, and run again: {_ADOPT}"
+        yield "If it cannot be mended, add --force, so that VMs and schedules can go on."
+
+
+def _findings(done: Adoption) -> Iterator[str]:
     yield from (f"{name}: gets the data that was written later" for name in done.extended)
     for name in done.half_moved:
         yield f"{name}: its change of class or copies was interrupted, so repeat that"
@@ -113,17 +138,13 @@ def describe_adoption(done: Adoption, *, dry_run: bool = False) -> Iterator[str]
             origin = disk.origins[0] if len(disk.origins) == 1 else "DISK"
             swap = command(f"{_ADOPT} --swap", origin, disk.name)
             yield f"  If it has the newest data of {' or '.join(disk.origins)}: {swap}"
-    if done.disks and done.empty:
-        yield f"These disks are empty, and a found disk may have their data: {some_of(done.empty)}"
+    if done.empty and (done.disks or done.snapshots):
+        yield f"These disks are empty: {some_of(done.empty)}"
+        yield "  If one was filled later, as by `cp`, a found disk or snapshot has its data."
+        yield f"  Clone it if it is a snapshot, and run: {_ADOPT} --swap DISK FOUND"
     if done.trashed:
         yield f"These disks are in the trash, even if they left it later: {some_of(done.trashed)}"
     yield from (f"NOT DONE: {problem}" for problem in done.problems)
-    if dry_run:
-        yield "This was a dry run: nothing was changed."
-    elif done.problems:
-        yield f"Mend that, and run again: {_ADOPT}"
-    else:
-        yield "Once each disk has its data, start the VMs, and run: sheepctl metadata release"
 
 
 async def at_stake(client: Client) -> list[str]:
@@ -136,6 +157,7 @@ async def at_stake(client: Client) -> list[str]:
     lists = {
         "Later data is not adopted for": [*found.extended, *found.half_moved],
         "Not adopted, or deleted since": unnamed,
+        "Unreadable, since they were deleted or moved later": found.gone,
         "These disks will expire in the trash": found.trashed,
     }
     return [f"{what}: {some_of(names)}" for what, names in lists.items() if names] + found.problems
