@@ -140,7 +140,7 @@ async def _plan_restore(
     if is_new and HostEtcd.is_ours() and HostEtcd.has_data():
         warnings.append(
             "This host's etcd has data, which will be set aside. If that data is intact, it is"
-            " newer than any copy: use `sheepctl metadata recover` instead."
+            " usually newer than any copy: try `sheepctl metadata recover` instead."
         )
     refusals = refusals or list(others.refusals)
     return Plan(steps, warnings=warnings, notes=notes, refusals=refusals, asks_at_terminal=True)

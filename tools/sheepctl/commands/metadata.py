@@ -290,6 +290,7 @@ def _print(export: Export, reasons: list[str], looked: bool) -> None:
         for reason in reasons:
             print(f"  {printable(reason)}")
         print("Rescue that first (sheepctl rescue --list).")
+        print("Or go on, and run `sheepctl metadata adopt` before any VM starts.")
     elif looked:
         print("These data directories show no changes that etcd lacks.")
     else:
