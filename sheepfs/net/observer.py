@@ -67,10 +67,15 @@ class _Peer:
         self._received_bytes = 0
         self._sample: Sample | None = None
 
-    def look(self, link: Link | None, is_awaited: bool, now: float) -> None:
-        """End the last sample, begin the next, and note whether anything has arrived."""
+    def look(self, link: Link | None, is_awaited: bool, now: float) -> float:
+        """End the last sample, begin the next, and note whether anything has arrived.
+
+        Return for how long the node was waited for since the last look.
+        """
+        waited_s = LOOK_EVERY_S if link is None and is_awaited else 0.0
         if self._sample is not None:
-            self.requests.append(self._sample.end())
+            waited_s = self._sample.end()
+            self.requests.append(waited_s)
         self._sample = None if link is None else Sample(link)
         if self.probing is not None:
             self.probes.look(now)
@@ -84,6 +89,7 @@ class _Peer:
             self.heard = now
         if self.heard == now:
             self.tries = 0
+        return waited_s
 
     def is_silent(self, now: float) -> bool:
         """Return whether an answer is overdue."""
@@ -125,6 +131,8 @@ class Observer:
         node: int = 0,
         on_observation: Callable[[Observation], None] = lambda observation: None,
     ) -> None:
+        self.waited_s: dict[int, float] = {}
+        """Node -> how long the sampled requests have waited for it while it was up; only grows."""
         self._router = router
         self._name = name
         self._writes = writes
@@ -159,9 +167,15 @@ class Observer:
                 await sleep_about(LOOK_EVERY_S)
                 now = trio.current_time()
                 self._follow_router(now)
-                for node, peer in self._peers.items():
-                    peer.look(self._router.links.get(node), self._router.awaits(node), now)
+                self._look(now)
                 self._act(now, nursery)
+
+    def _look(self, now: float) -> None:
+        router = self._router
+        for node, peer in self._peers.items():
+            waited_s = peer.look(router.links.get(node), router.awaits(node), now)
+            if waited_s and router.map.nodes[node].state is not NodeState.DOWN:
+                self.waited_s[node] = self.waited_s.get(node, 0.0) + waited_s
 
     def _act(self, now: float, nursery: trio.Nursery) -> None:
         silent = [node for node, peer in self._peers.items() if peer.is_silent(now)]
