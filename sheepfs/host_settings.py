@@ -1,7 +1,8 @@
 """The settings of a host, in /etc/default/sheepfs: which there are, and how the file is read.
 
 systemd reads the same file for the services. It takes a comment after a value for a part of that
-value, and drops a first line that begins with a byte order mark. `correct_service` undoes both.
+value, drops a first line that begins with a byte order mark, and takes a no-break space for a
+letter. `correct_service` undoes all three.
 
 Always holds:
 - `SETTINGS` names every setting of every program. A test compares the units and
@@ -74,6 +75,9 @@ CLUSTER_SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 _QUOTED = r""""[^"]*"?|'[^']*'?"""
 """As for systemd, a quote that is never closed runs to the end of the text."""
+_WORD = rf"(?:\\.|{_QUOTED}|\S)+"
+_UNUSUAL_SPACE = r"[^\S \t]"
+"""Such as the no-break space in a line that was copied from a web page."""
 
 
 @dataclass
@@ -112,7 +116,7 @@ def read_file(path: str | Path) -> SettingsFile:
             found.errors.append(f"{path}: {excerpt(line)} is not of the form NAME=VALUE")
             continue
         found.values[match[1]] = match[3].strip()
-        if match[0] != saved.strip():
+        if match[0] != saved.strip() or re.search(_UNUSUAL_SPACE, saved):
             found.misread.add(match[1])
     for name in sorted(found.values.keys() - SETTINGS.keys()):
         _note_unknown(found, name, f"{path}: there is no {name}")
@@ -156,8 +160,16 @@ def _parse_mib(name: str, value: str, least: int) -> int:
 
 
 def split_options(value: str) -> list[str]:
-    """Split a value into arguments, as systemd splits `$NAME` in a command."""
-    words = re.findall(rf"(?:\\.|{_QUOTED}|\S)+", value)
+    """Split a value into arguments, at every kind of space that is not quoted."""
+    return _unquoted(re.findall(_WORD, value))
+
+
+def _split_as_systemd(value: str) -> list[str]:
+    """Split a value as systemd splits `$NAME` in a command: only at the spaces of ASCII."""
+    return _unquoted(re.findall(_WORD, value, re.ASCII))
+
+
+def _unquoted(words: Iterable[str]) -> list[str]:
     return [re.sub(r"""\\(.)|"([^"]*)"?|'([^']*)'?""", r"\1\2\3", word) for word in words]
 
 
@@ -185,7 +197,7 @@ def correct_service(
         if setting.is_argument:
             words = [meant, *words[1:]] if words[:1] == [given] else words
         else:
-            appended = split_options(given)
+            appended = _split_as_systemd(given)
             start = len(words) - len(appended)
             if words[start:] == appended:
                 words[start:] = split_options(meant)

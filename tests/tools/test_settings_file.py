@@ -109,6 +109,14 @@ def test_a_service_drops_the_comments_that_systemd_passes_on(file, saved, given,
     assert (found, os.environ["SHEEPFS_RACK"]) == (["/m", "-o", "ro"], "a")
 
 
+@pytest.mark.parametrize("saved", ["-o\xa0ro", "\xa0-o ro", "-o ro\u202f", "-o ro\xa0#\xa0new"])
+def test_a_service_takes_a_no_break_space_for_a_space(file, saved):
+    file.write_text(f"MOUNT_OPTIONS={saved}\nSHEEPFS_RACK=a\xa0\n")
+    argv = ["sheepfs", "/m", *saved.split(" ")]
+    found = start("mount@m", argv, MOUNT_OPTIONS=saved, SHEEPFS_RACK="a\xa0")
+    assert (found, os.environ["SHEEPFS_RACK"]) == (["/m", "-o", "ro"], "a")
+
+
 def test_a_service_gets_the_line_that_a_byte_order_mark_hides_from_systemd(file):
     file.write_text("\ufeffEBS_MOUNT=/srv\nSTORAGED_OPTIONS=-v\n")
     Path(f"{file}-storaged-disk2").write_text("\ufeffSTORAGED_OPTIONS=--zone 'a #1'\n")
