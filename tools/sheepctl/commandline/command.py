@@ -174,6 +174,7 @@ class Command:
         module: where its function is, if not in the module of its area.
         asks_cluster: it takes --etcd and --cluster.
         has_json: it takes --json.
+        finds_cluster_itself: it also runs if this host's settings or certificate are broken.
     """
 
     def __init__(
@@ -185,6 +186,7 @@ class Command:
         module: str = "",
         asks_cluster: bool = True,
         has_json: bool = True,
+        finds_cluster_itself: bool = False,
     ) -> None:
         self._name = name
         self._text = dedent(text).strip()
@@ -192,6 +194,7 @@ class Command:
         self._arguments = arguments + ((flag("--json", "print JSON"),) if has_json else ())
         self._aliases = aliases + _SHORT_NAMES.get(name, ())
         self._module = module
+        self._needs_cluster = asks_cluster and not finds_cluster_itself
         self._parents = [where(defaults=False)] if asks_cluster else []
 
     def add_to(self, commands: Commands, area: str = "") -> None:
@@ -213,7 +216,7 @@ class Command:
         parser.set_defaults(
             module=self._module or area or self._name,
             function=function,
-            asks_cluster=bool(self._parents),
+            asks_cluster=self._needs_cluster,
             **({} if self._has_json else {"json": False}),
         )
 

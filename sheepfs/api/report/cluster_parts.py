@@ -1,0 +1,103 @@
+"""What a report says about the cluster."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+from sheepfs.api.alerts import status as alerts
+from sheepfs.api.backups import targets
+from sheepfs.api.client import Client
+from sheepfs.api.disks import all_vdis
+from sheepfs.api.drives import list_drives
+from sheepfs.api.events import list_events
+from sheepfs.api.health import get_health
+from sheepfs.api.hosts import all_hosts
+from sheepfs.api.report.document import BugReport, Source
+from sheepfs.api.report.redaction import secrets_in_url
+from sheepfs.api.schedules import status as schedules
+from sheepfs.api.session import Session
+from sheepfs.api.text import moment
+
+_PUBLIC_FIELDS = ("name", "url", "endpoint", "region")
+"""Of the records among the secrets. A field that is added later counts as secret."""
+
+
+async def add_cluster(report: BugReport, client: Client, since: float = 0.0) -> None:
+    """Add the cluster's state, and its events from `since` on (in seconds since 1970)."""
+    session = client.session
+    sources: dict[str, Source] = {
+        "health": partial(get_health, session),
+        "hosts": partial(all_hosts, session),
+        "drives": partial(list_drives, session),
+        "members of etcd": session.store.members,
+        "nodes": partial(_nodes, session),
+        "cluster map": partial(_map, session),
+        "settings of the cluster": partial(_settings, session),
+        "disks": partial(_disks, session),
+        "backup targets": partial(targets.list_all, client),
+        "schedules": partial(_schedules, client),
+        "open alerts": partial(alerts.open_alerts, client),
+        "events": partial(_events, session, since),
+    }
+    await report.add("the cluster", sources)
+    with report.attempt("the search for the cluster's own secrets"):
+        report.secrets |= await _secrets(session)
+
+
+async def _nodes(session: Session) -> list[object]:
+    """Return all that each node says about itself, its version included."""
+    answers = await session.statuses(await session.cluster_map())
+    return [{"node": node, "answer": answer} for node, answer in sorted(answers.items())]
+
+
+async def _map(session: Session) -> list[object]:
+    return [await session.cluster_map()]
+
+
+async def _settings(session: Session) -> str:
+    found, _ = await session.store.list(session.keys.settings)
+    lines = (f"{kv.key} {kv.value.decode(errors='replace')}" for kv in found)
+    return "\n".join((session.config.encode().decode(), *lines))
+
+
+async def _disks(session: Session) -> list[object]:
+    """List the disks without the values of their attributes, where users may keep anything."""
+    disks = await all_vdis(session.catalog)
+    return [{**disk, "attributes": sorted(disk["attributes"])} for disk in disks]
+
+
+async def _schedules(client: Client) -> list[object]:
+    return [each.content(time.time()) for each in await schedules.list_all(client)]
+
+
+async def _events(session: Session, since: float) -> str:
+    lines = []
+    for event in await list_events(session):
+        if (record := event.record).at >= since:
+            at = moment(record.at, "%Y-%m-%dT%H:%M:%S%z")
+            lines.append(f"{at} {record.level} {record.source}: {event.text}")
+    return "\n".join(lines) or "none"
+
+
+async def _secrets(session: Session) -> set[str]:
+    keys = session.keys
+    found: set[str] = set()
+    for path, value in (await session.catalog.secrets.export()).items():
+        with suppress(ValueError):  # Not a record, but a key, which `redact` knows by its shape.
+            record = json.loads(value)
+            found.update(_private_values(record))
+            if (keys.secrets + path).startswith(keys.alert_receivers):
+                found.update(secrets_in_url(record["url"]))
+    return found
+
+
+def _private_values(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        for name in value.keys() - _PUBLIC_FIELDS:
+            yield from _private_values(value[name])

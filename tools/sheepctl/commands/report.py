@@ -1,0 +1,86 @@
+"""The command `sheepctl report`: one file for whoever is to find a fault."""
+
+from __future__ import annotations
+
+import math
+import os
+from argparse import Namespace
+from functools import partial
+
+from sheepctl.output import answer, say
+from sheepctl.setup.etcd_states import explain_outage
+from sheepctl.setup.host_report import add_host
+from sheepfs.api.client import open_client
+from sheepfs.api.report.cluster_parts import add_cluster
+from sheepfs.api.report.document import BugReport
+from sheepfs.api.session import Address
+from sheepfs.api.transfer.files import STREAM, check_target, file_errors, write_file
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.net.transport import TCP
+from sheepfs.service import find_cluster, find_identity
+from sheepfs.units import format_size, parse_since
+
+CLUSTER = "the cluster"
+MOST_LINES = 1_000_000
+
+
+async def report(arguments: Namespace) -> int:
+    since = parse_since(arguments.since, "--since")
+    found = BugReport()
+    path = arguments.file or found.file_name
+    _check(arguments, path)
+    await _add_cluster(found, arguments, since)
+    await add_host(found, since, arguments.lines, arguments.log)
+    for title, why in found.missing.items():
+        say(f"the report lacks {title}: {why}")
+    if os.geteuid() != 0:
+        say("the logs may be incomplete: run this as root")
+    text = found.text()
+    if path == STREAM:
+        with file_errors("standard output"):
+            print(text, end="", flush=True)
+        return 0
+    data = text.encode()
+    try:
+        await write_file(path, data)
+    except SheepError as error:
+        error.add_note("name a file elsewhere, or - for standard output")
+        raise
+    return answer(
+        arguments,
+        {"file": path, "size": len(data), "parts": found.titles, "missing": found.missing},
+        f"wrote {path} ({format_size(len(data))})",
+        "It names your hosts, disks and users, so read it before you send it.",
+    )
+
+
+def _check(arguments: Namespace, path: str) -> None:
+    if not 1 <= arguments.lines <= MOST_LINES:
+        raise UsageError(f"--lines {arguments.lines}: use 1 to {MOST_LINES}")
+    for log in arguments.log:
+        if not os.path.isfile(log):
+            raise UsageError(f"--log {log}: there is no such file")
+    if path != STREAM:
+        check_target(path, arguments.force)
+    elif arguments.json:
+        raise UsageError("the report and --json cannot share standard output: name a file")
+
+
+async def _add_cluster(found: BugReport, arguments: Namespace, since: float) -> None:
+    """Add what the cluster says. Broken settings or certificates are a result, not an error."""
+    where = None
+    with found.attempt(CLUSTER) as limit:
+        where = Address(*find_cluster(arguments.etcd, arguments.cluster))
+        if identity := find_identity(arguments.identity):
+            TCP.use_identity(identity)
+        async with open_client(where) as client:
+            limit.deadline = math.inf  # From here on, each part has a limit of its own.
+            await add_cluster(found, client, since)
+    if where and CLUSTER in found.missing:
+        await found.add("etcd", {"why etcd does not answer": partial(_outage, where)})
+
+
+async def _outage(where: Address) -> str:
+    if TCP.identity is not None and TCP.identity.me.is_over:
+        return "This host's certificate has expired."
+    return "\n".join(await explain_outage(where))
