@@ -34,6 +34,7 @@ class Control:
         status: Callable[[], dict[str, Any]],
         client: Callable[[dict[str, Any]], dict[str, Any]],
         observed: Callable[[Observation, bool], None] = lambda observation, relayed: None,
+        keep_history: Callable[[object], None] = lambda report: None,
     ) -> None:
         """Take what the handlers need.
 
@@ -43,6 +44,7 @@ class Control:
             resynced_groups: returns the groups that this node has resynced.
             client: answers a query about a client (KeyError, TypeError, ValueError).
             observed: takes a report about a suspected node, and whether another node relayed it.
+            keep_history: takes a report of the history.
         """
         self._leader = leader
         self._current_map = current_map
@@ -53,6 +55,7 @@ class Control:
         self.mounts = MountReports()
         self._client = client
         self._observed = observed
+        self._keep_history = keep_history
         self.stalled: dict[Client, list[str]] = {}
         self._failing: dict[Client, list[str]] = {}
         """A sentence for each VDI of a mount whose flushes fail."""
@@ -85,6 +88,8 @@ class Control:
             self._failing[client] = _lines(content, "failing")
         elif "traffic" in content:
             self.mounts.take(client, content["traffic"])
+        elif "history" in content:
+            self._keep_history(content["history"])
         elif "observation" in content:
             self._observed(_observation(client, content), bool(content.get("relayed")))
         elif "goes_on" in content:

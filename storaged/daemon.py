@@ -342,8 +342,10 @@ class Daemon:
             )
             await self._stop.wait()
             if self._disk_error is None:
+                await parts.recorder.end()
                 await self._leave(parts, announcer)
                 await parts.etcd_witness.save()
+                await parts.history.save()
             nursery.cancel_scope.cancel()
 
     def _watch_machine(

@@ -1,4 +1,4 @@
-"""What mounts report of their VDIs, for `sheepctl top`.
+"""What mounts report of their VDIs, for `sheepctl top` and the cluster's curves.
 
 Always holds:
 - A report is checked before any of it is kept, and what one mount can make the daemon keep is
@@ -12,9 +12,10 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from sheepfs.core.curves import Work
+from sheepfs.core.curves import HOUR, Work
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.traffic import Traffic
+from sheepfs.tasks import wall_clock
 from storaged.server import Client
 
 MAX_VDIS = 1024
@@ -41,6 +42,8 @@ class MountReports:
         self.work = Work()
         """What all mounts had done while they reported here; it only grows."""
         self._mounts: dict[Client, _Mount] = {}
+        self._worst_s: dict[int, float] = {}
+        """Second since 1970 -> the longest request reported in it; for the last minute."""
 
     def take(self, client: Client, content: object) -> None:
         """Store a report. Raises UsageError if it is malformed; then nothing of it is kept."""
@@ -49,10 +52,16 @@ class MountReports:
         at, vdis = content.get("at"), content.get("vdis")
         if not isinstance(at, int | float) or not abs(at) < MAX_S or not isinstance(vdis, list):
             raise UsageError("a traffic report says when (at) and has a list of vdis")
+        worst_s = content.get("worst_s", 0)
+        if not isinstance(worst_s, int | float) or not 0 <= worst_s < MAX_S:
+            raise UsageError("a traffic report's worst_s is not a time")
         try:
             rows = [_check_row(row) for row in vdis]
         except ProtocolError as error:
             raise UsageError(str(error)) from error
+        if worst_s:
+            now, self._worst_s = int(wall_clock()), self._recent_worst()
+            self._worst_s[now] = max(worst_s, self._worst_s.get(now, 0))
         self._forget_gone()
         mount = self._mounts.setdefault(client, _Mount(at))
         mount.head = {
@@ -70,6 +79,14 @@ class MountReports:
         while len(mount.rows) > MAX_VDIS:
             gone = next(iter(mount.rows))
             del mount.rows[gone], mount.work[gone]
+
+    def status(self) -> dict[str, dict[str, float]]:
+        """Return the keys of a STATUS from which the leader makes the cluster's curves."""
+        return self.work.status(max(self._recent_worst().values(), default=0.0))
+
+    def _recent_worst(self) -> dict[int, float]:
+        now = int(wall_clock())
+        return {at: took_s for at, took_s in self._worst_s.items() if 0 <= now - at <= HOUR.step_s}
 
     def encoded(self) -> bytes:
         """Return all as JSON; `left_out` counts VDIs that did not fit into a reply."""

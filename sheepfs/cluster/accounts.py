@@ -34,6 +34,10 @@ class Account(NamedTuple):
     name: str
     traffic: Traffic
     stalled: bool
+    is_limited: bool = False
+    """Requests are queued at its own limit."""
+    pool: int = 0
+    """0 once it is closed."""
 
 
 class Accounts:
@@ -66,12 +70,23 @@ class Accounts:
 
 
 class Reporter:
-    """Reports changes to one daemon every second."""
+    """Reports changes to one daemon every second.
 
-    def __init__(self, router: Router, mount: str, rows: Callable[[], Iterator[Account]]) -> None:
+    Args:
+        look: sees the rows each second, and returns the longest request since, in seconds.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        mount: str,
+        rows: Callable[[], Iterator[Account]],
+        look: Callable[[list[Account]], float] = lambda rows: 0.0,
+    ) -> None:
         self._router = router
         self._mount = mount
         self._rows = rows
+        self._look = look
         self._link: Link | None = None
         self._reported: dict[int, tuple[str, int]] = {}
 
@@ -79,6 +94,8 @@ class Reporter:
         """Report until cancelled."""
         while True:
             await sleep_about(REPORT_S)
+            rows = list(self._rows())
+            worst_s = round(self._look(rows), 6)
             link = self._pick_link()
             if link is None:
                 continue
@@ -86,9 +103,9 @@ class Reporter:
                 self._link = link
                 self._reported.clear()
             at = trio.current_time()
-            changed = self._take_changed()
+            changed = self._take_changed(rows)
             for first in range(0, max(1, len(changed)), ROWS_AT_ONCE):
-                body = self._encode(at, changed[first : first + ROWS_AT_ONCE])
+                body = self._encode(at, changed[first : first + ROWS_AT_ONCE], worst_s)
                 link.request(Op.REPORT, next_request(), ignore_answer, body)
                 await trio.lowlevel.checkpoint()
 
@@ -97,16 +114,18 @@ class Reporter:
         nodes = sorted(node for node in self._router.watched if node in links)
         return links[nodes[int(self._router.client, 16) % len(nodes)]] if nodes else None
 
-    def _take_changed(self) -> list[Account]:
+    def _take_changed(self, rows: list[Account]) -> list[Account]:
         """Return the rows that have changed since the last call; forget those that are gone."""
-        rows, former = list(self._rows()), self._reported
+        former = self._reported
         self._reported = {row.item: (row.name, row.traffic.total) for row in rows}
         return [row for row in rows if former.get(row.item) != self._reported[row.item]]
 
-    def _encode(self, at: float, rows: list[Account]) -> bytes:
+    def _encode(self, at: float, rows: list[Account], worst_s: float) -> bytes:
         """Encode a report. An empty one says that nothing has changed."""
         vdis: list[dict[str, Any]] = [
             {"id": row.item, "name": row.name, **row.traffic.encode()} for row in rows
         ]
         content = {"client": self._router.client, "mount": self._mount, "at": at, "vdis": vdis}
+        if worst_s:
+            content["worst_s"] = worst_s
         return json.dumps({"traffic": content}, separators=(",", ":")).encode()

@@ -12,6 +12,7 @@ from sheepfs.cluster.accounts import Reporter
 from sheepfs.cluster.activity_reporter import ActivityReporter
 from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
+from sheepfs.cluster.disk_tallies import DiskTallies
 from sheepfs.cluster.holder_requests import RequestServer
 from sheepfs.cluster.mount_origin import record_cluster, refuse_other_cluster
 from sheepfs.core.clustermap import ClusterMap
@@ -27,6 +28,7 @@ from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.monitoring.logs import watch_slow
+from sheepfs.monitoring.recorder import Recorder
 from sheepfs.net.observer import Observer
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
@@ -86,15 +88,26 @@ async def join(
             if stays:
                 nursery.start_soon(me.tend, resync_abandoned)
                 nursery.start_soon(me.keep_deleted)
-                observer = Observer(router, owner, lambda: bool(volumes.attachments.held_before()))
-                nursery.start_soon(observer.run)
-                nursery.start_soon(Reporter(router, owner, volumes.accounts).run)
-                nursery.start_soon(
-                    watch_slow, lambda: [(a.name, a.traffic) for a in volumes.accounts()]
-                )
-            yield me
+            async with _monitored(me, owner, nursery) if stays else nullcontext():
+                yield me
             await activity.end()
             nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _monitored(me: Cluster, owner: str, nursery: trio.Nursery) -> AsyncIterator[None]:
+    """Watch the nodes and report on the disks, in tasks of `nursery`."""
+    router, volumes = me.router, me.volumes
+    observer = Observer(router, owner, lambda: bool(volumes.attachments.held_before()))
+    tallies = DiskTallies(dict)
+    recorder = Recorder(router, owner.partition(":")[0], tallies.take)
+    nursery.start_soon(observer.run)
+    nursery.start_soon(Reporter(router, owner, volumes.accounts, tallies.look).run)
+    nursery.start_soon(watch_slow, lambda: [(a.name, a.traffic) for a in volumes.accounts()])
+    nursery.start_soon(recorder.run)
+    yield
+    tallies.look(volumes.accounts())
+    await recorder.end()
 
 
 @asynccontextmanager

@@ -135,8 +135,12 @@ class OpenVolumes:
         """Yield this mount's I/O statistics for each VDI and snapshot."""
         for item, name, traffic in self._accounts.rows():
             volume = self._volumes.get(item)
-            stalled = volume is not None and bool(self._why_stalled(volume))
-            yield Account(item, volume.name if volume else name, traffic, stalled)
+            if volume is None:
+                yield Account(item, name, traffic, stalled=False)
+                continue
+            stalled = bool(self._why_stalled(volume))
+            is_limited = volume.throttle is not None and volume.throttle.is_limiting
+            yield Account(item, volume.name, traffic, stalled, is_limited, volume.record.pool)
 
     def note_attach_wait(self, vdi: int, why: str) -> None:
         """Note what a program's attach of a VDI waits for; empty: it has ended."""

@@ -1,16 +1,17 @@
 """Time series of a cluster's load and fullness, and their retention. Pure.
 
 Always holds:
-- What is kept is bounded, whatever the cluster's size and age: some 50 KB.
+- What is kept is bounded, whatever the cluster's size and age: some 100 KB.
 - A point covers the time since the one before it; where there is none, nothing is known.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
+from sheepfs.core.record_format import LATER
 from sheepfs.core.records import Record
 from sheepfs.core.room import portions, together
 from sheepfs.core.traffic import Traffic
@@ -18,7 +19,10 @@ from sheepfs.core.traffic import Traffic
 
 @dataclass(frozen=True, slots=True)
 class CurvePoint(Record):
-    """`curves/<span>/<place>`: how busy and how full the cluster was."""
+    """`curves/<span>/<place>`: how busy and how full the cluster was.
+
+    The history of one disk or drive has such points too, which are made from its tallies.
+    """
 
     at: float
     """Its end, in seconds since 1970."""
@@ -34,6 +38,11 @@ class CurvePoint(Record):
     used: int = 0
     """Bytes used on, and total size of, the disks of all nodes that answered."""
     total: int = 0
+    flushes: float = field(default=0.0, metadata=LATER)
+    flush_latency_s: float = field(default=0.0, metadata=LATER)
+    """The mean of all flushes."""
+    worst_s: float = field(default=0.0, metadata=LATER)
+    """The time of the longest read, write or flush."""
 
     @property
     def requests(self) -> float:
@@ -64,10 +73,12 @@ class Span(NamedTuple):
 
 HOUR = Span("hour", 60, 60)
 DAY = Span("day", 900, 96)
+WEEK = Span("week", 10800, 56)
 MONTH = Span("month", 21600, 124)
-SPANS = (HOUR, DAY, MONTH)
+SPANS = (HOUR, DAY, WEEK, MONTH)
 Curves = Mapping[str, Sequence[CurvePoint]]
 """Name of a span -> its points, the oldest first."""
+_FLUSH_COUNTERS = ("flushes", "flush_nanoseconds")
 
 
 class Work(NamedTuple):
@@ -78,14 +89,37 @@ class Work(NamedTuple):
     read_bytes: int = 0
     written_bytes: int = 0
     nanoseconds: int = 0
-    """Total duration of all requests."""
+    """Total duration of all reads and writes."""
+    flushes: int = 0
+    flush_nanoseconds: int = 0
 
     @classmethod
     def of(cls, traffic: Traffic) -> Self:
         """Return the counters in a VDI's statistics."""
-        read, write = traffic.read, traffic.write
+        read, write, flush = traffic.read, traffic.write, traffic.flush
         took_ns = read.nanoseconds + write.nanoseconds
-        return cls(read.count, write.count, read.bytes, write.bytes, took_ns)
+        return cls(
+            read.count,
+            write.count,
+            read.bytes,
+            write.bytes,
+            took_ns,
+            flush.count,
+            flush.nanoseconds,
+        )
+
+    def status(self, worst_s: float) -> dict[str, dict[str, float]]:
+        """Return the keys of a STATUS that carry it, and the last minute's longest request."""
+        served = self._asdict()
+        # A leader of an older release fails on any further key in `served`.
+        more = {name: served.pop(name) for name in _FLUSH_COUNTERS}
+        return {"served": served, "served_more": {**more, "worst_s": worst_s}}
+
+    @classmethod
+    def in_status(cls, status: Mapping[str, Any]) -> Self:
+        """Return the counters in a STATUS. Those that an older release lacks are 0."""
+        told = {**status.get("served", {}), **status.get("served_more", {})}
+        return cls(*(told.get(name, 0) for name in cls._fields))
 
     def plus(self, other: Work) -> Work:
         """Return both together."""
@@ -109,10 +143,11 @@ def point(
     for node, status in after.items():
         old = before.get(node)
         if old is not None and old["incarnation"] == status["incarnation"]:
-            done = Work(**status.get("served", {})).since(Work(**old.get("served", {})))
+            done = Work.in_status(status).since(Work.in_status(old))
             work = work.plus(done)
             recovered += status["pulled_bytes"] - old["pulled_bytes"]
     requests = work.reads + work.writes
+    worst = (status.get("served_more", {}).get("worst_s", 0.0) for status in after.values())
     room = together(portions(after).values())
     return CurvePoint(
         at,
@@ -124,6 +159,9 @@ def point(
         recovered_bytes=round(recovered / seconds, 3),
         used=room.total - room.free,
         total=room.total,
+        flushes=round(work.flushes / seconds, 3),
+        flush_latency_s=round(work.flush_nanoseconds / max(1, work.flushes) / 1e9, 6),
+        worst_s=round(max(worst, default=0.0), 6),
     )
 
 
@@ -135,6 +173,8 @@ def summary(at: float, points: Sequence[CurvePoint]) -> CurvePoint:
 
     requests = sum(one.requests for one in points)
     waited = sum(one.requests * one.latency_s for one in points)
+    flushes = sum(one.flushes for one in points)
+    flushing = sum(one.flushes * one.flush_latency_s for one in points)
     return CurvePoint(
         at,
         mean(one.reads for one in points),
@@ -145,6 +185,9 @@ def summary(at: float, points: Sequence[CurvePoint]) -> CurvePoint:
         mean(one.recovered_bytes for one in points),
         points[-1].used,
         points[-1].total,
+        flushes=mean(one.flushes for one in points),
+        flush_latency_s=round(flushing / flushes, 6) if flushes else 0.0,
+        worst_s=max(one.worst_s for one in points),
     )
 
 
@@ -152,11 +195,11 @@ def extended(known: Curves, made: Mapping[str, CurvePoint]) -> Curves:
     """Return the curves with new points added and expired ones dropped."""
     return {
         span.name: [
-            *(one for one in known[span.name] if span.has(one.at, new.at)),
+            *(one for one in known.get(span.name, ()) if span.has(one.at, new.at)),
             new,
         ]
         if (new := made.get(span.name))
-        else known[span.name]
+        else known.get(span.name, ())
         for span in SPANS
     }
 
@@ -164,9 +207,9 @@ def extended(known: Curves, made: Mapping[str, CurvePoint]) -> Curves:
 def due(known: Curves, now: float) -> dict[str, CurvePoint]:
     """Return the missing points of longer spans that can be aggregated from shorter ones."""
     found: dict[str, CurvePoint] = {}
-    for finer, coarser in ((HOUR, DAY), (DAY, MONTH)):
+    for finer, coarser in ((HOUR, DAY), (DAY, WEEK), (DAY, MONTH)):
         end = now // coarser.step_s * coarser.step_s
-        if any(one.at == end for one in known[coarser.name]):
+        if any(one.at == end for one in known.get(coarser.name, ())):
             continue
         if points := [one for one in known[finer.name] if end - coarser.step_s < one.at <= end]:
             found[coarser.name] = summary(end, points)

@@ -23,7 +23,7 @@ _LIMIT = 1 << 63
 class Meter:
     """Requests of one kind."""
 
-    __slots__ = ("buckets", "bytes", "errors", "nanoseconds")
+    __slots__ = ("buckets", "bytes", "errors", "longest_ns", "nanoseconds")
 
     def __init__(
         self,
@@ -39,18 +39,24 @@ class Meter:
         """How long they took, all together."""
         self.errors = errors
         """Requests that failed; they are in no other figure."""
+        self.longest_ns = 0
+        """Since `Traffic.take_longest_ns`. It is not encoded."""
 
     def add(self, took_ns: int, size_bytes: int) -> None:
         """Count a request."""
         self.buckets[(took_ns // 1000).bit_length()] += 1
         self.nanoseconds += took_ns
         self.bytes += size_bytes
+        if took_ns > self.longest_ns:
+            self.longest_ns = took_ns
 
     def add_many(self, count: int, took_ns: int, size_bytes: int) -> None:
         """Count requests that were answered together; each took `took_ns`."""
         self.buckets[(took_ns // 1000).bit_length()] += count
         self.nanoseconds += took_ns * count
         self.bytes += size_bytes
+        if took_ns > self.longest_ns:
+            self.longest_ns = took_ns
 
     @property
     def count(self) -> int:
@@ -153,6 +159,12 @@ class Traffic:
         return Traffic(
             self.read.plus(other.read), self.write.plus(other.write), self.flush.plus(other.flush)
         )
+
+    def take_longest_ns(self) -> int:
+        """Return the time of the longest request since the last call. Only the history calls it."""
+        longest_ns = max(self.read.longest_ns, self.write.longest_ns, self.flush.longest_ns)
+        self.read.longest_ns = self.write.longest_ns = self.flush.longest_ns = 0
+        return longest_ns
 
     @property
     def total(self) -> int:

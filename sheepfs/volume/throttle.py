@@ -45,6 +45,11 @@ class Throttle:
         self._byte_s = 1 / bandwidth if bandwidth else 0.0
         self._free_at = min(self._free_at, trio.current_time())
 
+    @property
+    def is_limiting(self) -> bool:
+        """Whether requests wait for their turn."""
+        return bool(self._waiting)
+
     def admit(self, size_bytes: int) -> bool:
         """Count a request that may begin now, or return False if it has to wait."""
         now = self._now()

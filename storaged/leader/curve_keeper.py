@@ -1,4 +1,4 @@
-"""Keeps the curves of the cluster's last hour, day and month, while this daemon leads.
+"""Keeps the curves of the cluster's last hour, day, week and month, while this daemon leads.
 
 Always holds:
 - One transaction a minute, of a few hundred bytes; nobody waits for it.
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class CurveKeeper:
-    """Writes a point each minute; those of the day and the month are made of these.
+    """Writes a point each minute; those of the longer spans are made of these.
 
     Args:
         own: returns this node's STATUS.

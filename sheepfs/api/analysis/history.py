@@ -40,10 +40,21 @@ def format_count(number: float) -> str:
     return f"{number:,.1f}" if 0 < number < 10 else f"{number:,.0f}"
 
 
-FIGURES = (
+def format_latency(seconds: float) -> str:
+    """Format the time of a request: `0.25 ms`, `40 ms`, `2.1 s`."""
+    if seconds >= 1:
+        return f"{seconds:,.1f} s"
+    return f"{seconds * 1000:.0f} ms" if seconds >= 0.01 else f"{seconds * 1000:.2f} ms"
+
+
+LOAD_FIGURES = (
     Figure(
         "Requests",
-        (Line("read", lambda one: one.reads), Line("written", lambda one: one.writes)),
+        (
+            Line("read", lambda one: one.reads),
+            Line("written", lambda one: one.writes),
+            Line("flushed", lambda one: one.flushes),
+        ),
         lambda value: f"{format_count(value)}/s",
     ),
     Figure(
@@ -56,9 +67,17 @@ FIGURES = (
     ),
     Figure(
         "Latency",
-        (Line("mean", lambda one: one.latency_s if one.requests else None),),
-        lambda value: f"{value * 1000:,.2f} ms",
+        (
+            Line("mean", lambda one: one.latency_s if one.requests else None),
+            Line("flush", lambda one: one.flush_latency_s if one.flushes else None),
+        ),
+        format_latency,
     ),
+    Figure("Longest request", (Line("any kind", lambda one: one.worst_s or None),), format_latency),
+)
+"""Those that a single disk or drive has, too."""
+FIGURES = (
+    *LOAD_FIGURES,
     Figure(
         "Recovery",
         (Line("copied", lambda one: one.recovered_bytes),),

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import WATCH, Area, Argument, Command, flag
+from sheepctl.commandline.command import (
+    NODES,
+    VDIS_AND_SNAPSHOTS,
+    WATCH,
+    Area,
+    Argument,
+    Command,
+    flag,
+)
 from sheepctl.commandline.join import HOST, YES
 from sheepctl.commandline.restore import RESTORE
 
@@ -90,16 +98,51 @@ AREA = Area(
     Command(
         "history",
         """
-        Show how busy and how full the cluster was.
+        Show how busy and how full the cluster was, or why a disk was slow.
 
           sheepctl cluster history              the last hour, by the minute
           sheepctl cluster history day          in steps of 15 minutes
           sheepctl cluster history month        in steps of 6 hours
+          sheepctl cluster history --disk vm1   when vm1 waited, and for what
+          sheepctl cluster history week --top   all drives; the slowest and busiest disks
+          sheepctl cluster history --node 3 --since 12h --until 8h
 
-        Shows total client reads and writes, recovery traffic, and the space on all
-        nodes. The storage daemons keep this history in etcd.
+        Without options, it shows the requests and latency of all disks together,
+        recovery traffic, and the space on all nodes. That history is kept in etcd.
+
+        The history of single disks and drives is kept on the drives of three hosts:
+        by the minute for a day, and by the quarter hour for a week.
         """,
-        Argument("span", nargs="?", choices=("hour", "day", "month"), default="hour"),
+        Argument(
+            "span",
+            nargs="?",
+            choices=("hour", "day", "week", "month"),
+            help="how far to look back (default: an hour; with --disk, --node or --top a day)",
+        ),
+        Argument(
+            "--disk",
+            metavar="VDI",
+            help="show when this disk was slow, and for which drive or neighbour it waited",
+            completer=VDIS_AND_SNAPSHOTS,
+            generation=5,
+        ),
+        Argument(
+            "--node",
+            metavar="NODE",
+            help="show one drive, by its number in `sheepctl drive list`",
+            completer=NODES,
+            generation=5,
+        ),
+        flag("--top", "list the drives, and the slowest and busiest disks", generation=5),
+        Argument(
+            "--since",
+            metavar="TIME",
+            help="with --disk, --node or --top, instead of a span: 12h, or '2027-01-31 22:00'",
+            generation=5,
+        ),
+        Argument(
+            "--until", metavar="TIME", help="where that time ends (default: now)", generation=5
+        ),
         module="cluster_history",
     ),
     Command(

@@ -3,37 +3,183 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from sheepctl.output import print_json, print_table
-from sheepfs.api.analysis.history import FIGURES, columns, pace
+from sheepctl.output import print_json, print_table, say
+from sheepfs.api.analysis.history import (
+    FIGURES,
+    LOAD_FIGURES,
+    Figure,
+    columns,
+    format_count,
+    format_latency,
+    pace,
+)
 from sheepfs.api.client import open_client
+from sheepfs.api.history import (
+    History,
+    Ranked,
+    Ranking,
+    get_disk_history,
+    get_drive_history,
+    get_ranking,
+)
+from sheepfs.api.names import find_either
+from sheepfs.api.text import moment, printable, some_of
 from sheepfs.api.traffic import get_history
-from sheepfs.core.curves import SPANS
+from sheepfs.core.curves import DAY, HOUR, MONTH, SPANS, CurvePoint, Span
+from sheepfs.core.errors import UsageError
+from sheepfs.tasks import wall_clock
+from sheepfs.units import format_duration, format_size, parse_count, parse_period, parse_since
 
 WIDTH = 60
 """Characters of a curve."""
+TOP_DISKS = 20
 _BARS = " ▁▂▃▄▅▆▇█"
+_SPANS = {span.name: span for span in SPANS}
 
 
 async def cluster_history(arguments: Namespace) -> int:
+    subjects = sum((arguments.disk is not None, arguments.node is not None, arguments.top))
+    if subjects > 1:
+        raise UsageError("give only one of --disk, --node and --top")
+    if subjects:
+        return await _show_details(arguments)
+    if arguments.since is not None or arguments.until is not None:
+        raise UsageError("--since and --until need one of --disk, --node and --top")
+    return await _show_cluster(arguments)
+
+
+async def _show_cluster(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         now = client.catalog.records.clock()
         curves = await get_history(client)
-    span = next(span for span in SPANS if span.name == arguments.span)
+    span = _SPANS.get(arguments.span, HOUR)
     points, full = curves[span.name], pace(curves)
     if arguments.json:
         content = {"span": span.name, "step_s": span.step_s, "full_in_s": full and full.left_s}
         print_json({**content, "points": [one.content() for one in points]})
         return 0
     if not points:
-        print("nothing is known yet: the storage daemons write a first point within two minutes")
+        when = "within two minutes" if span is HOUR else f"within {format_duration(span.step_s)}"
+        print(f"nothing is known yet: the storage daemons write a first point {when}")
         return 0
+    _print_curves(FIGURES, points, span, now, f"THE LAST {span.name.upper()}")
+    if full:
+        print(f"the drives will be {full}")
+    if max(one.worst_s for one in points) >= 1:
+        print("requests have taken over a second: --top shows whose, and --disk NAME why")
+    return 0
+
+
+async def _show_details(arguments: Namespace) -> int:
+    since, until = _period(arguments)
+    node = None if arguments.node is None else parse_count(arguments.node, "--node", least=1)
+    found: History | Ranking
+    async with open_client(arguments) as client:
+        if arguments.top:
+            name, found = "any disk or drive", await get_ranking(client, since, until)
+        elif node:
+            name, found = f"node {node}", await get_drive_history(client, node, since, until)
+        else:
+            name, record = await find_either(client.catalog, arguments.disk)
+            found = await get_disk_history(client, record.id, since, until)
+    if arguments.json:
+        print_json(found.content())
+        return 0
+    _tell_problems(found.problems)
+    period = f"from {moment(found.since)} to {moment(found.until)}"
+    if isinstance(found, Ranking) and (found.drives or found.disks):
+        print(f"means and waits {period}")
+        _print_ranking(found)
+    elif isinstance(found, History) and found.points:
+        if not node:
+            _print_episodes(name, found)
+        _print_curves(LOAD_FIGURES, found.points, found.span, found.until, period.upper())
+    else:
+        print(printable(f"no requests of {name} are recorded {period}"))
+    return 0
+
+
+def _period(arguments: Namespace) -> tuple[float, float]:
+    """Return the start and the end of the time that the user asks about."""
+    if arguments.span == MONTH.name:
+        raise UsageError("the history of disks and drives goes back only a week: use `week`")
+    if arguments.span and arguments.since is not None:
+        raise UsageError(f"give either `{arguments.span}` or --since")
+    until = wall_clock()
+    if arguments.until is not None:
+        until = min(until, parse_period(arguments.until, "--until").start)
+    if arguments.since is None:
+        return until - _SPANS.get(arguments.span, DAY).length_s, until
+    return parse_since(arguments.since, "--since"), until
+
+
+def _tell_problems(problems: Mapping[int, str]) -> None:
+    if problems:
+        nodes = some_of([f"node {node} ({why})" for node, why in problems.items()])
+        say(f"not read: {nodes}. Each part of the history has copies on up to three hosts")
+
+
+def _print_episodes(name: str, history: History) -> None:
+    count = len(history.episodes) + history.more_episodes
+    verdict = {0: "was not slower than usual", 1: "was slow once"}.get(
+        count, f"was slow {count} times"
+    )
+    print(printable(f"{name} {verdict}"), end="")
+    print(f"; these are the {len(history.episodes)} worst" if history.more_episodes else "")
+    for one in history.episodes:
+        is_same_day = moment(one.start, "%F") == moment(one.end, "%F")
+        end = moment(one.end, "%H:%M") if is_same_day else moment(one.end)
+        print(
+            f"\n{moment(one.start)} to {end} on {printable(', '.join(one.hosts))}:"
+            f" waited about {_format_wait(one.waited_s)},"
+            f" longest request {format_latency(one.worst_s)}"
+        )
+        for cause in one.causes:
+            print(f"  {printable(cause.text)}")
+    print()
+
+
+def _format_wait(seconds: float) -> str:
+    return format_duration(seconds) if seconds >= 10 else f"{seconds:.1f} s"
+
+
+def _print_ranking(ranking: Ranking) -> None:
+    def figures(one: Ranked) -> tuple[str, ...]:
+        load = one.load
+        return (
+            f"{format_count(load.requests + load.flushes)}/s",
+            f"{format_size(load.read_bytes + load.written_bytes)}/s",
+            format_latency(load.latency_s) if load.latency_s else "-",
+            format_latency(load.flush_latency_s) if load.flush_latency_s else "-",
+            format_latency(load.worst_s),
+            _format_wait(one.waited_s) if one.waited_s else "-",
+        )
+
+    titles = (">REQUESTS", ">TRAFFIC", ">LATENCY", ">FLUSH", ">LONGEST")
+    print()
+    print_table(
+        ("NODE", *titles, ">HELD VMS UP", "DRIVE"),
+        [(one.id, *figures(one), one.name) for one in ranking.drives],
+    )
+    print()
+    print_table(
+        ("DISK", *titles, ">LONG WAITS"),
+        [(one.name, *figures(one)) for one in ranking.disks[:TOP_DISKS]],
+    )
+    if more := ranking.disks[TOP_DISKS:]:
+        print(f"and {len(more)} more: --json lists all")
+
+
+def _print_curves(
+    figures: Sequence[Figure], points: Sequence[CurvePoint], span: Span, until: float, title: str
+) -> None:
     rows = []
-    for figure in FIGURES:
+    for figure in figures:
         for line in figure.lines:
             values = [value for one in points if (value := line.value(one)) is not None] or [0.0]
-            curve = draw(columns(points, span, now, line.value))
+            curve = draw(columns(points, span, until, line.value))
             rows.append(
                 (
                     f"{figure.name.lower()}, {line.name}",
@@ -41,10 +187,7 @@ async def cluster_history(arguments: Namespace) -> int:
                     f"|{curve}|",
                 )
             )
-    print_table(("", ">MEAN", ">MOST", ">LAST", f"THE LAST {span.name.upper()}"), rows)
-    if full:
-        print(f"the drives will be {full}")
-    return 0
+    print_table(("", ">MEAN", ">MOST", ">LAST", title), rows)
 
 
 def draw(values: Sequence[float | None]) -> str:

@@ -28,7 +28,7 @@ _DIRECTORIES = re.compile(
 )
 _FILE_PATTERNS = (
     r"sheepfs\.json|lock|tokens\.log|scrub\.json|quarantine\.json|cluster-map(-deltas)?",
-    rf"etcd-memory|log|watermark|summaries|{RELEASED}",
+    rf"etcd-memory|history|log|watermark|summaries|{RELEASED}",
     r"(manifest|diverged|overruled|segments/[0-9]+|tables/[0-9]+)(\.second)?",
     rf"({_GROUPED}/[0-9]+/[0-9a-f]+|quarantine)/[0-9a-f]{{16}}(\.[0-9a-f]+|\.base)*",
     rf"metadata/({EXPORT})",

@@ -1,0 +1,49 @@
+"""A mount's part in the history: the tallies of its disks, and of the nodes that held them up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+import trio
+
+from sheepfs.cluster.accounts import Account
+from sheepfs.core.tallies import DISK, HELD, Tally
+from sheepfs.monitoring.recorder import TallyCounter
+
+
+class DiskTallies:
+    """Follows the accounts of one mount.
+
+    Args:
+        held_s: returns for how long each node has held this mount up, in all.
+    """
+
+    def __init__(self, held_s: Callable[[], Mapping[int, float]]) -> None:
+        self._held_s = held_s
+        self._counted_s: dict[int, float] = {}
+        self._disks: dict[int, tuple[TallyCounter, str, int]] = {}
+        """The counter, name and pool by id."""
+        self._looked = trio.current_time()
+
+    def look(self, accounts: Iterable[Account]) -> float:
+        """Note which disks wait; called each second. Return the seconds of the longest request."""
+        now = trio.current_time()
+        passed_s, self._looked = now - self._looked, now
+        former, self._disks = self._disks, {}
+        worst_s = 0.0
+        for account in accounts:
+            counter, _, pool = former.get(account.item, (None, "", 0))
+            if counter is None or counter.traffic is not account.traffic:
+                counter = TallyCounter(account.traffic)
+            self._disks[account.item] = (counter, account.name, account.pool or pool)
+            longest_s = counter.look(now, passed_s * account.stalled, passed_s * account.is_limited)
+            worst_s = max(worst_s, longest_s)
+        return worst_s
+
+    def take(self) -> Iterator[Tally]:
+        """Yield the tallies since the last call."""
+        for item, (counter, name, pool) in self._disks.items():
+            yield counter.take(DISK, item, name, pool)
+        before, self._counted_s = self._counted_s, dict(self._held_s())
+        for node, held_s in self._counted_s.items():
+            yield Tally(HELD, node, waited_us=max(0, round((held_s - before.get(node, 0)) * 1e6)))
