@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepfs.api.analysis.cold_health import ColdSettings, PolicyUse
+from sheepfs.api.checks.facts import ColdSettings, PolicyUse
 from sheepfs.api.cold_pools import pool_records
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap

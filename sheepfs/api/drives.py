@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from sheepfs.api.analysis.drives import OK, Drive, drives_of
 from sheepfs.api.client import with_session
-from sheepfs.api.session import Answers, Session
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.node_status import Statuses
 from sheepfs.core.records import NodeWish
 
 __all__ = ["Drive", "drives_for_health", "drives_with", "list_drives"]
@@ -15,13 +16,13 @@ __all__ = ["Drive", "drives_for_health", "drives_with", "list_drives"]
 async def list_drives(session: Session) -> list[Drive]:
     """Return the drive of each node, ordered by host and node."""
     cluster_map = await session.cluster_map()
-    drives = await drives_with(session, cluster_map, await session.statuses(cluster_map))
+    drives = await drives_with(session, cluster_map, await session.reports(cluster_map))
     return sorted(drives.values(), key=lambda drive: (drive.host, drive.node))
 
 
 @with_session
 async def drives_with(
-    session: Session, cluster_map: ClusterMap, statuses: Answers
+    session: Session, cluster_map: ClusterMap, statuses: Statuses
 ) -> dict[int, Drive]:
     """Return the drives by node, from a map and statuses that were already fetched."""
     records = session.catalog.records
@@ -31,7 +32,7 @@ async def drives_with(
 
 @with_session
 async def drives_for_health(
-    session: Session, cluster_map: ClusterMap, statuses: Answers
+    session: Session, cluster_map: ClusterMap, statuses: Statuses
 ) -> dict[int, Drive]:
     """Like `drives_with`, but read nothing while all drives are well: no message names one then."""
     unnamed = drives_of(cluster_map, statuses, (), ())

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import socket
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api.analysis.health import Health, PoolHealth, assess
+from sheepfs.api import mutes
+from sheepfs.api.analysis.health import PoolHealth
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
+from sheepfs.api.checks.damage import check_losses
+from sheepfs.api.checks.facts import ColdSettings, Facts
+from sheepfs.api.checks.finding import Finding
+from sheepfs.api.checks.verdict import Health, judge
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disk_classes import say_move
-from sheepfs.api.drives import drives_for_health
+from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
-from sheepfs.api.text import moment
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
@@ -30,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ClusterStatus",
     "ConsistencyReport",
+    "Finding",
     "Health",
     "PoolHealth",
     "RecoveryStatus",
@@ -37,6 +44,7 @@ __all__ = [
     "get_health",
     "get_recovery",
     "get_status",
+    "health_with",
 ]
 
 
@@ -99,76 +107,65 @@ class ConsistencyReport:
 
 @with_session
 async def get_health(session: Session) -> Health:
-    """Ask all nodes and etcd's members; return the verdict and its reasons."""
+    """Ask all nodes and etcd's members; return the verdict and its findings."""
     cluster_map = await session.cluster_map()
-    statuses, members = await session.statuses(cluster_map), await session.store.members()
-    cold = await read_settings(session, cluster_map)
-    drives = await drives_for_health(session, cluster_map, statuses)
-    lost = await find_lost_mounts(session, cluster_map, statuses)
-    health = assess(cluster_map, statuses, members, cold, drives, lost)
-    health = _with_lone_member(session, cluster_map, members, health)
-    return await with_losses(session, cluster_map, health)
+    return await health_with(session, cluster_map, await session.reports(cluster_map))
+
+
+@with_session
+async def health_with(
+    session: Session,
+    cluster_map: ClusterMap,
+    statuses: Statuses,
+    members: Sequence[EtcdMember] | None = None,
+    drives: Mapping[int, Drive] | None = None,
+    cold: ColdSettings | None = None,
+) -> Health:
+    """Like `get_health`, from what was already fetched. This alone gathers the other facts."""
+    reports = reports_of(statuses)
+    if members is None:
+        members = await session.store.members()
+    facts = Facts(
+        cluster_map,
+        reports,
+        members,
+        cold or await read_settings(session, cluster_map),
+        drives or await drives_for_health(session, cluster_map, reports),
+        lost_mounts=await find_lost_mounts(session, cluster_map, reports),
+        losses=await session.catalog.losses.all(),
+        planned_members=_planned_members(session) if len(members) == 1 else len(members),
+        own_host=socket.gethostname(),
+    )
+    health = judge(facts)
+    if not health.findings:
+        return health
+    muted = await mutes.list_all(session)
+    return replace(health, findings=mutes.apply_mutes(health.findings, muted))
+
+
+def _planned_members(session: Session) -> int:
+    return len({endpoint.host for endpoint in parse_endpoints(session.store.endpoints)})
 
 
 @with_session
 async def get_status(session: Session) -> ClusterStatus:
     """Like `get_health`, with the nodes and the number of VDIs."""
     cluster_map = await session.cluster_map()
-    statuses = await session.statuses(cluster_map)
-    cold = await read_settings(session, cluster_map)
-    drives = await drives_for_health(session, cluster_map, statuses)
-    lost = await find_lost_mounts(session, cluster_map, statuses)
+    reports = await session.reports(cluster_map)
+    drives = await drives_for_health(session, cluster_map, reports)
+    health = await health_with(session, cluster_map, reports, drives=drives)
     named = await session.catalog.vdis.all()
     vdis = [record for _, record, _ in named]
     moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
-    members = await session.store.members()
-    health = assess(cluster_map, statuses, members, cold, drives, lost)
-    health = _with_lone_member(session, cluster_map, members, health)
-    health = await with_losses(session, cluster_map, health)
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
         replace(health, activity=(*health.activity, *moves)),
         len(vdis),
-        tuple(node_statuses(cluster_map, statuses, drives)),
+        tuple(node_statuses(cluster_map, reports, drives)),
         provisioned_bytes=sum(vdi.size for vdi in vdis),
         provisioned_raw_bytes=sum(vdi.size * vdi.copies for vdi in vdis),
     )
-
-
-def _with_lone_member(
-    session: Session, cluster_map: ClusterMap, members: Sequence[EtcdMember], health: Health
-) -> Health:
-    """Warn if several hosts depend on one member of etcd, although more members were planned."""
-    if len(members) != 1 or len({node.zone for node in cluster_map.nodes.values()}) < 2:
-        return health
-    if len({endpoint.host for endpoint in parse_endpoints(session.store.endpoints)}) < 3:
-        return health
-    reason = (
-        f"etcd has only its member on {members[0].name}: run `sheepctl metadata rejoin` on each"
-        " host that had one, or replace those hosts"
-    )
-    verdict = "degraded" if health.verdict == "ok" else health.verdict
-    return replace(health, verdict=verdict, reasons=(*health.reasons, reason))
-
-
-@with_session
-async def with_losses(session: Session, cluster_map: ClusterMap, health: Health) -> Health:
-    """Add what to do about accepted losses. They make no data less safe, so the verdict stays."""
-    advice = []
-    up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
-    for loss in await session.catalog.losses.all():
-        line = f"a loss was accepted on {moment(loss.accepted)}: see sheepctl cluster damage"
-        if loss.protects_any(cluster_map):
-            line += ". Until you dismiss it there, the older data of those disks is not freed"
-        advice.append(line)
-        if back := ", ".join(map(str, sorted(loss.nodes & up))):
-            advice.append(
-                f"node {back} is back after that loss: sheepctl cluster check offers the data that"
-                " can still be restored. If the node lacks room, sheepctl cluster damage --dismiss"
-                " deletes that data"
-            )
-    return replace(health, advice=(*health.advice, *advice))
 
 
 @with_session
@@ -176,9 +173,9 @@ async def get_recovery(session: Session) -> RecoveryStatus:
     """Ask all nodes what they have left to copy."""
     setting = await RECOVERY.get(session)
     cluster_map = await session.cluster_map()
-    statuses = await session.statuses(cluster_map)
-    nodes = node_recoveries(statuses, with_shards=True)
-    silent = (n for n, status in sorted(statuses.items()) if isinstance(status, str))
+    reports = await session.reports(cluster_map)
+    nodes = node_recoveries(reports, with_shards=True)
+    silent = (n for n, report in sorted(reports.items()) if not report.answers)
     unanswered = tuple(n for n in silent if cluster_map.nodes[n].state is not NodeState.DOWN)
     return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes), unanswered)
 
@@ -211,3 +208,10 @@ async def check_consistency(
         findings = await check.run()
     damaged = () if findings.unanswered else (await list_damage(cluster, with_accepted=False)).files
     return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()), damaged)
+
+
+@with_session
+async def with_losses(session: Session, cluster_map: ClusterMap, health: Health) -> Health:
+    """Add what to do about accepted losses."""
+    found = check_losses(Facts(cluster_map, losses=await session.catalog.losses.all()))
+    return replace(health, advice=(*health.advice, *(each.line for each in found)))

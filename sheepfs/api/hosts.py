@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, with_state
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.node_groups import Stopping
-from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.checks import etcd as etcd_checks
+from sheepfs.api.checks.finding import lines
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
 from sheepfs.api.nodes import (
@@ -86,7 +87,10 @@ async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> Sto
 
 def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
     """Describe what would stop working without a host."""
-    problems = [etcd_without(members, host), *(etcd_alarms(members) if host.nodes else ())]
+    problems = [
+        etcd_without(members, host),
+        *(lines(etcd_checks.alarms(members)) if host.nodes else ()),
+    ]
     problems += after.obstacles
     if after.stopped:
         problems.append(say_without(after))

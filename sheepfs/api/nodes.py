@@ -26,14 +26,14 @@ from sheepfs.api.analysis.node_groups import (
     shard_problem,
     without,
 )
-from sheepfs.api.analysis.restore_health import etcd_refusals
 from sheepfs.api.analysis.shard_gaps import ShardGaps
-from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.checks import etcd as etcd_checks
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
-from sheepfs.api.session import Answers, Session
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
+from sheepfs.core.node_status import NOT_ASKED, NodeReport, Status, Statuses, reports_of
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.core.stripes import COLD_POOLS
@@ -166,19 +166,20 @@ class Drain:
 async def list_nodes(session: Session) -> list[NodeStatus]:
     """Ask all nodes for their status; ordered by id."""
     cluster_map = await session.cluster_map()
-    statuses = await session.statuses(cluster_map)
+    statuses = await session.reports(cluster_map)
     return node_statuses(cluster_map, statuses, await drives_with(session, cluster_map, statuses))
 
 
 def node_statuses(
-    cluster_map: ClusterMap, statuses: Answers, drives: Mapping[int, Drive] | None = None
+    cluster_map: ClusterMap, statuses: Statuses, drives: Mapping[int, Drive] | None = None
 ) -> list[NodeStatus]:
     """Like `list_nodes`, from a map and statuses that were already fetched."""
     found = []
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
-        status = statuses[node.id]
-        known = {} if isinstance(status, str) else status
-        reported: dict[str, Any] = {key: known.get(key) for key in _REPORTED}
+        status = NodeReport.decode(statuses[node.id])
+        reported: dict[str, Any] = {
+            key: getattr(status, key) if status.answers else None for key in _REPORTED
+        }
         found.append(
             NodeStatus(
                 node=node.id,
@@ -191,7 +192,7 @@ def node_statuses(
                 returns=node.returns,
                 held_until=held_until(node) or None,
                 sick=sickness(cluster_map, node, status) or None,
-                answers=bool(known),
+                answers=status.answers,
                 problem=why_silent(status, (drives or {}).get(node.id)),
                 **reported,
             )
@@ -199,17 +200,17 @@ def node_statuses(
     return found
 
 
-def why_silent(status: Mapping[str, Any] | str, drive: Drive | None) -> str | None:
+def why_silent(status: Status, drive: Drive | None) -> str | None:
     """Return why a node does not answer; None if it does."""
-    if not isinstance(status, str):
+    if (problem := NodeReport.decode(status).problem) is None:
         return None
     if drive and drive.state == FAILED:
         return f"its drive has failed: {drive.failure}"
-    return "its host is in maintenance" if drive and drive.state == MAINTENANCE else status
+    return "its host is in maintenance" if drive and drive.state == MAINTENANCE else problem
 
 
 def rows_of(
-    cluster_map: ClusterMap, statuses: Answers, drives: Mapping[int, Drive] | None = None
+    cluster_map: ClusterMap, statuses: Statuses, drives: Mapping[int, Drive] | None = None
 ) -> list[dict[str, Any]]:
     """Like `node_statuses`, as JSON."""
     return [asdict(node) for node in node_statuses(cluster_map, statuses, drives)]
@@ -232,8 +233,8 @@ async def node_details(session: Session, node: int) -> NodeDetails:
 @with_session
 async def quarantined_objects(session: Session) -> dict[int, int]:
     """Return how many objects each node that answers has in quarantine."""
-    statuses = await session.statuses(await session.cluster_map())
-    return {n: int(s["quarantined"]) for n, s in statuses.items() if not isinstance(s, str)}
+    statuses = await session.reports(await session.cluster_map())
+    return {node: report.quarantined for node, report in statuses.items() if report.answers}
 
 
 @with_session
@@ -264,7 +265,7 @@ async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False
     nodes, _ = await known_nodes(session, ids)
     after = await check_stop(session, nodes, wait=wait)
     stopped = [say_without(after)] if after.stopped else []
-    alarms = etcd_alarms(await session.store.members())
+    alarms = [each.line for each in etcd_checks.alarms(await session.store.members())]
     return StopCheck(tuple(nodes), after, (*stopped, *after.obstacles, *alarms))
 
 
@@ -295,25 +296,25 @@ def say_without(after: Stopping) -> str:
 async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
     """Return what happens to placement groups if these nodes stop now."""
     found = await session.cluster_map()
-    return without_now(found, await session.statuses(found), nodes)
+    return without_now(found, await session.reports(found), nodes)
 
 
-def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
+def without_now(found: ClusterMap, statuses: Statuses, nodes: Sequence[int]) -> Stopping:
     """Like `look_without`, from statuses that were already fetched."""
     after = without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
-    if nodes and (refusals := etcd_refusals(statuses)):
+    if nodes and (refusals := list(etcd_checks.refusals(reports_of(statuses)))):
         refused = RefusedStopping(after.stopped, after.single, may_change=False)
-        refused.obstacles = tuple(refusals)
+        refused.obstacles = tuple(each.line for each in refusals)
         return refused
     return after
 
 
-def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:
+def silent_nodes(found: ClusterMap, statuses: Statuses) -> set[int]:
     """Return the nodes that do not answer as the run that the map names."""
     return {
         node
-        for node, status in statuses.items()
-        if isinstance(status, str) or status["incarnation"] != found.nodes[node].incarnation
+        for node, report in reports_of(statuses).items()
+        if report.incarnation != found.nodes[node].incarnation
     }
 
 
@@ -438,7 +439,7 @@ async def _shard_problem(session: Session, node: int) -> str:
     deadline = trio.current_time() + SHARDS_SETTLE_S
     while True:
         found = await session.cluster_map()
-        statuses = await session.statuses(found)
+        statuses = await session.reports(found)
         gaps = ShardGaps.of(statuses)
         is_busy = gaps.counting or _hands_over(found, statuses, node)
         if not is_busy or trio.current_time() > deadline:
@@ -446,12 +447,12 @@ async def _shard_problem(session: Session, node: int) -> str:
         await trio.sleep(POLL_S)
 
 
-def _hands_over(found: ClusterMap, statuses: Answers, node: int) -> bool:
+def _hands_over(found: ClusterMap, statuses: Statuses, node: int) -> bool:
     """Return whether a node may still have shards that their slots' nodes have not verified."""
-    status = statuses.get(node, "")
-    if isinstance(status, str):
+    status = NodeReport.decode(statuses.get(node, NOT_ASKED))
+    if status.epoch is None:
         return False
-    is_late = found.nodes[node].state is not NodeState.DOWN and status["epoch"] < found.epoch
+    is_late = found.nodes[node].state is not NodeState.DOWN and status.epoch < found.epoch
     return is_late or bool(ShardGaps.of({node: status}).strays)
 
 

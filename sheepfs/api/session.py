@@ -17,6 +17,7 @@ from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.keys import Keys
+from sheepfs.core.node_status import NO_ANSWER, NodeReport, reports_of
 from sheepfs.core.records import ClusterConfig, Record
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
@@ -147,8 +148,12 @@ class Session:
         for who, link in links.items():
             await refuse_lost_write(self.store, self.keys, who, link.etcd_memory)
 
+    async def reports(self, cluster_map: ClusterMap) -> dict[int, NodeReport]:
+        """Ask all nodes for their status. Each has a report, even if it does not answer."""
+        return reports_of(await self.statuses(cluster_map))
+
     async def statuses(self, cluster_map: ClusterMap) -> Answers:
-        """Ask all nodes for their status, and add `clock_offset_s` to each."""
+        """Like `reports`, as the nodes sent them, with `clock_offset_s` added to each."""
         asked = time.time()
         answers = await self.ask(cluster_map.nodes.values(), Op.STATUS)
         answered = time.time()
@@ -196,7 +201,7 @@ async def ask_node(
     except SheepError as error:
         return str(error)
     except trio.TooSlowError:
-        return f"no answer within {NODE_TIMEOUT_S:g} s"
+        return f"{NO_ANSWER} within {NODE_TIMEOUT_S:g} s"
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from sheepfs.core.errors import UsageError
@@ -50,3 +50,9 @@ def racks_of_zones(nodes: Iterable[tuple[str, str]]) -> dict[str, str]:
         if rack:
             named[zone][rack] += 1
     return {zone: max(sorted(racks), key=racks.__getitem__) for zone, racks in named.items()}
+
+
+def vital_racks(rows: Iterable[Collection[int]], racks: Mapping[int, str], needed: int) -> set[str]:
+    """Return the racks without which some row has fewer than `needed` nodes."""
+    kinds = {tuple(racks.get(node, "") for node in row) for row in rows}
+    return {rack for row in kinds for rack in row if rack and len(row) - row.count(rack) < needed}

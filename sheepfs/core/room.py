@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -83,12 +83,17 @@ def room_of(status: Mapping[str, Any]) -> Room:
 
 def portions(statuses: Mapping[int, Mapping[str, Any]]) -> dict[int, Room]:
     """Return rooms that can be added up: nodes on one file system get equal parts of it."""
+    return split_shared({n: (s.get("file_system", ""), room_of(s)) for n, s in statuses.items()})
+
+
+def split_shared(rooms: Mapping[int, tuple[str, Room]]) -> dict[int, Room]:
+    """Like `portions`, from each node's file system and room."""
     # Older versions name no file system.
-    places = {node: str(status.get("file_system") or node) for node, status in statuses.items()}
+    places = {node: str(file_system or node) for node, (file_system, _) in rooms.items()}
     sharers = Counter(places.values())
     return {
-        node: Room(*(size // sharers[places[node]] for size in room_of(status)))
-        for node, status in statuses.items()
+        node: Room(*(size // sharers[places[node]] for size in room))
+        for node, (_, room) in rooms.items()
     }
 
 
@@ -140,17 +145,24 @@ def rooms_of_pool(
 
 def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -> bool:
     """Return whether a group or stripe of a node could move to another one that has room."""
+    return any(node in nodes for nodes in _movable(cluster_map, rooms))
+
+
+def relievable(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> set[int]:
+    """Return all nodes of which `can_relieve` holds, in one pass over the map."""
+    return {node for nodes in _movable(cluster_map, rooms) for node in nodes}
+
+
+def _movable(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> Iterator[Collection[int]]:
+    """Yield the nodes of each group and stripe for which some other node has room."""
     for number, groups in cluster_map.used_pools.items():
         own = rooms_of_class(cluster_map, cluster_map.pool_class(number), rooms)
         roomy = _roomy(cluster_map, own if own or class_of_pool(number) else rooms)
-        if any(node in group.members and not roomy.issubset(group.members) for group in groups):
-            return True
+        yield from (group.members for group in groups if not roomy.issubset(group.members))
     for number, pool in cluster_map.cold.items():
         own = rooms_of_class(cluster_map, cluster_map.cold_class(number), rooms)
         roomy = _roomy(cluster_map, own)
-        if any(node in stripe.nodes and not roomy <= stripe.nodes for stripe in pool.stripes):
-            return True
-    return False
+        yield from (stripe.nodes for stripe in pool.stripes if not roomy <= stripe.nodes)
 
 
 def _roomy(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> set[int]:

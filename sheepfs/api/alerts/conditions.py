@@ -7,21 +7,18 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from sheepfs.api.checks.codes import ADVICE
+
 if TYPE_CHECKING:
-    from sheepfs.api.analysis.health import Health
+    from sheepfs.api.checks.verdict import Health
 
 HEALTH, ETCD, BACKUP = "health", "etcd", "backup/"
 """Keys of conditions; the last is a prefix."""
 
-_ADDRESS = re.compile(r"^(node \d+) at \S+")
-_DETAILS = re.compile(r"[:;] | \(|, and ")
+_EXPLAINS = ("copies-not-rebuilt", "cold-pool-too-small")
+"""Advice that an alert includes, because it says why the cluster does not heal by itself."""
 _AMOUNT = r"\d+(?:\.\d+)?(?: ?(?:%|[KMGTP]i?B|B|ms|s|min|h|d|(?:byte|second|minute|hour|day)s?))?"
 _AMOUNTS = re.compile(rf"(?<![\w.:-])(?<!node ){_AMOUNT}(?: {_AMOUNT})*(?![\w.-])")
-_CONSEQUENCE = re.compile(
-    r"have fewer good copies|are resyncing|^recovery is at|^node \d+ is joining"
-    r"|have fewer shards|^removal of unused packs waits|are still counting"
-)
-"""Stages that follow any change of nodes. They open an alert, but are no news while one is open."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +28,7 @@ class Condition:
     Attributes:
         key: the same for as long as it lasts.
         signature: receivers are told again if this changes, whatever the text does.
+        is_muted: it opens no alert, and keeps an open one from seeming resolved.
     """
 
     key: str
@@ -38,32 +36,31 @@ class Condition:
     text: str
     remedy: str
     signature: str = ""
+    is_muted: bool = False
 
 
 def of_health(health: Health) -> list[Condition]:
-    """Return one condition for all reasons, because one failure causes several of them."""
-    if health.verdict == "ok":
+    """Return one condition for all findings, because one failure causes several of them."""
+    found = [each for each in health.findings if each.severity != ADVICE]
+    if not found:
         return []
-    causes = {_gist(reason) for reason in health.reasons if not _CONSEQUENCE.search(reason)}
-    # A healthy cluster gets the advice about its single zone as well: it remedies nothing.
-    advice = [line for line in health.advice if not line.startswith("all nodes are in zone")]
+    loud = [each for each in found if not each.muted_until]
+    shown = loud or found
+    # What merely follows opens an alert, but is no news while one is open.
+    causes = sorted({each.name for each in loud if not each.follows})
+    remedies = [each.remedy for each in shown if each.has_own_remedy or not each.follows]
+    explained = (each for each in health.findings if each.code in _EXPLAINS)
+    remedies += [each.line for each in explained if not each.muted_until]
     return [
         Condition(
             HEALTH,
             f"health is {health.verdict}",
-            "\n".join(health.reasons),
-            "\n".join(advice)
-            or "run `sheepctl cluster status`; see docs/operation/troubleshooting.md",
-            "\n".join((health.verdict, *sorted(causes))),
+            "\n".join(f"{each.text} [{each.name}]" for each in shown),
+            "\n".join(dict.fromkeys(remedies)) or shown[0].remedy,
+            digest("\n".join((health.verdict, *causes))) if loud else "muted",
+            is_muted=not loud,
         )
     ]
-
-
-def _gist(reason: str) -> str:
-    """Return who has which trouble, without details and amounts."""
-    start = _DETAILS.split(_ADDRESS.sub(r"\1", reason), maxsplit=1)[0]
-    # A dead node first does not answer, and is then marked down.
-    return _AMOUNTS.sub("N", start).replace("does not answer", "is down")
 
 
 def of_backup(key: str, text: str, remedy: str, gist: str | None = None) -> Condition:
@@ -89,7 +86,8 @@ def of_etcd(host: str, error: str) -> Condition:
         f"{host} cannot use etcd: {error}\nIf a storage node is down too, as when its host is off,"
         " writes may wait until etcd is back. Otherwise open disks keep working. Nothing"
         " can be opened or changed, no backup runs, and there are no other alerts.",
-        "start a majority of etcd's members (`systemctl status etcd` on their hosts), and check"
-        " the network. `sheepctl status` shows each member; see"
+        "start a majority of etcd's members, and check the network. `journalctl -u etcd` on their"
+        " hosts says why they ended, such as a full file system. `sheepctl status` shows each"
+        " member; see"
         " docs/operation/runbooks/lost-etcd.md",
     )

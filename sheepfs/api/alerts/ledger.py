@@ -176,7 +176,7 @@ class Debouncer:
         if refreshes := clock_s >= self._refreshed_s + REFRESH_S:
             self._refreshed_s = clock_s
         opened = ledger.open
-        seen = _limited(conditions, opened)
+        seen = _limited((c for c in conditions if c.key in opened or not c.is_muted), opened)
         alerts, number, timers = dict(ledger.alerts), ledger.number, {}
         for key in sorted({*seen, *opened, *self._timers}):
             alert, condition = opened.get(key), seen.get(key)
@@ -185,10 +185,14 @@ class Debouncer:
             if timer is None or timer.told != told:
                 timer = _Timer(told)
             if timer.is_due(condition.signature if condition else None, elapsed_s, self._delay_s):
-                number += 1
-                if condition:
+                if alert and condition and condition.is_muted:
+                    # No news. But the signature changes, so that the end of the mute is.
+                    alerts[key] = _alert(condition, alert.number, alert.since)
+                elif condition:
+                    number += 1
                     alerts[key] = _alert(condition, number, alert.since if alert else now)
                 else:
+                    number += 1
                     alerts[key] = replace(alerts[key], number=number, resolved=now)
             elif refreshes and alert and condition and timer.state == "same":
                 alerts[key] = _alert(condition, alert.number, alert.since)

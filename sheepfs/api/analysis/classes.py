@@ -6,13 +6,12 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
-from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.device_classes import candidates, class_shortfall, hot_shortfall
-from sheepfs.core.features import CLASSES
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.stripe_layouts import capacity, shortfall
 
-_STAND_IN = "nodes of another class stand in for the hot class"
+STAND_IN = "nodes of another class stand in for the hot class"
 
 
 def changed(cluster_map: ClusterMap, nodes: Collection[int], **changes: Any) -> ClusterMap:
@@ -66,7 +65,7 @@ def class_without(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not pools:
         return ""
     why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(pools))
-    return why and f"{_STAND_IN}: {why}"
+    return why and f"{STAND_IN}: {why}"
 
 
 def cold_problem(before: ClusterMap, after: ClusterMap) -> str:
@@ -77,28 +76,3 @@ def cold_problem(before: ClusterMap, after: ClusterMap) -> str:
         if capacity(pool.code, left) < capacity(pool.code, candidates(before, wanted)):
             return f"cold data would have too few {wanted} nodes: {shortfall(pool.code, left)}"
     return ""
-
-
-def class_reasons(cluster_map: ClusterMap) -> list[str]:
-    """Name the classes that are too small for their disks, and nodes that would ignore classes."""
-    too_small = (class_shortfall(cluster_map, pool) for pool in sorted(cluster_map.used_pools))
-    return [f"{why}: add drives, or see sheepctl vdi class" for why in too_small if why] + [
-        f"node {node.id} runs a version without device classes, and would ignore them as the"
-        " leader: upgrade it"
-        for node in cluster_map.nodes.values()
-        if cluster_map.class_rules and node.state is not NodeState.DOWN
-        if not node.supports(CLASSES)
-    ]
-
-
-def class_advice(cluster_map: ClusterMap) -> list[str]:
-    """Say where nodes of another class stand in. The data is as safe, so it is no verdict."""
-    hot = cluster_map.hot_class
-    others = cluster_map.nodes.keys() - cluster_map.of_class(hot)
-    return [
-        f"{_STAND_IN}: {why}"
-        for copies, groups in sorted(cluster_map.used_pools.items())
-        if not class_of_pool(copies)
-        if others and any(not others.isdisjoint(group.members) for group in groups)
-        if (why := hot_shortfall(cluster_map, hot, copies))
-    ]

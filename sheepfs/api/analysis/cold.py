@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from sheepfs.api.analysis.placement import vital_racks
 from sheepfs.api.records import Protection
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.placement import AnyCandidate, place
-from sheepfs.core.racks import racks_of_zones
+from sheepfs.core.racks import racks_of_zones, vital_racks
 from sheepfs.core.stripe_layouts import tolerance
 from sheepfs.core.stripes import Code
 

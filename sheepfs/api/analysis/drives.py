@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.node_status import NOT_ASKED, NodeReport, Statuses, answering
 from sheepfs.core.quoting import quoted
 from sheepfs.core.records import NodeRecord, NodeWish
 
@@ -85,30 +85,28 @@ def replacement_command(node: int, drive: Drive | None) -> str:
 
 def drives_of(
     cluster_map: ClusterMap,
-    statuses: Mapping[int, Mapping[str, Any] | str],
+    statuses: Statuses,
     places: Iterable[NodeRecord],
     wishes: Iterable[NodeWish],
 ) -> dict[int, Drive]:
     """Return the drives of the map's nodes, by node."""
     place_of, wish_of = {place.id: place for place in places}, {wish.id: wish for wish in wishes}
     # A new node may answer at the address of the node that it replaces.
-    answers = {
-        n: s for n, s in statuses.items() if not isinstance(s, str) and s.get("node", n) == n
-    }
-    waits = (answer.get("given_up_in_s") or {} for answer in answers.values())
-    given_up = {int(node) for each in waits for node, left_s in each.items() if not left_s}
+    answers = {n: report for n, report in answering(statuses).items() if report.node in (n, None)}
+    waits = (report.given_up_in_s for report in answers.values())
+    given_up = {node for each in waits for node, left_s in each.items() if not left_s}
     drives = {}
     for n, node in sorted(cluster_map.nodes.items()):
         place, wish = place_of.get(n, NodeRecord(n, "")), wish_of.get(n, NodeWish(n))
-        status = answers.get(n, {})
-        failure = "" if status else wish.drive_failure(node.incarnation)
-        state = FAILED if failure else _state(node, status, is_sick=bool(cluster_map.sickness(n)))
+        report = answers.get(n, NOT_ASKED)
+        failure = "" if report.answers else wish.drive_failure(node.incarnation)
+        state = FAILED if failure else _state(node, report, is_sick=bool(cluster_map.sickness(n)))
         if state == DOWN and wish.may_be_down_s(node.incarnation) and n not in given_up:
             state = MAINTENANCE
         drives[n] = Drive(
             node=n,
             state=state,
-            host=str(status.get("host") or place.host or node.zone),
+            host=report.host or place.host or node.zone,
             directory=place.directory,
             mount_point=place.mount_point,
             unit=place.unit,
@@ -117,19 +115,19 @@ def drives_of(
             serial=place.serial,
             device_class=node.device_class,
             failure=failure,
-            total=status.get("total"),
-            free=status.get("free"),
+            total=report.total if report.answers else None,
+            free=report.free if report.answers else None,
         )
     return drives
 
 
-def _state(node: Node, status: Mapping[str, Any], *, is_sick: bool) -> str:
-    if status.get("disk_hangs_s"):
+def _state(node: Node, report: NodeReport, *, is_sick: bool) -> str:
+    if report.disk_hangs_s:
         return HANGING
-    if status and is_sick:
+    if report.answers and is_sick:
         return SICK
-    if not status or node.state is NodeState.DOWN:
+    if not report.answers or node.state is NodeState.DOWN:
         return DOWN
-    if int(status.get("unreadable_blocks") or 0) >= MANY_UNREADABLE:
+    if report.unreadable_blocks >= MANY_UNREADABLE:
         return FAILING
     return DRAINING if node.state is NodeState.DRAINING else OK

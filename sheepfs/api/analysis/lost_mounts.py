@@ -16,11 +16,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from sheepfs.api.session import Answers, Session
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, VdiNotFoundError
 from sheepfs.core.heartbeat import witnesses
 from sheepfs.core.names import DELETED
+from sheepfs.core.node_status import Statuses, answering
 from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord
 from sheepfs.core.votes import across_hosts
@@ -60,14 +61,15 @@ class LostMount(NamedTuple):
 
 
 async def find_lost_mounts(
-    session: Session, cluster_map: ClusterMap, statuses: Answers
+    session: Session, cluster_map: ClusterMap, statuses: Statuses
 ) -> list[LostMount]:
     """Return the lost mounts, by host. If all holders have locks, no node is asked."""
     suspects = await _holders_without_lease(session)
+    running = answering(statuses)
     lost: dict[str, list[str]] = defaultdict(list)
 
     async def examine(client: str) -> None:
-        up = [n for n in witnesses(cluster_map, client) if not isinstance(statuses.get(n, ""), str)]
+        up = [n for n in witnesses(cluster_map, client) if n in running]
         nodes = across_hosts(cluster_map.nodes[n] for n in up)[:ASKED]
         answers = (await session.ask(nodes, Op.STATUS, {"client": client})).values()
         said = [answer for answer in answers if not isinstance(answer, str)]

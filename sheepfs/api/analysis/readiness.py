@@ -7,18 +7,14 @@ it never shows that a member is peering.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.node_status import NOT_ASKED, Reports, Statuses, answering
 from sheepfs.core.outage import awaited, will_resume
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.stripe_placement import unreadable
-
-Answers = Mapping[int, Mapping[str, Any]]
-"""The STATUS of each node that gave one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +37,9 @@ class Readiness:
         return (*self.lacking, *self.resuming)
 
 
-def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
+def readiness(cluster_map: ClusterMap, statuses: Statuses) -> Readiness:
     """Judge every group and stripe of the pools that are in use."""
+    answers = answering(statuses)
     up = {n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN}
     running = (up & answers.keys()) - _restarted(cluster_map, answers)
     absent: dict[int, set[int]] = {}
@@ -62,7 +59,7 @@ def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
     ]
     if any(unreadable(cluster_map, running)):
         lacking.append("too few nodes are up to read all cold data")
-    resuming = _peering_reasons(cluster_map, answers)
+    resuming = peering_reasons(cluster_map, answers)
     if replacing:
         resuming.append(f"{replacing} groups wait for an absent node until the peer wait is over")
     if joining:
@@ -70,31 +67,28 @@ def readiness(cluster_map: ClusterMap, answers: Answers) -> Readiness:
     return Readiness(tuple(resuming), tuple(lacking), len(absent) < len(cluster_map.used_pools))
 
 
-def unserved_reasons(cluster_map: ClusterMap, answers: Answers) -> list[str]:
-    """Describe the groups that serve nothing although the map shows their members as up."""
-    restarted = _restarted(cluster_map, answers)
-    count = sum(
+def unadmitted_groups(cluster_map: ClusterMap, answers: Reports) -> int:
+    """Count the groups whose members have all restarted, although the map shows them as up."""
+    if not (restarted := _restarted(cluster_map, answers)):
+        return 0
+    return sum(
         restarted.issuperset(group.sync) for _, _, group in groups_of(cluster_map) if group.sync
     )
-    reasons = _peering_reasons(cluster_map, answers)
-    if count:
-        reasons.append(f"{count} groups serve nothing: the leader has yet to readmit their nodes")
-    return reasons
 
 
-def _restarted(cluster_map: ClusterMap, answers: Answers) -> set[int]:
+def _restarted(cluster_map: ClusterMap, answers: Reports) -> set[int]:
     """Return the nodes of which the map shows a former run as up."""
     return {
         n
         for n, node in cluster_map.nodes.items()
         if node.state is not NodeState.DOWN
-        and answers.get(n, {}).get("incarnation", node.incarnation) != node.incarnation
+        and answers.get(n, NOT_ASKED).incarnation not in (node.incarnation, None)
     }
 
 
-def _peering_reasons(cluster_map: ClusterMap, answers: Answers) -> list[str]:
+def peering_reasons(cluster_map: ClusterMap, answers: Reports) -> list[str]:
     """Describe the groups that are peering, except those that cannot finish without other nodes."""
-    peering = Counter({n: int(answer.get("peering") or 0) for n, answer in answers.items()})
+    peering = Counter({n: answer.peering for n, answer in answers.items()})
     if peering.total():
         peering -= Counter(
             group.sync[0]

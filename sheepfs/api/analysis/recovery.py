@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from sheepfs.core.node_status import Statuses, answering
 from sheepfs.units import format_duration
 
 
@@ -32,23 +33,20 @@ class NodeRecovery:
         return self.bytes_left / self.bytes_per_s if self.bytes_per_s and not self.waits else None
 
 
-def node_recoveries(
-    statuses: Mapping[int, Mapping[str, Any] | str], *, with_shards: bool = False
-) -> list[NodeRecovery]:
+def node_recoveries(statuses: Statuses, *, with_shards: bool = False) -> list[NodeRecovery]:
     """Return the progress of each node that answers, by id. A shard counts as an object."""
     found = []
-    for node, status in sorted(statuses.items()):
-        progress = {} if isinstance(status, str) else status.get("recovery")
-        if isinstance(progress, Mapping):
-            if with_shards and not isinstance(status, str):
-                progress = _both(progress, (status.get("packing") or {}).get("recovery") or {})
+    for node, report in sorted(answering(statuses).items()):
+        progress = report.recovery
+        if with_shards:
+            progress = _both(progress, (report.packing or {}).get("recovery") or {})
+        if progress:
             fields = {
                 name: progress.get(name, 0)
                 for name in NodeRecovery.__dataclass_fields__
                 if name not in ("node", "waits")
             }
-            if progress:
-                found.append(NodeRecovery(node, waits=str(progress.get("waits") or ""), **fields))
+            found.append(NodeRecovery(node, waits=str(progress.get("waits") or ""), **fields))
     return found
 
 

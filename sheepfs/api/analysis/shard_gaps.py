@@ -7,11 +7,11 @@ Nodes of older versions report no gaps.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.node_status import Statuses, Trouble, reports_of
 from sheepfs.core.stripes import Slot
 
 Group = tuple[int, int]
@@ -39,11 +39,11 @@ class ShardGaps:
     withheld: set[Group] = field(default_factory=set)
 
     @classmethod
-    def of(cls, statuses: Mapping[int, Mapping[str, Any] | str]) -> ShardGaps:
+    def of(cls, statuses: Statuses) -> ShardGaps:
         """Collect them from each node's STATUS, or why it gave none."""
         found = cls()
-        for node, status in statuses.items():
-            part = {} if isinstance(status, str) else status.get("packing") or {}
+        for node, report in reports_of(statuses).items():
+            part = report.packing or {}
             for pool, pg, count in part.get("gaps") or ():
                 found.missing[pool, pg][node] = count
                 if count is None:
@@ -78,27 +78,40 @@ class ShardGaps:
         """Return of how many stripes a node has yet to hand shards over."""
         return sum(node in nodes for nodes in self.strays.values())
 
-    def outages(self) -> list[str]:
+    def unreadable(self) -> Iterator[Trouble]:
         """Say what cannot be read."""
-        lost, waiting = self.lost_packs, self.waiting.total()
-        lines = {
-            f"{lost} packs of cold data are lost: too few of their shards are left": lost,
-            f"{waiting} packs of cold data cannot be read: they lack shards, and wait for nodes"
-            " that are down": waiting,
-        }
-        return [line for line, count in lines.items() if count]
+        if self.lost_packs:
+            text = (
+                f"{self.lost_packs} packs of cold data are lost: too few of their shards are left"
+            )
+            yield Trouble("packs-lost", "", text)
+        if waiting := self.waiting.total():
+            text = (
+                f"{waiting} packs of cold data cannot be read: they lack shards, and wait for nodes"
+                " that are down"
+            )
+            yield Trouble("packs-unreadable", "", text)
 
-    def weaknesses(self) -> list[str]:
+    def weakened(self) -> Iterator[Trouble]:
         """Say what has, or may have, less redundancy than the map says."""
         lacks = Counter[int]()
         for nodes in self.missing.values():
             lacks.update({node: count for node, count in nodes.items() if count})
-        lines = [
-            f"node {node} lacks {count} shards of cold data: see sheepctl cluster recovery"
-            for node, count in sorted(lacks.items())
-        ]
+        for node, count in sorted(lacks.items()):
+            text = f"node {node} lacks {count} shards of cold data: see sheepctl cluster recovery"
+            # Without a subject, or each node that finishes its part of a rebuild would be news.
+            yield Trouble("shards-missing", "", text)
         if self.damaged:
-            lines.append(f"{self.damaged} damaged shards were found and not repaired yet")
+            text = f"{self.damaged} damaged shards were found and not repaired yet"
+            yield Trouble("shards-damaged", "", text)
         if self.counting:
-            lines.append(f"{len(self.counting)} nodes are still counting the shards of cold data")
-        return lines
+            text = f"{len(self.counting)} nodes are still counting the shards of cold data"
+            yield Trouble("shards-uncounted", "", text)
+
+    def outages(self) -> list[str]:
+        """Return the sentences of `unreadable`."""
+        return [each.text for each in self.unreadable()]
+
+    def weaknesses(self) -> list[str]:
+        """Return the sentences of `weakened`."""
+        return [each.text for each in self.weakened()]

@@ -23,7 +23,7 @@ from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
 from sheepctl.setup.restored_host import at_stake
 from sheepctl.setup.steps import Step
-from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
+from sheepfs.api.checks import etcd as etcd_checks
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.metadata_backups import back_up, expect_no_exports
 from sheepfs.api.restored_metadata import Hold, get_hold, release, resume
@@ -63,7 +63,7 @@ async def metadata_compact(arguments: Namespace) -> int:
     async with open_store(arguments) as (store, _):
         await store.make_room()
         members = await store.members()
-    left = [*etcd_alarms(members), *etcd_shortages(members)]
+    left = [each.line for each in (*etcd_checks.alarms(members), *etcd_checks.shortages(members))]
     sizes = {member.name: member.size_bytes for member in members if member.size_bytes}
     lines = [f"etcd on {name} now takes {format_size(size)}" for name, size in sizes.items()]
     if left:

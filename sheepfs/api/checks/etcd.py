@@ -1,0 +1,104 @@
+"""Checks of etcd's members."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from sheepfs.api.checks.facts import Facts
+from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.api.checks.resources import FEW_FILES_LEFT, few_files, is_above
+from sheepfs.core.node_status import (
+    Reports,
+)
+from sheepfs.metadata.etcd_identity import RUNBOOK, EtcdMember, describe_difference
+from sheepfs.metadata.store import MAKE_ROOM
+from sheepfs.units import format_size
+
+ETCD_NEARLY_FULL = 0.8
+"""Share of its quota; the same as in docs/prometheus-rules.yml."""
+
+
+def check_etcd(facts: Facts) -> Iterator[Finding]:
+    """Say why etcd takes no changes, or soon may not."""
+    yield from refusals(facts.reports)
+    yield from alarms(facts.members)
+    yield from _quorum(facts)
+    yield from shortages(facts.members)
+
+
+def refusals(reports: Reports) -> Iterator[Finding]:
+    """Say so if any node has found etcd restored from older data."""
+    if count := sum(report.refuses_etcd for report in reports.values()):
+        text = (
+            f"etcd was restored from older data, and is refused by {count} of {len(reports)} nodes."
+            " If a node stops now, writes to it wait, and it cannot start again"
+        )
+        remedy = (
+            "stop all mounts and nodes, then bring newer data back or run: sheepctl metadata accept"
+        )
+        yield finding("etcd-restored", "", text, remedy)
+
+
+def alarms(members: Sequence[EtcdMember]) -> Iterator[Finding]:
+    """Describe the alarms of etcd, with which it takes no changes, and members that differ."""
+    if odd := [member.name for member in members if member.differs]:
+        others_agree = any(member.is_usable for member in members)
+        yield finding("etcd-differs", "", describe_difference(odd, others_agree=others_agree))
+    if _is_full(members):
+        text = (
+            "etcd is out of space (alarm NOSPACE) and takes no changes, so writes stop if a node"
+            " fails"
+        )
+        yield finding("etcd-full", "", text, MAKE_ROOM)
+    for member in members:
+        for alarm in sorted(set(member.alarms) - {"NOSPACE"}):
+            text = f"etcd on {member.name} has the alarm {alarm} and takes no changes"
+            remedy = "replace that member, then `etcdctl alarm disarm`"
+            yield finding("etcd-alarm", member.name, text, remedy)
+
+
+def shortages(members: Sequence[EtcdMember]) -> Iterator[Finding]:
+    """Name the members that are close to a limit."""
+    for member in members:
+        size, quota = member.size_bytes, member.quota_bytes
+        if not _is_full(members) and is_above(size, quota, ETCD_NEARLY_FULL):
+            text = (
+                f"etcd on {member.name} is nearly full ({format_size(size)} of its"
+                f" quota of {format_size(quota)})"
+            )
+            yield finding("etcd-nearly-full", member.name, text, MAKE_ROOM)
+        if is_above(member.open_files, member.most_files, FEW_FILES_LEFT):
+            told = few_files(f"etcd on {member.name}", member.open_files, member.most_files)
+            yield finding("etcd-few-descriptors", member.name, *told)
+
+
+def _is_full(members: Sequence[EtcdMember]) -> bool:
+    return any("NOSPACE" in member.alarms for member in members)
+
+
+def _quorum(facts: Facts) -> Iterator[Finding]:
+    """Warn if the next failure of a host could cost etcd its quorum."""
+    count = len(facts.members)
+    away = [member.name for member in facts.members if member.is_asked and not member.answers]
+    for name in away:
+        text = (
+            f"etcd on {name} does not answer; {count - len(away)} of {count} members are left,"
+            f" and it needs {count // 2 + 1}"
+        )
+        remedy = (
+            f"if {name} is up, `journalctl -u etcd` there says why its etcd is not, such as a full"
+            " file system. If etcd's data there is lost or damaged, run there: sheepctl metadata"
+            f" rejoin (see {RUNBOOK})"
+        )
+        yield finding("etcd-member-down", name, text, remedy)
+    if count == 2 and not away:
+        text = "etcd has 2 members, and stops if either fails"
+        remedy = (
+            "to add a third, let a host join with --replaces and the address of the member that"
+            " left. If that host is still there, run `sheepctl metadata rejoin` on it"
+        )
+        yield finding("etcd-two-members", "", text, remedy)
+    if count == 1 and len(facts.zones) > 1 and facts.planned_members >= 3:
+        text = f"etcd has only its member on {facts.members[0].name}"
+        remedy = "run `sheepctl metadata rejoin` on each host that had one, or replace those hosts"
+        yield finding("etcd-one-member", "", text, remedy)

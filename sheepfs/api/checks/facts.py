@@ -1,0 +1,98 @@
+"""All that the checks may look at. `sheepfs.api.health` gathers it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
+
+from sheepfs.api.analysis.drives import Drive
+from sheepfs.api.analysis.health import PoolHealth, pool_health
+from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.node_status import Reports, answering, portions_of
+from sheepfs.core.room import Room
+from sheepfs.metadata.etcd_identity import EtcdMember
+
+if TYPE_CHECKING:
+    from sheepfs.metadata.loss_records import Loss
+
+
+class PolicyUse(NamedTuple):
+    """A VDI whose own policy names a pool."""
+
+    vdi: str
+    copies: int
+    pool: int
+
+
+@dataclass(frozen=True, slots=True)
+class ColdSettings:
+    """What etcd says about cold data. `names`: of the pools, by id; `default_pool`: 0 if none."""
+
+    names: Mapping[int, str] = field(default_factory=dict)
+    policies: Sequence[PolicyUse] = ()
+    default_pool: int = 0
+
+
+@dataclass(frozen=True)
+class Facts:
+    """A cluster at one moment.
+
+    Attributes:
+        members: of etcd.
+        drives: by node. Their places are known only while some drive is not `ok`.
+        planned_members: how many hosts this program's endpoints of etcd name.
+        own_host: where this program runs.
+        now: in seconds since 1970.
+    """
+
+    map: ClusterMap
+    reports: Reports = field(default_factory=dict)
+    members: Sequence[EtcdMember] = ()
+    cold: ColdSettings = field(default_factory=ColdSettings)
+    drives: Mapping[int, Drive] = field(default_factory=dict)
+    lost_mounts: Sequence[LostMount] = ()
+    losses: Sequence[Loss] = ()
+    planned_members: int = 0
+    own_host: str = ""
+    # Looked up late, because the simulation replaces the clock.
+    now: float = field(default_factory=lambda: time.time())
+
+    @cached_property
+    def answers(self) -> Reports:
+        """The reports of the nodes that have answered, ordered by node."""
+        return dict(sorted(answering(self.reports).items()))
+
+    @cached_property
+    def up(self) -> set[int]:
+        """The nodes that the map does not show as down."""
+        return {n for n, node in self.map.nodes.items() if node.state is not NodeState.DOWN}
+
+    @cached_property
+    def live_hosts(self) -> set[str]:
+        """The hosts that are certainly running."""
+        members = (member.name for member in self.members if member.answers)
+        return {self.own_host, *members, *(report.host for report in self.answers.values())}
+
+    @cached_property
+    def zones(self) -> set[str]:
+        """The zones of all nodes."""
+        return {node.zone for node in self.map.nodes.values()}
+
+    @cached_property
+    def rooms(self) -> Mapping[int, Room]:
+        """The nodes' space, in portions that can be added up."""
+        return {node: room for node, room in portions_of(self.answers).items() if room.total}
+
+    @cached_property
+    def pools(self) -> tuple[PoolHealth, ...]:
+        """The replicated pools that are in use."""
+        return tuple(pool_health(self.map, n, self.rooms) for n in sorted(self.map.used_pools))
+
+    @cached_property
+    def is_whole(self) -> bool:
+        """Whether every group has all its copies, so that a node which resyncs only rebalances."""
+        return all(pool.whole == pool.groups for pool in self.pools)

@@ -1,0 +1,58 @@
+"""Checks of the exports of the metadata, and of a restore from one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sheepfs.api.checks.facts import Facts
+from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.restore import RELEASE
+from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
+from sheepfs.units import format_duration
+
+FORGOTTEN_S = 3600.0
+"""A hold that is a mere precaution is advice for so long. Then it degrades: it fills the drives."""
+
+
+def check_newest_export(facts: Facts) -> Iterator[Finding]:
+    """Warn by the newest export that any node knows: one may lack etcd, or have a fast clock."""
+    known = [report for report in facts.answers.values() if report.export_age_s is not None]
+    if not known or not all(report.export_overdue for report in known):
+        return
+    age_s, host = min((report.export_age_s or 0.0, report.export_host or "") for report in known)
+    text = "the metadata was never exported"
+    if host:
+        age = format_duration(age_s // 3600 * 3600)
+        text = f"the last metadata export is stale ({age} old, on {host})"
+    remedy = (
+        "on a metadata host, run `sheepctl metadata backup` and"
+        " `systemctl enable --now sheepfs-export.timer`"
+    )
+    yield finding("export-stale", "", text, remedy)
+
+
+def check_restore(facts: Facts) -> Iterator[Finding]:
+    """Say why nothing is served yet after a restore."""
+    if not facts.map.awaits_saved_maps:
+        return
+    if absent := ", ".join(map(str, awaited(facts.map, facts.answers))):
+        text = f"the metadata was restored, and node {absent} may have a newer cluster map"
+        remedy = "start it. If it is lost: sheepctl metadata resume"
+        yield finding("restore-waits", "", text, remedy)
+    else:
+        yield finding("restore-waits", "", "the metadata was restored, and the nodes are starting")
+
+
+def check_hold(facts: Facts) -> Iterator[Finding]:
+    """Say why no space is freed after a restore."""
+    restore = facts.map.restore
+    if restore is None or not (why := reasons_to_hold(facts.map)):
+        return
+    is_urgent = restore.seen.layer > restore.known.layer or any(
+        node.state is NodeState.DOWN or node.up_since < facts.now - FORGOTTEN_S
+        for node in facts.map.nodes.values()
+    )
+    text = f"no space is freed, because the metadata was restored: {'; '.join(why)}"
+    remedy = f"bring back what is missing with `sheepctl metadata adopt`, then: {RELEASE}"
+    yield finding("restore-holds-space" if is_urgent else "restore-unfinished", "", text, remedy)
