@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
+from typing import Any
 
 import trio
 
 from sheepfs.core.outliers import Observation, probers
+from sheepfs.core.pauses import PauseLog
 from sheepfs.core.wire import Op
-from sheepfs.net.link import ignore_answer, next_request
+from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.observer import Observer
 from sheepfs.net.probes import LOOK_EVERY_S
 from sheepfs.net.router import Router
 from storaged.leader.leader import Leader
 
 RELAYED_ALIKE = 4
+SILENCE_S = 0.5
+"""A ping that takes longer has met a silence. One lost packet costs TCP only 0.2 s."""
+BUSY_LINK_BYTES = 1 << 20
+"""A ping whose answer has queued behind so much data shows a busy link, not a silent one."""
 
 
 class Observing:
@@ -27,7 +33,22 @@ class Observing:
         self._observer = Observer(router, f"node {node}", node=node, on_observation=self._own)
         self._turn = 0.0
         self._relayed: Counter[tuple[int, ...]] = Counter()
+        self._silences: defaultdict[int, PauseLog] = defaultdict(PauseLog)
         self.run = self._observer.run
+        router.on_ping = self._note_ping
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of `NodeReport` about other nodes' silences."""
+        now = trio.current_time()
+        found = {node: log.summary(now) for node, log in self._silences.items()}
+        return {
+            "pinged": list(self._router.watched),
+            "silences": {node: pauses for node, pauses in found.items() if pauses.times},
+        }
+
+    def _note_ping(self, link: Link, took_s: float, arrived_bytes: int) -> None:
+        if took_s > SILENCE_S and arrived_bytes < BUSY_LINK_BYTES:
+            self._silences[link.node].add(took_s, trio.current_time())
 
     def take(self, observation: Observation, relayed: bool) -> None:
         """Take the report of another program."""

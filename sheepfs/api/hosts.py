@@ -9,6 +9,7 @@ from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, with_state
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.checks import etcd as etcd_checks
+from sheepfs.api.checks.etcd_hosts import stop_obstacles
 from sheepfs.api.checks.finding import lines
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
@@ -24,6 +25,7 @@ from sheepfs.api.session import Answers, Session
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
+from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 LONGEST_MAINTENANCE_S = 30 * 86400.0
@@ -81,16 +83,21 @@ async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> Sto
         wait: first wait for the resyncs that could change the answer.
     """
     after = await check_stop(session, host.nodes, wait=wait)
-    problems = what_needs(host, after, await session.store.members())
+    reports = await session.reports(await session.cluster_map())
+    problems = what_needs(host, after, await session.store.members(), reports)
     return StopCheck(host.nodes, after, tuple(problems))
 
 
-def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
-    """Describe what would stop working without a host."""
+def what_needs(
+    host: Host, after: Stopping, members: Sequence[EtcdMember], statuses: Statuses | None = None
+) -> list[str]:
+    """Describe what would stop working without a host. `statuses` tell the room below etcd."""
     problems = [
         etcd_without(members, host),
         *(lines(etcd_checks.alarms(members)) if host.nodes else ()),
     ]
+    if host.nodes or host.keeps_metadata:
+        problems += stop_obstacles(members, reports_of(statuses or {}), host)
     problems += after.obstacles
     if after.stopped:
         problems.append(say_without(after))

@@ -28,6 +28,7 @@ from sheepfs.api.analysis.node_groups import (
 )
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.checks import etcd as etcd_checks
+from sheepfs.api.checks.etcd_hosts import stop_obstacles
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Session
@@ -265,8 +266,10 @@ async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False
     nodes, _ = await known_nodes(session, ids)
     after = await check_stop(session, nodes, wait=wait)
     stopped = [say_without(after)] if after.stopped else []
-    alarms = [each.line for each in etcd_checks.alarms(await session.store.members())]
-    return StopCheck(tuple(nodes), after, (*stopped, *after.obstacles, *alarms))
+    members = await session.store.members()
+    of_etcd = [each.line for each in etcd_checks.alarms(members)]
+    of_etcd += stop_obstacles(members, await session.reports(await session.cluster_map()))
+    return StopCheck(tuple(nodes), after, (*stopped, *after.obstacles, *of_etcd))
 
 
 @with_session

@@ -99,7 +99,7 @@ async def _monitored(me: Cluster, owner: str, nursery: trio.Nursery) -> AsyncIte
     """Watch the nodes and report on the disks, in tasks of `nursery`."""
     router, volumes = me.router, me.volumes
     observer = Observer(router, owner, lambda: bool(volumes.attachments.held_before()))
-    tallies = DiskTallies(dict)
+    tallies = DiskTallies(lambda: observer.waited_s)
     recorder = Recorder(router, owner.partition(":")[0], tallies.take)
     nursery.start_soon(observer.run)
     nursery.start_soon(Reporter(router, owner, volumes.accounts, tallies.look).run)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
+from sheepfs.core.pauses import Pauses
 from sheepfs.core.room import Room, split_shared
 
 NO_ANSWER = "no answer"
@@ -65,6 +66,7 @@ class NodeReport:
     leader: bool = False
     given_up_in_s: Mapping[int, float] = field(default_factory=dict)
     counters_used: Mapping[str, float] = field(default_factory=dict)
+    etcd_syncs: Mapping[str, Sequence[int]] = field(default_factory=dict)
 
     # Its drive. Sizes are in bytes.
     objects: int = 0
@@ -76,6 +78,17 @@ class NodeReport:
     inodes: Mapping[str, int] | None = None
     disk_hangs_s: float = 0.0
     conversion: Mapping[str, Any] | None = None
+    drive_pauses: Pauses | None = None
+    wear_percent: int | None = None
+    smart_problems: Sequence[str] = ()
+
+    # Its host's file system below etcd.
+    system_total: int | None = None
+    system_free: int | None = None
+
+    # The other nodes that it watches.
+    pinged: Sequence[int] = ()
+    silences: Mapping[int, Pauses] = field(default_factory=dict)
 
     # Damage.
     unreadable_blocks: int = 0
@@ -149,6 +162,9 @@ class NodeReport:
             return cls(problem=answer, timed_out=NO_ANSWER in answer)
         told = {key: value for key, value in answer.items() if key in _KNOWN and value is not None}
         told["given_up_in_s"] = {int(n): s for n, s in told.get("given_up_in_s", {}).items()}
+        told["silences"] = {int(n): Pauses(*p[:4]) for n, p in told.get("silences", {}).items()}
+        if "drive_pauses" in told:
+            told["drive_pauses"] = Pauses(*told["drive_pauses"][:4])
         if "troubles" in told:
             told["troubles"] = tuple(Trouble(*row[:3]) for row in told["troubles"])
         else:

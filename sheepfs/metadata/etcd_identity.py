@@ -12,6 +12,8 @@ from typing import NamedTuple
 from sheepfs.core.errors import UnreachableError
 
 RUNBOOK = "docs/operation/runbooks/lost-etcd.md"
+FAST_SYNC_S = 0.128
+"""The first bound in etcd's histogram of syncs that is above its heartbeat interval of 100 ms."""
 
 
 class SeparateError(UnreachableError):
@@ -43,6 +45,7 @@ class EtcdMember(NamedTuple):
         size_bytes, quota_bytes: of its database; 0 if unknown.
         open_files, most_files: its file descriptors, and their limit; 0 if unknown.
         differs: its data is not that of most members that answer.
+        syncs, fast_syncs: of its log since its start: all, and those within `FAST_SYNC_S`.
     """
 
     name: str
@@ -55,6 +58,8 @@ class EtcdMember(NamedTuple):
     open_files: int = 0
     most_files: int = 0
     differs: bool = False
+    syncs: int = 0
+    fast_syncs: int = 0
 
     @property
     def is_usable(self) -> bool:

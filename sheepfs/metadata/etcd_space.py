@@ -15,6 +15,7 @@ from typing import Any
 
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.etcd_errors import is_denial
+from sheepfs.metadata.etcd_identity import FAST_SYNC_S
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 
 _GAUGES = {
@@ -22,6 +23,8 @@ _GAUGES = {
     "quota_bytes": "etcd_server_quota_backend_bytes",
     "open_files": "process_open_fds",
     "most_files": "process_max_fds",
+    "syncs": "etcd_disk_wal_fsync_duration_seconds_count",
+    "fast_syncs": f'etcd_disk_wal_fsync_duration_seconds_bucket{{le="{FAST_SYNC_S}"}}',
 }
 """Field of `EtcdMember` -> etcd's metric. Its gRPC interface does not tell the limits."""
 _MAX_METRICS_BYTES = 4 << 20
@@ -60,7 +63,7 @@ def read_gauges(member: Member, timeout_s: float) -> dict[str, Any]:
         return {
             field: int(float(found[1]))
             for field, metric in _GAUGES.items()
-            if (found := re.search(rf"^{metric} (\S+)$", text, re.MULTILINE))
+            if (found := re.search(rf"^{re.escape(metric)} (\S+)$", text, re.MULTILINE))
         }
     except (OSError, HTTPException, UsageError, ValueError, OverflowError):
         return {}

@@ -30,7 +30,7 @@ KEPT = AUDITED | frozenset(
         *("started", "stopping", "address-changed", "mounted", "unmounting"),
         *("node", "full", "share", "accepted-loss"),
         *("disk-failed", "disk-full", "disk-has-room", "disk-hangs", "disk-gets-on", "sick"),
-        *("disk-read-errors", "stands-still"),
+        *("disk-read-errors", "stands-still", "pausing"),
         *("recovery-begun", "recovery-ended"),
         *("fenced", "lost-writes", "stalled", "goes-on"),
     )

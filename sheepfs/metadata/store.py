@@ -29,6 +29,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.core.seen import EtcdMemory, LastWrite
+from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors, sleep_about
 
@@ -173,6 +174,10 @@ class Store(Protocol):
 
     async def revoke(self, lease: int) -> None:
         """End a lease and remove its keys; no error if it has ended already."""
+        ...
+
+    async def members(self) -> Sequence[EtcdMember]:
+        """Return the store's members, with their alarms and what they use."""
         ...
 
     def watch(self, *prefixes: str, poll_s: float = 5.0) -> AbstractAsyncContextManager[Hints]:

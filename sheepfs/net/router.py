@@ -112,6 +112,8 @@ class Router:
         """Called when a link is up."""
         self.on_lost: list[Callable[[Link], None]] = []
         """Called when a link has ended."""
+        self.on_ping: Callable[[Link, float, int], None] = lambda link, took_s, arrived_bytes: None
+        """Called when a watched node has answered a ping, with the bytes that came meanwhile."""
         self.on_end: list[Callable[[], None]] = []
         """Called when the router stops, so that nothing waits for a node forever."""
         self.feed = MapFeed(lambda: self.map, self.take_encoded, is_daemon=bool(skip_node))
@@ -447,7 +449,8 @@ class Router:
             backoff.answered(trio.current_time() - sent)
             self.feed.ping_answered(link, reply)
             if link.node in self.watched:
-                self.heard[link.node, link.incarnation] = trio.current_time()
+                self.heard[link.node, link.incarnation] = now = trio.current_time()
+                self.on_ping(link, now - sent, link.answered_bytes - answered_bytes)
         except SheepError:
             node = self.map.nodes.get(link.node)
             if node is not None and not link.lost:

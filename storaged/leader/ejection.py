@@ -5,6 +5,7 @@ Always holds:
   host (`probers`). A mount can only ask them to look.
 - A mount that writes can have a node taken out that it does not reach, but only one zone, and only
   while its probes of other nodes are fast.
+- A node that keeps pausing is not taken out during its own resync, which may be the cause.
 - No node is taken out that a group needs in order to take writes, or a stripe to be read, and it
   is back as soon as one does.
 - A sick node returns after a probation without complaints, which grows with each relapse.
@@ -49,6 +50,7 @@ class Ejection:
         heard: Collection[int],
         now: float,
         patience: Patience,
+        pausing: Mapping[int, Sickness] | None = None,
     ) -> dict[int, Sickness]:
         """Return the nodes that are sick.
 
@@ -56,19 +58,41 @@ class Ejection:
             observations: node -> each observer's fresh report about its current run.
             heard: nodes that have just answered the leader, and its own.
             now: monotonic seconds.
+            pausing: the nodes whose pauses are severe (sheepfs.core.pausing_nodes).
         """
         self._note_returns(current, now)
         if not patience.slow_s:
             return {}
-        sick = {}
-        for node in current.sick:
-            if current.sickness(node):
-                about = observations.get(node, ())
-                if node not in self._troubled or _is_still_sick(current, about, patience):
-                    self._troubled[node] = now
-                if now - self._troubled[node] < self._probation_s(node, patience):
-                    sick[node] = current.sick[node]
+        sick, pausing = {}, pausing or {}
+        for node in filter(current.sickness, current.sick):
+            is_bad = node in pausing or _is_still_sick(
+                current, observations.get(node, ()), patience
+            )
+            if is_bad or node not in self._troubled:
+                self._troubled[node] = now
+            if now - self._troubled[node] < self._probation_s(node, patience):
+                sick[node] = current.sick[node]
         up = {n.id for n in current.nodes.values() if n.state is not NodeState.DOWN}
+        found = self._confirmed(current, observations, heard, now, patience, up)
+        for node in up & pausing.keys() - current.sick.keys():
+            run = current.nodes[node]
+            if run.incarnation == pausing[node].incarnation and run.state is NodeState.ACTIVE:
+                found.setdefault(node, pausing[node])
+        # Others may just have died: then the accused node has the newest copies.
+        unheard = up - current.sick.keys() - set(heard)
+        return sick | {node: why for node, why in found.items() if unheard <= {node}}
+
+    def _confirmed(
+        self,
+        current: ClusterMap,
+        observations: Mapping[int, Sequence[Observation]],
+        heard: Collection[int],
+        now: float,
+        patience: Patience,
+        up: set[int],
+    ) -> dict[int, Sickness]:
+        """Return the nodes, not sick yet, against which the reports have agreed for long enough."""
+        sick: dict[int, Sickness] = {}
         accused = {}
         for node in up & observations.keys() - current.sick.keys():
             about = observations[node]
@@ -83,8 +107,7 @@ class Ejection:
                     since, last = self._accused.get((node, kind), (now, now))
                     since = since if now - last < GAP_S else now
                     accused[node, kind] = since, now
-                    # Others may just have died: then this node has the newest copies.
-                    if now - since >= wait_s and up - {node} - current.sick.keys() <= set(heard):
+                    if now - since >= wait_s:
                         sick.setdefault(node, Sickness(current.nodes[node].incarnation, reason))
         self._accused = accused
         return sick

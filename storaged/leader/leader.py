@@ -91,6 +91,7 @@ class Leader:
         sample: as `Deputy.sample`.
         probe: what a run must pass to enter the map.
         usage: `rooms` with what each node stores. With None, every rebuild is taken to fit.
+        pausing: returns the nodes that pause so much that they should be out.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class Leader:
         sample: Callable[[], Collection[int] | None] = lambda: None,
         probe: Probe | None = None,
         usage: Callable[[], Mapping[int, Usage] | None] = lambda: None,
+        pausing: Callable[[], Mapping[int, Sickness]] = dict,
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
@@ -130,6 +132,7 @@ class Leader:
         self._readmission = Readmission(announcer.node, probe, self._decide_soon)
         self._counters = CounterWatch(store, keys)
         self._relief = Relief()
+        self._pausing = pausing
         self._complaints = Complaints()
         self._ejection = Ejection()
         self._downtimes = Downtimes()
@@ -370,7 +373,8 @@ class Leader:
     def _find_sick(self) -> dict[int, Sickness]:
         seen, now = self._seen, trio.current_time()
         about = self._complaints.about(seen.map)
-        return self._ejection.look(seen.map, about, self._liveness.answering(), now, seen.patience)
+        heard = self._liveness.answering()
+        return self._ejection.look(seen.map, about, heard, now, seen.patience, self._pausing())
 
     async def _commit(
         self, seen: EtcdState, following: ClusterMap | None, empty: EmptyPools | None

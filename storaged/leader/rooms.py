@@ -1,4 +1,4 @@
-"""The leader's poll of all nodes, for their disk usage and their log positions."""
+"""The leader's poll of all nodes, for their disk usage, log positions and pauses."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import Room, Usage, portions, room_of, usage_of
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
+from storaged.leader.pause_watch import PauseWatch
 from storaged.leader.statuses import ask_others
 from storaged.membership.log_positions import LogPositions
 
@@ -41,6 +43,7 @@ class Rooms:
         self.seen: dict[int, Room] = {}
         self.portions: dict[int, Room] = {}
         self.usage: dict[int, Usage] = {}
+        self.pauses = PauseWatch()
         self._positions = positions
         self._node = node
         self._own = own
@@ -69,9 +72,14 @@ class Rooms:
         if self._node in self._router.map.nodes:
             with suppress(SheepError):  # A failed disk ends the daemon by itself.
                 found[self._node] = self._own()
-        statuses = await ask_others(self._router, self._node)
+        # A sick node that is out is asked only to learn whether it still pauses.
+        nodes, sick = self._router.map.nodes, self._router.map.sick
+        out = {n for n in sick if n in nodes and nodes[n].state is NodeState.DOWN}
+        statuses = await ask_others(self._router, self._node, also=out)
+        with suppress(*MALFORMED):
+            self.pauses.take(self._router.map, found | statuses)
         for node, status in statuses.items():
             with suppress(*MALFORMED):
-                if usage_of(status).room.total:
+                if node not in out and usage_of(status).room.total:
                     found[node] = status
         return found

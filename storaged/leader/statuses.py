@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Any
 
 import trio
@@ -17,8 +18,10 @@ log = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 5.0
 
 
-async def ask_others(router: Router, me: int) -> dict[int, dict[str, Any]]:
-    """Return the STATUS of each other node that is up and answers."""
+async def ask_others(
+    router: Router, me: int, also: Collection[int] = ()
+) -> dict[int, dict[str, Any]]:
+    """Return the STATUS of each other node that answers, and is up or among `also`."""
     found: dict[int, dict[str, Any]] = {}
 
     async def ask(node: int) -> None:
@@ -32,6 +35,6 @@ async def ask_others(router: Router, me: int) -> dict[int, dict[str, Any]]:
 
     async with trio.open_nursery() as nursery:
         for node in router.map.nodes.values():
-            if node.id != me and node.state is not NodeState.DOWN:
+            if node.id != me and (node.state is not NodeState.DOWN or node.id in also):
                 nursery.start_soon(ask, node.id)
     return found

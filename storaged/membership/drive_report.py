@@ -38,9 +38,14 @@ def identify_drive(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -
     found = {
         "device": [f"/dev/{drive.name}" for drive in drives],
         "model": [_attribute(drive, "device/model") for drive in drives],
-        "serial": [_attribute(drive, *_SERIAL_FILES) for drive in drives],
+        "serial": [serial_number(drive) for drive in drives],
     }
     return {name: ", ".join(t or "?" for t in texts) for name, texts in found.items() if any(texts)}
+
+
+def serial_number(drive: Path) -> str:
+    """Return the serial number of a drive, given by its directory in sysfs."""
+    return _attribute(drive, *_SERIAL_FILES)
 
 
 def _attribute(drive: Path, *names: str) -> str:

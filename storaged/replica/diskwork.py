@@ -154,6 +154,11 @@ class DiskWork:
     is_writing = property(attrgetter("_writing.under_way"))
     """Nonzero while a write or sync waits for the disk. Each commit asks."""
 
+    @property
+    def writes_ended(self) -> int:
+        """How many writes and syncs have ended so far."""
+        return self._writing.ended
+
     def look(self, activity: Activity | None) -> int:
         """Return the number of consecutive polls at which pending work had made no progress.
 

@@ -14,6 +14,7 @@ class Stillness:
 
     def __init__(self) -> None:
         self.under_way = 0
+        self.ended = 0
         self._looks = 0
         self._done: int | None = None
 
@@ -27,6 +28,7 @@ class Stillness:
     def end(self) -> None:
         """Some work is done, or has failed."""
         self.under_way -= 1
+        self.ended += 1
         self._looks = -1
 
     def look(self, done: int | None) -> int:

@@ -7,13 +7,16 @@ from dataclasses import dataclass
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.node_status import NOT_ASKED, NodeReport, Statuses, answering
+from sheepfs.core.pausing_nodes import find_pausing
 from sheepfs.core.quoting import quoted
 from sheepfs.core.records import NodeRecord, NodeWish
 
 MANY_UNREADABLE = 16
 """Unreadable blocks before a disk is reported; a bad sector or two are just repaired."""
 FAILED, MAINTENANCE, DOWN, HANGING, FAILING = "failed", "maintenance", "down", "hanging", "failing"
-SICK, DRAINING, OK = "sick", "draining", "ok"
+SICK, PAUSING, WORN, DRAINING, OK = "sick", "pausing", "worn", "draining", "ok"
+WORN_PERCENT = 90
+"""Of an SSD's rated life. The rest leaves time to replace drives that were bought together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +24,15 @@ class Drive:
     """A node's drive, as the node found it at its last start. Unknown texts are empty.
 
     Attributes:
-        state: `ok`, `draining`, `sick`, `failing`, `hanging`, `down`, `maintenance` or `failed`.
+        state: `ok`, `draining`, `worn`, `pausing`, `sick`, `failing`, `hanging`, `down`,
+            `maintenance` or `failed`.
         unit: the systemd unit that runs the node.
         device: the kernel's name, which may change at a boot; `serial` does not.
         failure: the error with which the drive has failed.
         total: bytes, as is `free`; None if the node does not answer.
+        wear_percent: how much of its rated life an SSD has used; None if SMART does not tell.
+        smart_problems: why SMART finds it failing.
+        system_total, system_free: bytes of its host's file system below etcd; None if unknown.
     """
 
     node: int
@@ -41,6 +48,10 @@ class Drive:
     failure: str
     total: int | None
     free: int | None
+    wear_percent: int | None = None
+    smart_problems: tuple[str, ...] = ()
+    system_total: int | None = None
+    system_free: int | None = None
 
     @property
     def label(self) -> str:
@@ -52,8 +63,8 @@ class Drive:
 
     @property
     def remedy(self) -> str:
-        """How to replace the drive; empty unless it has failed or is failing."""
-        if self.state not in (FAILED, FAILING):
+        """How to replace the drive; empty unless it has failed, is failing or is worn."""
+        if self.state not in (FAILED, FAILING, WORN):
             return ""
         remedy = (
             f"replace {self.label}: put in a new drive, and run"
@@ -95,6 +106,7 @@ def drives_of(
     answers = {n: report for n, report in answering(statuses).items() if report.node in (n, None)}
     waits = (report.given_up_in_s for report in answers.values())
     given_up = {node for each in waits for node, left_s in each.items() if not left_s}
+    pausing = {each.node for each in find_pausing(cluster_map, answers) if each.is_outlier}
     drives = {}
     for n, node in sorted(cluster_map.nodes.items()):
         place, wish = place_of.get(n, NodeRecord(n, "")), wish_of.get(n, NodeWish(n))
@@ -103,6 +115,8 @@ def drives_of(
         state = FAILED if failure else _state(node, report, is_sick=bool(cluster_map.sickness(n)))
         if state == DOWN and wish.may_be_down_s(node.incarnation) and n not in given_up:
             state = MAINTENANCE
+        elif state in (OK, WORN) and n in pausing:
+            state = PAUSING
         drives[n] = Drive(
             node=n,
             state=state,
@@ -117,6 +131,10 @@ def drives_of(
             failure=failure,
             total=report.total if report.answers else None,
             free=report.free if report.answers else None,
+            wear_percent=report.wear_percent,
+            smart_problems=tuple(report.smart_problems),
+            system_total=report.system_total,
+            system_free=report.system_free,
         )
     return drives
 
@@ -128,6 +146,8 @@ def _state(node: Node, report: NodeReport, *, is_sick: bool) -> str:
         return SICK
     if not report.answers or node.state is NodeState.DOWN:
         return DOWN
-    if report.unreadable_blocks >= MANY_UNREADABLE:
+    if report.unreadable_blocks >= MANY_UNREADABLE or report.smart_problems:
         return FAILING
-    return DRAINING if node.state is NodeState.DRAINING else OK
+    if node.state is NodeState.DRAINING:
+        return DRAINING
+    return WORN if (report.wear_percent or 0) >= WORN_PERCENT else OK

@@ -24,6 +24,7 @@ class Host(NamedTuple):
         state: `up`, `degraded` (it has problems), `down` (nothing there answers) or `maintenance`.
         problems: what is wrong there.
         lost_disks: those of `disks` whose mount has vanished.
+        system_total, system_free: bytes of its file system below etcd; None if no node tells.
     """
 
     name: str
@@ -35,6 +36,8 @@ class Host(NamedTuple):
     state: str = "up"
     problems: tuple[str, ...] = ()
     lost_disks: tuple[str, ...] = ()
+    system_total: int | None = None
+    system_free: int | None = None
 
 
 def hosts_of(
@@ -98,6 +101,8 @@ def with_state(
     # A host that stays away for longer than announced counts as down.
     if host.maintenance_s and (state != "down" or any(d.state == MAINTENANCE for d in own)):
         state = MAINTENANCE
+    if told := next((drive for drive in own if drive.system_total), None):
+        host = host._replace(system_total=told.system_total, system_free=told.system_free)
     return host._replace(state=state, problems=tuple(problems), lost_disks=lost_disks)
 
 

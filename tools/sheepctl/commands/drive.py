@@ -19,11 +19,18 @@ async def drive_list(arguments: Namespace) -> int:
     if arguments.json:
         print_json([{**asdict(drive), "remedy": drive.remedy} for drive in drives])
         return 0
-    print_table(_COLUMNS, map(_row, drives))
+    if any(drive.wear_percent is not None for drive in drives):
+        print_table((*_COLUMNS, ">WEAR"), ([*_row(drive), _wear(drive)] for drive in drives))
+    else:
+        print_table(_COLUMNS, map(_row, drives))
     for drive in drives:
         if drive.remedy:
             print(printable(f"to do: {drive.remedy}"))
     return 0
+
+
+def _wear(drive: Drive) -> str:
+    return "-" if drive.wear_percent is None else f"{drive.wear_percent}%"
 
 
 def _row(drive: Drive) -> list[object]:
