@@ -18,10 +18,11 @@ from sheepfs.core.clustermap import HOT, SSD, ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import pool_of_layer
+from sheepfs.core.node_status import portions_of
 from sheepfs.core.pools import ANY as ANY
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import AliveRecord, ClassesRecord
-from sheepfs.core.room import portions, together
+from sheepfs.core.room import together
 from sheepfs.metadata.transactions import Draft
 from sheepfs.units import format_size
 
@@ -147,13 +148,13 @@ def _shortfalls(found: ClusterMap, hot: str, pools: Collection[int]) -> list[str
 
 async def _lack_of_room(session: Session, found: ClusterMap, hot: str) -> str:
     """Return why the data of the other nodes does not fit on a class; empty if it does."""
-    known = {n: s for n, s in (await session.statuses(found)).items() if not isinstance(s, str)}
+    known = await session.reports(found)
     taking = candidates(found, hot)
-    data = sum(int(s.get("used") or 0) for n, s in known.items() if n not in taking)
+    data = sum(s.used for n, s in known.items() if n not in taking)
     # The disks that chose the other class stay there.
     disks = (record for _, record, _ in await session.catalog.vdis.all())
     data -= sum(d.allocated * d.copies for d in disks if d.device_class not in ("", hot))
-    free = together(portions({n: s for n, s in known.items() if n in taking}).values()).free
+    free = together(portions_of({n: s for n, s in known.items() if n in taking}).values()).free
     if data <= free:
         return ""
     return f"{format_size(data)} would move to {hot} nodes, which have {format_size(free)} free"

@@ -27,9 +27,10 @@ from sheepfs.api.text import command
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import ConflictError, NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, copies_of, layer_of, pool_of
+from sheepfs.core.node_status import portions_of
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import LayerRecord
-from sheepfs.core.room import NEARLY_FULL, portions, rooms_of_pool
+from sheepfs.core.room import NEARLY_FULL, rooms_of_pool
 from sheepfs.core.stripes import POOL_SHIFT, Code
 from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
@@ -167,8 +168,8 @@ async def _check_room(session: Session, vdi: VdiInfo, survey: Survey) -> None:
     needed = sum(
         n * BLOCK_SIZE * copies_in(pool_of(survey.deciders[pack])) for pack, n in blocks.items()
     )
-    statuses = await session.statuses(survey.map) if needed else {}
-    known = portions({n: each for n, each in statuses.items() if not isinstance(each, str)})
+    statuses = await session.reports(survey.map) if needed else {}
+    known = portions_of(statuses)
     if not known or len(known) < len(statuses):
         return
     hot = rooms_of_pool(survey.map, vdi.record.pool, known)

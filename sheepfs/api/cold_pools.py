@@ -315,9 +315,9 @@ async def get_status(session: Session, *, with_sizes: bool = True) -> ColdStatus
     if not records:
         return ColdStatus((), packing)
     found = await session.cluster_map()
-    statuses = await session.statuses(found)
+    statuses = await session.reports(found)
     found = ShardGaps.of(statuses).applied_to(found)
-    parts = [each.get("packing") or {} for each in statuses.values() if not isinstance(each, str)]
+    parts = [each.packing or {} for each in statuses.values()]
     pools = [
         await _measured(session, found, record) if with_sizes else _described(found, record)
         for record in sorted(records.values(), key=lambda record: record.name)
@@ -328,7 +328,7 @@ async def get_status(session: Session, *, with_sizes: bool = True) -> ColdStatus
         tuple(sorted({str(why) for part in parts for why in part.get("packing_waits", ())})),
         tuple(sorted({str(why) for part in parts for why in part.get("removal_waits", ())})),
         sum(int(part.get("lost_packs", 0)) for part in parts),
-        tuple(sorted(node for node, each in statuses.items() if isinstance(each, str))),
+        tuple(sorted(node for node, each in statuses.items() if not each.answers)),
     )
 
 

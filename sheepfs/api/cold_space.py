@@ -46,7 +46,7 @@ async def measure(client: Client, vdi: VdiRecord) -> tuple[ColdSpace, int]:
     }
     exclusive = sum(blocks for pack, blocks in packed.items() if pack not in shared)
     maps = {map_object(vdi.map, number) for number in set_bits(vdi.maps)}
-    gaps = ShardGaps.of(await client.session.statuses(survey.map) if packed else {})
+    gaps = ShardGaps.of(await client.session.reports(survey.map) if packed else {})
     space = ColdSpace(
         hot, packed.total() * BLOCK_SIZE, inherited * BLOCK_SIZE, stored, replicated - stored,
         _survives(survey, mine | maps, set(packed), gaps),

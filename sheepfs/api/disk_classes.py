@@ -172,9 +172,8 @@ async def _refuse_older_programs(session: Session, found: ClusterMap) -> None:
     # Only the daemons know of a mount or service that holds no disk.
     older = older or {
         f"a mount or service on {host or found.nodes[node].zone}"
-        for node, status in (await session.statuses(found)).items()
-        if not isinstance(status, str)
-        for host, level in status.get("older_clients", ())
+        for node, status in (await session.reports(found)).items()
+        for host, level in status.older_clients or ()
         if level < level_of(REQUIRED_BY_CLASSES)
     }
     if older:

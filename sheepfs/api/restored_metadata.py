@@ -33,8 +33,8 @@ async def get_hold(session: Session) -> Hold:
     found = await session.cluster_map()
     if found.restore is None:
         return Hold(False)
-    statuses = await session.statuses(found)
-    answering = {node for node, status in statuses.items() if not isinstance(status, str)}
+    statuses = await session.reports(found)
+    answering = {node for node, status in statuses.items() if status.answers}
     up = {n for n in answering if found.nodes[n].state is not NodeState.DOWN}
     obstacle = ""
     if found.awaits_saved_maps:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
-from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.node_status import Reports, Statuses, answering, portions_of
 from sheepfs.core.pools import copies_in
-from sheepfs.core.room import NEARLY_FULL, portions, room_of, rooms_by_class, together
+from sheepfs.core.room import NEARLY_FULL, rooms_by_class, together
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.units import format_size
 
@@ -22,7 +21,7 @@ def objections(
     leaving: Host,
     hosts: Sequence[Host],
     cluster_map: ClusterMap,
-    statuses: Answers,
+    statuses: Statuses,
     members: Sequence[EtcdMember],
 ) -> list[str]:
     """Return why a host cannot leave now, and what to do; empty if it can.
@@ -42,15 +41,15 @@ def objections(
 
 
 def data_objections(
-    nodes: Sequence[int], cluster_map: ClusterMap, statuses: Answers
+    nodes: Sequence[int], cluster_map: ClusterMap, statuses: Statuses
 ) -> Iterator[str]:
     """Yield the reasons why other nodes cannot take the data of these."""
     if sum(holding(cluster_map, node).total for node in nodes) == 0:
         return
     if problem := nowhere_to_go(cluster_map, nodes):
         yield problem
-    known = {node: status for node, status in statuses.items() if not isinstance(status, str)}
-    rooms = {node: room_of(status) for node, status in known.items()}
+    known = answering(statuses)
+    rooms = {node: status.room for node, status in known.items()}
     # Data stays in its class if there is a hot class, or if disks have chosen that class.
     sets = [set(peers) for peers in rooms_by_class(cluster_map, rooms)]
     if not cluster_map.hot_class:
@@ -81,11 +80,9 @@ def _heirs(
             yield f"the other drives of {zone}", {n for n in zone_of if zone_of[n] == zone}
 
 
-def _about_room(
-    nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]], whose: str
-) -> Iterator[str]:
-    data = sum(int(known[node].get("used") or 0) for node in nodes if node in known)
-    left = together(portions({n: s for n, s in known.items() if n not in nodes}).values())
+def _about_room(nodes: Sequence[int], known: Reports, whose: str) -> Iterator[str]:
+    data = sum(known[node].used for node in nodes if node in known)
+    left = together(portions_of({n: s for n, s in known.items() if n not in nodes}).values())
     if data and left._replace(free=left.free - data).used > NEARLY_FULL:
         yield (
             f"its {format_size(data)} of data would fill {whose} to more than"

@@ -13,6 +13,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, pool_of_layer
+from sheepfs.core.node_status import NodeReport
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link
@@ -69,9 +70,10 @@ async def _stalled(cluster: Cluster) -> set[str]:
     async def ask(link: Link) -> list[str]:
         try:
             with trio.fail_after(NODE_TIMEOUT_S):
-                return list((await link.call_json(Op.STATUS)).get("stalled") or ())
+                report = NodeReport.decode(await link.call_json(Op.STATUS))
         except (SheepError, trio.TooSlowError):
             return []
+        return [each.subject for each in report.troubles if each.code == "disk-stalled"]
 
     answers = await gather(ask, cluster.router.all_links())
-    return {str(text).partition(": ")[0] for _, texts in answers for text in texts}
+    return {name for _, names in answers for name in names}

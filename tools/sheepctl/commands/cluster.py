@@ -30,13 +30,14 @@ from sheepfs.api.client import open_client
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
 from sheepfs.api.schedules.status import Report, report
-from sheepfs.api.session import Answers, Session, open_cluster, open_session
+from sheepfs.api.session import Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.names import full_name
+from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.service import go_first_without_memory
@@ -60,7 +61,7 @@ async def cluster_security(arguments: Namespace) -> int:
     if arguments.require and arguments.open:
         raise UsageError("--require and --open: choose one")
     async with open_session(arguments) as session:
-        statuses = await session.statuses(await session.cluster_map())
+        statuses = await session.reports(await session.cluster_map())
         strangers = _without_certificate(statuses)
         if arguments.require and strangers and not arguments.force:
             raise TerminalError(
@@ -88,14 +89,14 @@ async def cluster_security(arguments: Namespace) -> int:
     )
 
 
-async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -> None:
+async def _limit_etcd(session: Session, statuses: Reports, *, is_forced: bool) -> None:
     """Restrict etcd to known identities. Raises TerminalError: that would lock one out."""
     # Imported late: the cryptography library is slow to load.
     from sheepctl.commands.identity import unregistered
     from sheepfs.metadata.identities import Identities
 
     identities = Identities(session.store, session.keys)
-    silent = [node for node, status in sorted(statuses.items()) if isinstance(status, str)]
+    silent = [node for node, status in sorted(statuses.items()) if not status.answers]
     unknown = [f"node {node}, which does not answer" for node in silent]
     unknown += await unregistered(session, statuses)
     if unknown and not is_forced:
@@ -107,17 +108,17 @@ async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -
     await identities.limit_etcd()
 
 
-def _without_certificate(statuses: Answers) -> list[str]:
+def _without_certificate(statuses: Reports) -> list[str]:
     """Describe the storage daemons and client hosts that have no certificate."""
     found = []
     clients: set[str] = set()
     for node, status in sorted(statuses.items()):
-        if isinstance(status, str):
+        if not status.answers:
             found.append(f"node {node}, which does not answer")
-        elif not status.get("has_identity"):
+        elif not status.has_identity:
             found.append(f"node {node}")
         else:
-            clients.update(status["strangers"])
+            clients.update(status.strangers)
     return found + [f"a program on {host}" for host in sorted(clients)]
 
 

@@ -10,10 +10,11 @@ from sheepctl.output import answer, say
 from sheepctl.setup.sealing import SAVE_THE_KEY, keep_sealed
 from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
-from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.node_status import Statuses, answering, reports_of
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.older_programs import refuse_older_daemons, refuse_older_mounts
 from sheepfs.version import age_key
@@ -81,10 +82,11 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
         say(f"while node {names} restarts, {say_without(without)}")
     polls = 0
     while True:
-        statuses = await session.statuses(cluster_map := await session.cluster_map())
+        cluster_map = await session.cluster_map()
+        statuses = reports_of(await session.statuses(cluster_map))
         if not (left := behind(cluster_map, statuses, __version__).get(host)):
             return
-        silent = [str(node) for node in left if isinstance(statuses[node], str)]
+        silent = [str(node) for node in left if not statuses[node].answers]
         polls = polls + 1 if silent else 0
         if polls == SILENT_POLLS:
             say(
@@ -95,20 +97,20 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
         await trio.sleep(POLL_S)
 
 
-def _check_settled(statuses: Answers) -> None:
+def _check_settled(statuses: Statuses) -> None:
     """Raise TerminalError if an older daemon has yet to settle what an outage has left.
 
     This version judges whole nodes instead of single objects, and cannot take that work over.
     """
-    for node, status in sorted(statuses.items()):
-        if isinstance(status, str) or "log_position" in status:
+    for node, status in sorted(answering(statuses).items()):
+        if status.log_position is not None:
             continue
-        problems = (status.get("scrub") or {}).get("problems") or ()
-        if status.get("diverged"):
+        problems = status.scrub.get("problems") or ()
+        if status.diverged:
             what = "diverged copies. Choose a side: sheepctl cluster check --repair --keep SIDE"
         elif any(problem.get("what") == "outdated" for problem in problems):
             what = "outdated objects. Restore, delete or accept them: sheepctl cluster damage"
-        elif status.get("suspects"):
+        elif status.suspects:
             what = "suspect objects. Start all nodes, and have them checked: sheepctl scrub start"
         else:
             continue
@@ -124,15 +126,15 @@ async def _behind(session: Session) -> Hosts:
     return behind(cluster_map, await session.statuses(cluster_map), __version__)
 
 
-def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
+def behind(cluster_map: ClusterMap, statuses: Statuses, version: str) -> Hosts:
     """Return the hosts with nodes that do not answer, then those with older versions.
 
     Raises UsageError: one is newer than `version`.
     """
     found: Hosts = {}
+    reports = reports_of(statuses)
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
-        status = statuses[node.id]
-        theirs = "" if isinstance(status, str) else str(status["version"])
+        theirs = reports[node.id].version
         if age_key(theirs) > age_key(version):
             raise UsageError(
                 f"node {node.id} has version {theirs}, and this program {version}: install the"
@@ -141,5 +143,5 @@ def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
         if theirs != version:
             host = endpoint(node.address).rpartition(":")[0]
             found.setdefault(host, []).append(node.id)
-    silent = {node for node, status in statuses.items() if isinstance(status, str)}
+    silent = {node for node, report in reports.items() if not report.answers}
     return dict(sorted(found.items(), key=lambda item: silent.isdisjoint(item[1])))

@@ -72,7 +72,7 @@ async def host_maintenance(arguments: Namespace) -> int:
             return answer(arguments, content, f"{host.name} is no longer in maintenance")
         found = await session.cluster_map()
         # For a host that is off already, the check decides nothing, and its wait may be long.
-        is_off = silent_nodes(found, await session.statuses(found)).issuperset(host.nodes)
+        is_off = silent_nodes(found, await session.reports(found)).issuperset(host.nodes)
         if is_off:
             await maintain(session, host, expected_s)
         check = await ok_to_stop(session, host, wait=arguments.wait)

@@ -112,13 +112,13 @@ async def _look(arguments: Namespace) -> Readiness:
             cluster_map = await session.cluster_map()
             if not cluster_map.nodes:
                 return Readiness()  # A new cluster has no disks to wait for.
-            statuses = await session.statuses(cluster_map)
+            statuses = await session.reports(cluster_map)
     except NO_ANSWER as error:
         return Readiness(lacking=(f"etcd does not answer: {error}",))
     # A node that has not seen this map yet cannot say which of its groups are peering.
     newest = {
         node: status
         for node, status in statuses.items()
-        if not isinstance(status, str) and status.get("epoch", math.inf) >= cluster_map.epoch
+        if status.epoch is None or status.epoch >= cluster_map.epoch
     }
     return readiness(cluster_map, newest)

@@ -12,9 +12,10 @@ from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, 
 from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
 from sheepctl.setup.stored_authority import stored_authority
-from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import moment
 from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import DAYS, Authority, new_id
 from sheepfs.identity.credentials import describe, is_early
@@ -189,7 +190,7 @@ async def _replace_key(session: Session) -> None:
 
 async def _refuse_unknown(session: Session) -> None:
     """Raise TerminalError if a client is unregistered: a rotation would not wait for it."""
-    statuses = await session.statuses(await session.cluster_map())
+    statuses = await session.reports(await session.cluster_map())
     if unknown := await unregistered(session, statuses):
         raise TerminalError(
             f"not begun, as these are not in `sheepctl identity list`: {', '.join(unknown)}."
@@ -197,11 +198,11 @@ async def _refuse_unknown(session: Session) -> None:
         )
 
 
-async def unregistered(session: Session, statuses: Answers) -> list[str]:
+async def unregistered(session: Session, statuses: Statuses) -> list[str]:
     """Return the ids of identities that are connected but not registered."""
     known = {who.id for who in await Identities(session.store, session.keys).all()}
-    answers = [status for status in statuses.values() if not isinstance(status, str)]
-    return sorted({id_ for answer in answers for id_ in answer.get("identities", ())} - known)
+    answers = reports_of(statuses).values()
+    return sorted({id_ for answer in answers for id_ in answer.identities} - known)
 
 
 async def identity_list(arguments: Namespace) -> int:

@@ -259,8 +259,8 @@ def _confirm(arguments: Namespace, question: str) -> None:
 async def _refuse_running(session: Session) -> None:
     """Ask the daemons directly: one that saw etcd roll back keeps serving without registering."""
     cluster_map = await session.cluster_map()
-    answers = await session.statuses(cluster_map)
-    running = [node for node, found in sorted(answers.items()) if not isinstance(found, str)]
+    answers = await session.reports(cluster_map)
+    running = [node for node, found in sorted(answers.items()) if found.answers]
     if running:
         places = ", ".join(f"node {n} at {cluster_map.nodes[n].address}" for n in running)
         raise UsageError(f"storage daemons still run ({places}): stop all of them, then accept")

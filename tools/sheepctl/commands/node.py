@@ -34,6 +34,7 @@ from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
+from sheepfs.core.node_status import NodeReport
 from sheepfs.core.outliers import SLOW_FACTOR
 from sheepfs.core.records import (
     MAX_WEIGHT,
@@ -102,7 +103,7 @@ async def node_info(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         found = await node_details(client, node_id)
     node, wanted, held, status = found.node, found.wish, found.groups, found.status
-    known = {} if isinstance(status, str) else status
+    report = NodeReport.decode(status)
     problem, sick = found.removal_problem, found.sick
     if arguments.json:
         content = {**asdict(node), "wish": wanted.content(), "groups": held._asdict()}
@@ -115,6 +116,7 @@ async def node_info(arguments: Namespace) -> int:
     state = str(node.state)
     if node.state is NodeState.DOWN:
         state += f" since {moment(node.down_since)}"
+    total, free = (size_or_dash(size if report.answers else None) for size in report.room)
     facts = [
         ("node", node_id),
         ("state", state),
@@ -126,8 +128,8 @@ async def node_info(arguments: Namespace) -> int:
         ("class", node.device_class + (" (set)" if wanted.device_class else "")),
         ("weight", f"{node.weight:g}" + (" (set)" if wanted.has_weight else "")),
         ("groups", f"{held.sync} whole, {held.joining} resyncing, {held.away} expected back"),
-        ("objects", known.get("objects", "-")),
-        ("space", f"{size_or_dash(known.get('free'))} free of {size_or_dash(known.get('total'))}"),
+        ("objects", report.objects if report.answers else "-"),
+        ("space", f"{free} free of {total}"),
     ]
     if node.share < 1:
         facts.append(("share", f"{node.share:.0%} of its weight counts: its drive was nearly full"))
@@ -145,7 +147,7 @@ async def node_info(arguments: Namespace) -> int:
         )
     if wanted.leaves:
         facts.append(("wanted", "removed" if wanted.removed else "drained"))
-    if isinstance(status, str):
+    if not report.answers:
         facts.append(("problem", why_silent(status, found.drive)))
     facts.append(("to remove", problem or removal_command(node_id, found.drive)))
     print_facts(facts)

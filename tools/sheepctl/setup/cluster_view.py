@@ -15,9 +15,10 @@ from sheepfs.api.analysis.survival import Risk, Survival, data_risks, etcd_risks
 from sheepfs.api.disks import trash_items
 from sheepfs.api.drives import drives_with
 from sheepfs.api.hosts import hosts_with
-from sheepfs.api.session import Answers, Session
+from sheepfs.api.session import Session
 from sheepfs.api.text import some_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in, describe_pool
 from sheepfs.metadata.etcd_identity import EtcdMember
 
@@ -35,7 +36,7 @@ class ClusterView:
 
     session: Session
     map: ClusterMap
-    statuses: Answers
+    statuses: Reports
     members: Sequence[EtcdMember]
     hosts: Sequence[Host]
     drives: Mapping[int, Drive]
@@ -45,7 +46,7 @@ class ClusterView:
     async def read(cls, session: Session) -> ClusterView:
         """Ask etcd and all nodes. Raises SheepError."""
         found = await session.cluster_map()
-        statuses = await session.statuses(found)
+        statuses = await session.reports(found)
         hosts = await hosts_with(session, found, statuses)
         drives = await drives_with(session, found, statuses)
         return cls(session, found, statuses, await session.store.members(), hosts, drives)
@@ -69,7 +70,7 @@ class ClusterView:
             node: host.name
             for host in self.hosts
             for node in self.up(host.nodes)
-            if not isinstance(self.statuses.get(node), str)
+            if node not in self.statuses or self.statuses[node].answers
         }
 
     async def is_empty(self) -> bool:

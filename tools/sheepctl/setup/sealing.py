@@ -144,9 +144,8 @@ async def _older_programs(session: Session) -> list[str]:
     found = await session.cluster_map()
     names = {
         f"a mount or service on {host or found.nodes[node].zone}"
-        for node, status in (await session.statuses(found)).items()
-        if not isinstance(status, str)
-        for host, level in status.get("older_clients", ())
+        for node, status in (await session.reports(found)).items()
+        for host, level in status.older_clients or ()
         if level < _SEALING_LEVEL
     }
     # These two services connect to daemons only now and then.
