@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -23,6 +24,7 @@ from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.export_record import FAILURES, FailuresRecord
 from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -133,6 +135,7 @@ async def health_with(
         drives or await drives_for_health(session, cluster_map, reports),
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
         losses=await session.catalog.losses.all(),
+        export_failures=(await session.setting(FAILURES, FailuresRecord())).current(time.time()),
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
     )

@@ -12,7 +12,8 @@ from __future__ import annotations
 import json
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,11 +23,12 @@ import trio
 from sheepfs.api import export_directory
 from sheepfs.api.client import with_session
 from sheepfs.api.session import Session
-from sheepfs.core.errors import SheepError
-from sheepfs.core.export_record import EXPORTS, ExportsRecord
+from sheepfs.core.errors import SheepError, TerminalError
+from sheepfs.core.export_record import EXPORTS, FAILURES, ExportsRecord, FailuresRecord
 from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
 from sheepfs.feedback import note
 from sheepfs.identity.files import AUTHORITY
+from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.transfer import export_metadata
 
 if TYPE_CHECKING:
@@ -39,6 +41,10 @@ SECRETS = "secrets"
 """Their name in `Export.site`."""
 TRUSTED = "trusted"
 """Among them, the authorities that the exporting host trusts. etcd's own list may be forged."""
+
+
+class NotCopiedError(TerminalError):
+    """An export has reached none of the drives, or none of the targets."""
 
 
 class NotStoredError(SheepError):
@@ -70,6 +76,35 @@ async def expect_exports(session: Session) -> None:
 async def expect_no_exports(session: Session) -> None:
     """Undo `expect_exports`, until the next `back_up`."""
     await session.change_setting(EXPORTS, ExportsRecord(), since=0.0, made=0.0, host="")
+    await session.change_setting(FAILURES, FailuresRecord(), at={}, why={})
+
+
+@asynccontextmanager
+async def noting_outcome(session: Session) -> AsyncIterator[None]:
+    """Tell health whether this host's export fails, which another's success would hide."""
+    try:
+        yield
+    # Other errors come from an etcd that is away or rolled back, which must not be written to.
+    except (NotStoredError, NotCopiedError) as error:
+        with suppress(SheepError):
+            await _note_failure(session, str(error))
+        raise
+    await _note_failure(session, None)
+
+
+async def _note_failure(session: Session, failure: str | None) -> None:
+    host, key, now = socket.gethostname(), session.keys.setting(FAILURES), time.time()
+
+    async def decide(draft: Draft) -> None:
+        old = await draft.get(key, FailuresRecord) or FailuresRecord()
+        why = {other: text for other, text in old.current(now).items() if other != host}
+        at = {other: old.at[other] for other in why}
+        if failure is not None:
+            at[host], why[host] = str(round(now)), failure
+        if (new := replace(old, at=at, why=why)) != old:
+            draft.put(key, new)
+
+    await session.catalog.records.commit(decide)
 
 
 @with_session
@@ -109,7 +144,8 @@ async def back_up(
         SheepError: etcd went back or does not answer, or the file cannot be written. All earlier
             exports stay.
     """
-    made = await store_export(session, directory, site or {})
+    async with noting_outcome(session):
+        made = await store_export(session, directory, site or {})
     # Only now: a full etcd takes no changes, but is worth exporting.
     await record_export(session)
     return made

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from sheepfs.core.record_format import Record
 
 EXPORTS = "exports"
 """The name of the setting."""
+FAILURES = "export-failures"
+"""The name of the setting with each host's last failure."""
 STALE_S = 3 * 3600.0
-"""Exports are hourly, and one that fails is no cause for alarm."""
+"""Exports are hourly, and a host that is off may miss one."""
 FIRST_WITHIN_S = 900.0
 
 
@@ -27,10 +30,26 @@ class ExportsRecord(Record):
     made: float = 0.0
     host: str = ""
 
-    def status(self, now: float) -> dict[str, float | str]:
+    def status(self, now: float) -> dict[str, Any]:
         """Return the fields of a daemon's STATUS; none if no exports are expected."""
         if not self.since:
             return {}
         age_s = max(0.0, now - (self.made or self.since))
         is_overdue = age_s > (STALE_S if self.made else FIRST_WITHIN_S)
         return {"export_age_s": age_s, "export_overdue": is_overdue, "export_host": self.host}
+
+
+@dataclass(frozen=True, slots=True)
+class FailuresRecord(Record):
+    """The hosts whose last export has failed: when, in whole seconds since 1970, and why."""
+
+    at: dict[str, str] = field(default_factory=dict)
+    why: dict[str, str] = field(default_factory=dict)
+
+    def current(self, now: float) -> dict[str, str]:
+        """Return host -> why. A host that has stopped trying, as after its removal, drops out."""
+        return {
+            host: self.why.get(host, "")
+            for host, at in self.at.items()
+            if at.isdecimal() and now < int(at) + STALE_S
+        }

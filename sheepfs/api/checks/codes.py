@@ -99,6 +99,7 @@ CODES: dict[str, Code] = {
     "clock-skew": Code(DEGRADED),
     "certificate-expires": Code(DEGRADED),
     "authority-expires": Code(DEGRADED),
+    "export-failed": Code(DEGRADED),
     "export-stale": Code(DEGRADED),
     "scrub-late": Code(DEGRADED),
     "other": Code(DEGRADED, "see the logs of the storage daemons"),

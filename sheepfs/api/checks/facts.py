@@ -44,6 +44,7 @@ class Facts:
     Attributes:
         members: of etcd.
         drives: by node. Their places are known only while some drive is not `ok`.
+        export_failures: host -> why its last export of the metadata has failed.
         planned_members: how many hosts this program's endpoints of etcd name.
         own_host: where this program runs.
         now: in seconds since 1970.
@@ -56,6 +57,7 @@ class Facts:
     drives: Mapping[int, Drive] = field(default_factory=dict)
     lost_mounts: Sequence[LostMount] = ()
     losses: Sequence[Loss] = ()
+    export_failures: Mapping[str, str] = field(default_factory=dict)
     planned_members: int = 0
     own_host: str = ""
     # Looked up late, because the simulation replaces the clock.

@@ -32,6 +32,14 @@ def check_newest_export(facts: Facts) -> Iterator[Finding]:
     yield finding("export-stale", "", text, remedy)
 
 
+def check_failed_exports(facts: Facts) -> Iterator[Finding]:
+    """Name the hosts whose last export has failed: their copies grow old, whatever others do."""
+    for host, why in sorted(facts.export_failures.items()):
+        text = f"the last metadata export on {host} has failed: {why}"
+        remedy = f"mend that, and run `sheepctl metadata backup` on {host}"
+        yield finding("export-failed", host, text, remedy)
+
+
 def check_restore(facts: Facts) -> Iterator[Finding]:
     """Say why nothing is served yet after a restore."""
     if not facts.map.awaits_saved_maps:

@@ -25,7 +25,7 @@ from sheepfs.api import export_directory, metadata_backups
 from sheepfs.api.backups import metadata_copies, targets
 from sheepfs.api.backups.store import in_thread
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.metadata_backups import MetadataBackup, NotStoredError
+from sheepfs.api.metadata_backups import MetadataBackup, NotCopiedError, NotStoredError
 from sheepfs.api.session import Where
 from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.core.metadata_export import Export
@@ -57,14 +57,15 @@ async def back_up_everywhere(
 ) -> tuple[MetadataBackup, Copies]:
     """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
     site = _site(etcd)
-    try:
-        made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)
-    except NotStoredError:
-        await _spread(client, await metadata_backups.full_export(client, site), to_targets)
-        raise
-    export = Export.decode(await trio.Path(made.file).read_bytes())
-    copied = await _spread(client, export, to_targets)
-    await _record(client, made, copied)
+    async with metadata_backups.noting_outcome(client.session):
+        try:
+            made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)
+        except NotStoredError:
+            await _spread(client, await metadata_backups.full_export(client, site), to_targets)
+            raise
+        export = Export.decode(await trio.Path(made.file).read_bytes())
+        copied = await _spread(client, export, to_targets)
+        await _record(client, made, copied)
     return made, copied
 
 
@@ -73,7 +74,7 @@ async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     await metadata_backups.expect_exports(client)
     drives = set(map(str, host_disks.all_places()))
     if drives and drives <= copied.failed.keys():
-        raise TerminalError(f"none of this host's drives took a copy of {made.file}")
+        raise NotCopiedError(f"none of this host's drives took a copy of {made.file}")
     target_errors = {why for place, why in copied.failed.items() if place not in drives} - {_NO_KEY}
     if not target_errors or set(copied.copies) - drives:
         await metadata_backups.record_export(client)
@@ -81,7 +82,7 @@ async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     problem = f"no backup target took a copy of {made.file}, so health does not count this export"
     # Until then it is no failure: a target may be mounted only on other hosts.
     if await metadata_backups.is_overdue(client):
-        raise TerminalError(problem)
+        raise NotCopiedError(problem)
     say(problem)
 
 
