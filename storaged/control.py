@@ -10,6 +10,7 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, NotLeaderError, ProtocolError, UsageError
+from sheepfs.core.node_status import Trouble, failing_disk, stalled_disk
 from sheepfs.core.outliers import Observation
 from sheepfs.core.wire import Buffer, Header, MapRequest, Op
 from sheepfs.identity.roles import Role
@@ -123,11 +124,12 @@ class Control:
                 raise UsageError(f"a status is asked of a client, or a disk: {error}") from error
             client.reply_json(header, answer)
             return
-        status = self._status()
-        status["stalled"] = [*status.get("stalled", ()), *self.stalled_volumes()]
-        if failing := _of_connected(self._failing):
-            status["complaints"] = [*status.get("complaints", ()), *failing]
-        client.reply(header, json.dumps(status).encode())
+        client.reply(header, json.dumps(self._status()).encode())
+
+    def troubles(self) -> list[Trouble]:
+        """Return what connected mounts report of their VDIs."""
+        stalled = map(stalled_disk, self.stalled_volumes())
+        return [*stalled, *map(failing_disk, _of_connected(self._failing))]
 
     def stalled_volumes(self) -> list[str]:
         """Return the stalled VDIs that connected mounts report."""

@@ -21,7 +21,7 @@ from sheepfs.api.nodes import (
     say_without,
     wish,
 )
-from sheepfs.api.session import Answers, Session
+from sheepfs.api.session import Session
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
@@ -35,14 +35,14 @@ LONGEST_MAINTENANCE_S = 30 * 86400.0
 async def all_hosts(session: Session) -> list[Host]:
     """Return all hosts, with what runs there."""
     cluster_map = await session.cluster_map()
-    return await hosts_with(session, cluster_map, await session.statuses(cluster_map))
+    return await hosts_with(session, cluster_map, await session.reports(cluster_map))
 
 
 @with_session
 async def hosts_with(
     session: Session,
     cluster_map: ClusterMap,
-    statuses: Answers,
+    statuses: Statuses,
     names: Mapping[int, str] | None = None,
 ) -> list[Host]:
     """Like `all_hosts`, from a map and statuses that were already fetched.

@@ -15,6 +15,7 @@ from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.listing import ListedFile
 from sheepfs.core.backend import OnChange
 from sheepfs.core.errors import SheepError
+from sheepfs.core.node_status import FLUSHES_OF
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.journal import Journal
@@ -161,13 +162,14 @@ class OpenVolumes:
             await sleep_about(STALL_REPORT_S)
             for wait in self._attach_waits.values():
                 wait.watch.look()
+            # The form of these lines is part of the protocol (sheepfs.core.node_status).
             stalled = [
                 f"{volume.name}: {why}"
                 for volume in self._volumes.values()
                 if (why := self._why_stalled(volume))
             ]
             failing = [
-                f"the flushes of {volume.name} fail: {failure}"
+                f"{FLUSHES_OF}{volume.name} fail: {failure}"
                 for volume in self.vdis()
                 if volume.attached and (failure := volume.attached.flusher.failure)
             ]

@@ -124,6 +124,7 @@ class NodeReport:
 
     # Its clients.
     served: Mapping[str, Any] = field(default_factory=dict)
+    served_more: Mapping[str, Any] = field(default_factory=dict)
     connections: int = 0
     descriptors: Mapping[str, int] | None = None
     held_bytes: int = 0
@@ -149,9 +150,14 @@ class NodeReport:
         return Room(self.total, self.free)
 
     def encode(self) -> dict[str, Any]:
-        """Return the answer to STATUS. A field that is None is left out."""
+        """Return the answer to STATUS. Optional keys are left out while they are None."""
         told = {name: value for name in _SENT if (value := getattr(self, name)) is not None}
-        return {"authority_until": None, **told, **encode_troubles(self.troubles)}
+        return told | {
+            "authority_until": self.authority_until,
+            # Releases up to 0.4 read these two in the place of `troubles`.
+            "stalled": [each.text for each in self.troubles if each.code in STALLS],
+            "complaints": [each.text for each in self.troubles if each.code not in STALLS],
+        }
 
     @classmethod
     def decode(cls, answer: Status) -> NodeReport:
@@ -203,15 +209,6 @@ def awaited_by_removal(reports: Reports, nodes: Iterable[int]) -> set[int]:
     parts = (report.packing or {} for report in reports.values())
     waits = {why for part in parts for why in part.get("removal_waits") or ()}
     return {node for node in nodes for why in waits if REMOVAL_AWAITS.format(node) in why}
-
-
-def encode_troubles(troubles: Sequence[Trouble]) -> dict[str, Any]:
-    """Return the key `troubles`, and the two lists of sentences that releases up to 0.4 read."""
-    return {
-        "troubles": list(troubles),
-        "stalled": [each.text for each in troubles if each.code in STALLS],
-        "complaints": [each.text for each in troubles if each.code not in STALLS],
-    }
 
 
 def stalled_disk(line: str) -> Trouble:

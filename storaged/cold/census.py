@@ -25,6 +25,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
 from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.heartbeat import is_full_mesh
+from sheepfs.core.node_status import REMOVAL_AWAITS
 from sheepfs.core.restore import HELD
 from sheepfs.core.splitting import ancestors, children, count_of_pack, stripe_of
 from sheepfs.core.wire import Buffer, Header, Op
@@ -229,5 +230,5 @@ def _up(cluster_map: ClusterMap) -> list[int]:
 def _check_up(cluster_map: ClusterMap, nodes: Collection[int]) -> None:
     if down := (cluster_map.nodes.keys() & nodes).difference(_up(cluster_map)):
         raise RetryableError(
-            f"node {min(down)} may still use them: start it, or remove it if it never comes back"
+            f"{REMOVAL_AWAITS.format(min(down))}: start it, or remove it if it never comes back"
         )

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.node_status import Trouble
 from sheepfs.core.outliers import CUT_S, SILENT_S, Observation
 from storaged.leader.reachability import Run
 
@@ -75,7 +76,7 @@ class Complaints:
             if is_one_host or zones.get(each.observer_node) != zones.get(me)
         )
 
-    def lasting(self, cluster_map: ClusterMap, slow_s: float) -> list[str]:
+    def lasting(self, cluster_map: ClusterMap, slow_s: float) -> list[Trouble]:
         """Describe the trouble that lasts, with nodes that do not count as sick (I12)."""
         self._expire()
         began = trio.current_time() - SHOWN_AFTER_S
@@ -84,17 +85,19 @@ class Complaints:
             for observation, _, since in self._reports.values()
             if since < began and not cluster_map.sickness(observation.node)
         ]
-        return sorted(filter(None, lines))[:MAX_SHOWN]
+        return sorted(filter(None, lines), key=lambda each: each.text)[:MAX_SHOWN]
 
 
-def _complaint(observation: Observation, slow_s: float) -> str:
+def _complaint(observation: Observation, slow_s: float) -> Trouble | None:
     who = observation.observer if observation.observer_node else f"the mount {observation.observer}"
     if observation.silent_s > CUT_S:
-        return f"{who} cannot reach node {observation.node}: check the network between them"
+        text = f"{who} cannot reach node {observation.node}: check the network between them"
+        return Trouble("node-unreachable", str(observation.node), text)
     probes = observation.probes
     if probes.is_slow() and probes.is_slow(slow_s) and not observation.is_busy:
-        return (
+        text = (
             f"node {observation.node} is slow for {who}: probes take"
             f" {probes.upper_s * 1000:.0f} ms, {probes.peers_s * 1000:.0f} ms on other nodes"
         )
-    return ""
+        return Trouble("node-slow", str(observation.node), text)
+    return None

@@ -28,6 +28,7 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.features import OLDEST_LEVEL, REQUIRED, is_too_old
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
+from sheepfs.core.node_status import Trouble
 from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room, Usage
@@ -176,13 +177,18 @@ class Leader:
         else:
             self._election.hear_complaints(observation)
 
-    def lasting_complaints(self) -> list[str]:
+    def troubles(self) -> list[Trouble]:
         """Describe trouble for which no node was taken out; only the leader knows all of it."""
         if not self.is_leader:
             return []
         lasting = self._complaints.lasting(self._seen.map, self._seen.patience.slow_s)
-        lasting += self._counters.warnings(self._seen)
+        warnings = self._counters.warnings(self._seen)
+        lasting += [Trouble("counter-ends", "", text) for text in warnings]
         return lasting + self._readmission.complaints
+
+    def lasting_complaints(self) -> list[str]:
+        """Return the sentences of `troubles`."""
+        return [each.text for each in self.troubles()]
 
     def counters_used(self) -> dict[str, float]:
         """Return the used share of each counter; only the leader knows."""

@@ -17,6 +17,7 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import SheepError
+from sheepfs.core.node_status import Trouble
 from sheepfs.core.outliers import PROBERS
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import AliveRecord
@@ -65,9 +66,13 @@ class Readmission:
             await trio.sleep_forever()
 
     @property
-    def complaints(self) -> list[str]:
+    def complaints(self) -> list[Trouble]:
         """Why nodes stay out (I12)."""
-        return [trial.failure for trial in self._trials.values() if trial.failure][:MAX_SHOWN]
+        return [
+            Trouble("node-fails-probe", str(node), trial.failure)
+            for (node, *_), trial in self._trials.items()
+            if trial.failure
+        ][:MAX_SHOWN]
 
     @property
     def has_failed(self) -> bool:

@@ -43,6 +43,7 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.node_status import Trouble
 from sheepfs.core.outage import awaited, last_members, may_resume
 from sheepfs.core.splitting import Group, regrouped
 from sheepfs.core.wire import FLAG_SALVAGE
@@ -361,24 +362,25 @@ class Peering:
 
     # -- reporting ----------------------------------------------------------------------------
 
-    def waits(self) -> list[str]:
+    def troubles(self) -> list[Trouble]:
         """Describe the groups that are peering (I12), except those that health finds in the map."""
         gate = self._gate
         outages = [each for each in self._outages.values() if not awaited(gate.map, *each.group)]
         if not outages:
             return []
         if self._directory.is_behind and not all(each.is_accepted for each in outages):
-            return [
+            text = (
                 f"node {gate.node} is behind, so it does not serve {len(outages)} groups. If no"
                 " other node takes them over: sheepctl cluster damage --accept-outdated"
-            ]
+            )
+            return [Trouble("groups-outdated", str(gate.node), text)]
         text = f"node {gate.node} compares {len(outages)} groups with their other nodes"
         if waiting := [each for each in outages if each.phase is Phase.WAITING and each.absent]:
             left_s = max(map(self._end_of_wait, waiting)) - trio.current_time()
             how_long = f" up to {left_s:.0f} s more" if left_s > 0 else ""
             absent = {node for each in waiting for node in each.absent}
             text += f", and waits{how_long} for node {_listed(absent)}, which may have newer data"
-        return [text]
+        return [Trouble("groups-peering", str(gate.node), text)]
 
 
 def _better_copies(

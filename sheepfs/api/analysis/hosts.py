@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from sheepfs.api.analysis.drives import DRAINING, FAILED, MAINTENANCE, OK, Drive
 from sheepfs.api.analysis.lost_mounts import LostMount
-from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
+from sheepfs.core.node_status import NOT_ASKED, NodeReport, Statuses
 from sheepfs.core.records import NodeWish
 from sheepfs.metadata.etcd_identity import EtcdMember
 
@@ -42,7 +42,7 @@ class Host(NamedTuple):
 
 def hosts_of(
     cluster_map: ClusterMap,
-    statuses: Answers,
+    statuses: Statuses,
     members: Iterable[EtcdMember],
     used: Mapping[str, Iterable[str]],
     wishes: Iterable[NodeWish] = (),
@@ -57,10 +57,10 @@ def hosts_of(
     expected = {wish.id: wish for wish in wishes}
     found: dict[str, Host] = {}
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
-        status = statuses.get(node.id, "")
+        report = NodeReport.decode(statuses.get(node.id, NOT_ASKED))
         address = endpoint(node.address).rpartition(":")[0].strip("[]")
         # A silent node reports no host name; its zone is usually that name.
-        name = node.zone if isinstance(status, str) else str(status.get("host", node.zone))
+        name = report.host or node.zone
         host = found.get(address) or Host(drives[node.id].host if drives else name, address)
         maintenance_s = expected.get(node.id, NodeWish(node.id)).may_be_down_s(node.incarnation)
         found[address] = host._replace(
