@@ -1,6 +1,40 @@
 # Alerts for a sheepfs cluster and its etcd. Add this file to `rule_files` of Prometheus.
 # The jobs are called `sheepfs` and `etcd`, as in operation/monitoring.md.
 groups:
+  # All that `sheepctl cluster status` finds, unless it is muted. It needs the alert service's metrics.
+  - name: sheepfs-health
+    rules:
+      - alert: SheepfsHealthDown
+        expr: max by (code, subject) (sheepfs_health_findings{level="down",muted="0"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Reads or writes wait or fail: {{ $labels.code }} {{ $labels.subject }}"
+          description: "`sheepctl cluster status` gives the cause and the remedy."
+      - alert: SheepfsHealthDegraded
+        expr: max by (code, subject) (sheepfs_health_findings{level="degraded",muted="0",follows="0"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster is degraded: {{ $labels.code }} {{ $labels.subject }}"
+          description: "`sheepctl cluster status` gives the details and the remedy."
+      - alert: SheepfsHealthRecovering
+        expr: >-
+          count(sheepfs_health_findings{level="degraded",muted="0",follows="1"})
+          unless count(sheepfs_health_findings{level!="advice",muted="0",follows="0"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Some data still lacks copies"
+          description: "`sheepctl cluster recovery` shows the progress."
+      - alert: SheepfsHealthUnknown
+        expr: absent(sheepfs_health_known == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No alert service reports the cluster's health"
+          description: "Look at etcd, and at sheepfs-alerts, which needs --metrics in ALERTS_OPTIONS."
+  # From the other programs' own metrics. These rules work while etcd is down, and know no mutes.
   - name: sheepfs
     rules:
       - alert: SheepfsStopped

@@ -104,7 +104,7 @@ HARMLESS = {
     "backup": "run list restore verify",
     "backup target": "add list remove",
     "schedule": "list pause resume",
-    "alert": "add list remove test serve",
+    "alert": "add list remove test mute unmute serve",
     "console user": "create list delete",
     "ebs key": "create list delete",
     "ebs region": "add list remove",

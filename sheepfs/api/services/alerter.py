@@ -23,6 +23,7 @@ from sheepfs.api.alerts.courier import Courier
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.client import Client
 from sheepfs.api.services import alert_checks
+from sheepfs.api.services.health_metrics import HealthWatch
 from sheepfs.api.session import Session, Where, open_store
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.features import LEVEL
@@ -30,6 +31,7 @@ from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.metadata.store import LeaseKeeper
+from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors
 
@@ -59,12 +61,14 @@ async def serve(
     directory: Path | None = None,
     delay_s: float = DELAY_S,
     on_ready: Callable[[], None] = lambda: None,
+    metrics: str | None = None,
 ) -> None:
     """Run the service until `stopped` returns, whether etcd answers or not.
 
     Args:
         directory: keeps the receivers for a start while etcd is down.
         delay_s: how long a change must last to be reported.
+        metrics: `HOST:PORT` at which to serve health to Prometheus.
 
     Raises:
         UsageError: the directory is unusable; or at the first start, the cluster does not exist.
@@ -74,6 +78,10 @@ async def serve(
     with plain_errors(), cache.opened(directory, where.cluster, host) as file:
         async with open_store(where) as (store, keys), trio.open_nursery() as nursery:
             service = Service(where, Catalog(store, keys), file, nursery, host, delay_s)
+            if metrics:
+                watch = HealthWatch(Catalog(store, keys))
+                await nursery.start(Exporter(watch.metrics).run, metrics)
+                nursery.start_soon(watch.run)
             nursery.start_soon(service.run)
             on_ready()
             await stopped()

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag, seconds
+from sheepfs.core.addresses import socket_address
+from sheepfs.service import argument_type
 
 RECEIVERS = existing("alert list --names")
+CODE = Argument("code", metavar="CODE", help="the finding's code, such as node-down")
+SUBJECT = Argument(
+    "subject", metavar="SUBJECT", nargs="?", default="", help="such as a node's id (default: all)"
+)
 
 AREA = Area(
     "alert",
@@ -30,7 +36,7 @@ AREA = Area(
     Command(
         "list",
         """
-        List receivers, open alerts and the hosts that send them.
+        List receivers, open alerts, mutes and the hosts that send.
 
           sheepctl alert list
 
@@ -60,6 +66,34 @@ AREA = Area(
         Argument("name", metavar="NAME", nargs="?", help="default: all", completer=RECEIVERS),
     ),
     Command(
+        "mute",
+        """
+        Send no alerts about a finding for a time.
+
+          sheepctl alert mute drive-failed 3 --for 2d
+          sheepctl alert mute node-maintenance --for 4h
+
+        `sheepctl cluster status` shows each finding's code and subject in brackets.
+        You can mute a finding before it appears. The status still lists it, and the
+        verdict does not change.
+        """,
+        CODE,
+        SUBJECT,
+        Argument(
+            "--for", dest="duration", metavar="TIME", required=True, help="how long, up to 365d"
+        ),
+    ),
+    Command(
+        "unmute",
+        """
+        End a mute early.
+
+          sheepctl alert unmute drive-failed 3
+        """,
+        CODE,
+        SUBJECT,
+    ),
+    Command(
         "serve",
         """
         Watch the cluster and send alerts, until stopped.
@@ -84,6 +118,12 @@ AREA = Area(
             completer=files,
             help="keeps the receivers, for a start while etcd is down"
             " (default: STATE_DIRECTORY, or none)",
+        ),
+        Argument(
+            "--metrics",
+            metavar="ADDR:PORT",
+            type=argument_type(lambda text: text and socket_address(text, "address")),
+            help="serve health as Prometheus metrics at this address (default: off)",
         ),
         Argument("-v", "--verbose", action="store_true", help="log everything"),
     ),

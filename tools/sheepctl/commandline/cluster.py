@@ -91,7 +91,10 @@ AREA = Area(
           sheepctl cluster status
           sheepctl cluster status --watch 5
 
-        Exits with 1 if no node serves some placement group. Writes to it block.
+        Each finding has a line, causes first, which ends with its code and subject.
+        The manual's troubleshooting page explains the codes; see also `alert mute`.
+
+        Exits with 1 if the verdict is `down`: some reads or writes wait or fail.
         """,
         WATCH,
     ),

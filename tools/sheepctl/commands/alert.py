@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.output import answer, print_json, print_table, read_secret, say
+from sheepfs.api import mutes
 from sheepfs.api.alerts import receivers, status
 from sheepfs.api.alerts.ledger import Alert
 from sheepfs.api.alerts.receivers import Receiver
+from sheepfs.api.checks.finding import some
 from sheepfs.api.client import open_client
 from sheepfs.api.text import moment, printable
+from sheepfs.units import parse_duration
 
 log = logging.getLogger(__name__)
 
@@ -43,17 +46,27 @@ async def alert_list(arguments: Namespace) -> int:
         alerts = await status.open_alerts(client)
         hosts = await status.service_hosts(client)
         found = await status.list_receivers(client)
+        muted = await mutes.list_all(client)
     if found is None:
         say("receivers are secrets, which this role may not read")
     if arguments.json:
         shown = None if found is None else [asdict(receiver) for receiver in found]
-        print_json({"receivers": shown, "alerts": list(map(_content, alerts)), "services": hosts})
+        print_json(
+            {
+                "receivers": shown,
+                "alerts": list(map(_content, alerts)),
+                "services": hosts,
+                "mutes": list(map(asdict, muted)),
+            }
+        )
     elif arguments.names:
         for receiver in found or ():
             print(printable(receiver.name))
     else:
         if found is not None:
             _print_receivers(found)
+        for each in muted:
+            print(printable(_say_mute(each)))
         _print_alerts(alerts, hosts)
     return 0
 
@@ -107,6 +120,39 @@ async def alert_test(arguments: Namespace) -> int:
     return int(any(each.error for each in results))
 
 
+async def alert_mute(arguments: Namespace) -> int:
+    # Imported late: the other commands need none of the checks.
+    from sheepfs.api.health import get_health
+
+    for_s = parse_duration(arguments.duration, "time")
+    async with open_client(arguments) as client:
+        made = await mutes.mute(client, arguments.code, arguments.subject, for_s=for_s)
+        alike = [each for each in (await get_health(client)).findings if each.code == made.code]
+    if not any(made.subject in ("", each.subject) for each in alike):
+        others = f", but there is: {some(each.name for each in alike)}" if alike else ""
+        say(f"there is no such finding now{others}")
+    return answer(arguments, asdict(made), _say_mute(made))
+
+
+async def alert_unmute(arguments: Namespace) -> int:
+    async with open_client(arguments) as client:
+        ended = await mutes.unmute(client, arguments.code, arguments.subject)
+    lines = [f"Unmuted {_name(each)}" for each in ended]
+    return answer(
+        arguments,
+        {"unmuted": list(map(asdict, ended))},
+        *(lines or ["There is no such mute: nothing to do. `sheepctl alert list` shows all"]),
+    )
+
+
+def _name(mute: mutes.Mute) -> str:
+    return f"{mute.code} {mute.subject}" if mute.subject else f"every {mute.code}"
+
+
+def _say_mute(mute: mutes.Mute) -> str:
+    return f"Muted {_name(mute)} until {moment(mute.until)}"
+
+
 async def alert_serve(arguments: Namespace) -> int:
     # Imported late: the other commands need none of it.
     from sheepfs.api.services.alerter import serve
@@ -128,5 +174,6 @@ async def alert_serve(arguments: Namespace) -> int:
             directory=Path(directory) if directory else None,
             delay_s=arguments.delay,
             on_ready=on_ready,
+            metrics=arguments.metrics,
         )
     return 0

@@ -12,19 +12,20 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
+from sheepctl.findings import print_health
 from sheepctl.output import (
     answer,
     confirm,
     print_facts,
     print_json,
     print_table,
-    print_verdict,
     say,
 )
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.analysis.recovery import sentence
+from sheepfs.api.checks.finding import some
 from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
 from sheepfs.api.client import open_client
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
@@ -183,9 +184,10 @@ def _as_told(found: ClusterStatus, figure: str) -> str:
 
 def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
     health = found.health
-    print_verdict(health.verdict, health.reasons)
+    print_health(health)
     for problem in backups.problems:
         print(printable(f"backups: {problem.text} ({problem.remedy})"))
+    waiting = [each.subject for each in health.findings if each.code == "disk-stalled"]
     hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
     space = (
         f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
@@ -212,10 +214,12 @@ def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
             *_provisioning(found),
             *([("hot class", _as_told(found, hot))] if health.hot_class != "any" else []),
             ("blocks", _as_told(found, blocks)),
-            ("stalled", "; ".join(health.stalled) or _as_told(found, "no volume")),
+            (
+                "stalled",
+                some(waiting) or ("see above" if health.stalled else _as_told(found, "no disk")),
+            ),
             *([("backups", str(backups))] if backups.ages else []),
             *(("activity", line) for line in health.activity),
-            *(("to do", advice) for advice in health.advice),
         )
     )
     print()
