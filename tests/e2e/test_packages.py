@@ -203,6 +203,13 @@ def export_the_metadata(host: System) -> None:
     assert ".json" in host.type("ls /var/lib/sheepfs-metadata/*")
 
 
+def save_smart_reports(host: System) -> None:
+    """The host has no real drive, so this shows only that the unit runs in its sandbox."""
+    host.type("systemctl is-active sheepfs-smart.timer && systemctl start sheepfs-smart")
+    host.type("ln -s /bin/true /usr/local/sbin/smartctl && systemctl start sheepfs-smart")
+    host.type("rm /usr/local/sbin/smartctl && test $(stat -c %a /run/sheepfs-smart) = 755")
+
+
 JOBS = {
     "sheepfs-storaged@": store_an_image,
     "sheepfs-mount@": read_it,
@@ -212,6 +219,7 @@ JOBS = {
     "sheepfs-scheduler": run_a_schedule,
     "sheepfs-alerts": watch_the_cluster,
     "sheepfs-export": export_the_metadata,
+    "sheepfs-smart": save_smart_reports,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,
 }

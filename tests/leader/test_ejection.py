@@ -146,3 +146,18 @@ def test_sickness_never_stops_writes_or_loses_any(nodes, pools, verdicts):
                     assert len(up) >= found.needed(copies)
                     assert not group.lost
         assert cluster.map.epoch == epoch, "it comes to rest"
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["", "has restarted", "resyncs", "another is silent", "only reported"]
+)
+def test_a_node_with_severe_pauses_is_sick(obstacle):
+    cluster = Cluster()
+    cluster.step({})
+    state = NodeState.RECOVERING if obstacle == "resyncs" else NodeState.ACTIVE
+    nodes = {**cluster.map.nodes, 1: replace(cluster.map.nodes[1], state=state)}
+    pausing = {1: Sickness(0 if obstacle == "has restarted" else 1, "its drive keeps pausing")}
+    heard = [1, 2, 3] if obstacle == "another is silent" else nodes
+    patience = Patience(slow_s=0) if obstacle == "only reported" else Patience()
+    sick = Ejection().look(replace(cluster.map, nodes=nodes), {}, heard, 0.0, patience, pausing)
+    assert sick == ({} if obstacle else pausing)

@@ -77,3 +77,4 @@ async def test_members_tell_their_limits(small: EtcdProcess) -> None:
                 await trio.sleep(0.05)
     assert 0 < member.size_bytes < member.quota_bytes == QUOTA_BYTES
     assert 0 < member.open_files < member.most_files
+    assert 0 < member.fast_syncs <= member.syncs

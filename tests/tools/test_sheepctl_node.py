@@ -12,6 +12,7 @@ from sheepfs.api import nodes as api_nodes
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import NodeWish
+from sheepfs.metadata.etcd_identity import EtcdMember
 
 
 @pytest.fixture(autouse=True)
@@ -191,3 +192,18 @@ def test_recover_has_nothing_to_do_while_every_group_has_a_member_that_is_up(
 ) -> None:
     assert "nothing to give up" in sheepctl.good("cluster recover").out
     assert sheepctl.good("cluster recover --accept-loss --yes --json").json["done"] is False
+
+
+def test_the_commands_show_wear_and_the_lack_of_room_below_etcd(sheepctl, monkeypatch):
+    async def statuses(_, found):
+        told = {"host": "full", "system_total": 1 << 30, "system_free": 0, "wear_percent": 93}
+        return {n: {"incarnation": n} | (told if n == 3 else {}) for n in found.nodes}
+
+    monkeypatch.setattr(Session, "statuses", statuses)
+    listed = sheepctl.good("drive list").out
+    assert all(text in listed for text in ("WEAR", "93%", "worn", "sheepctl drive replace 3"))
+    sheepctl.server.members = [EtcdMember(name, (name,), True) for name in ("full", "b", "c")]
+    sheepctl.good("node ok-to-stop 4")
+    assert "no: full has no room below etcd" in sheepctl("host ok-to-stop b").out
+    del sheepctl.server.members[2]
+    assert sheepctl("node ok-to-stop 4 --json").json["ok"] is False

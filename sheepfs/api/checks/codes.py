@@ -125,7 +125,7 @@ CODES: dict[str, Code] = {
     "cold-pool-too-small": Code(ADVICE, "add nodes"),
     "class-stands-in": Code(ADVICE, "add drives of the hot class"),
     "pauses-widespread": Code(ADVICE),
-    "etcd-not-replicated": Code(ADVICE, "give etcd three members: see docs/operation/metadata.md"),
+    "etcd-not-replicated": Code(ADVICE, "for production, make a cluster with three hosts for etcd"),
     "too-few-groups": Code(ADVICE),
     "rack-unknown": Code(ADVICE),
     "racks-differ": Code(ADVICE),

@@ -1,0 +1,145 @@
+"""What a daemon finds out about its drive's wear and pauses, and about the room below etcd."""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from storaged.drive_pauses import DrivePauses
+from storaged.hardware import ETCD_DATA, Hardware, etcd_directory, room_below
+from storaged.replica.diskwork import DiskWork
+from storaged.smart import READ_EVERY_S, Smart, SmartReports, parse
+from storaged.store.disk import Activity
+
+FAILING = {"serial_number": "S1", "smart_status": {"passed": False}}
+
+
+def nvme(**log):
+    passed = not log.get("critical_warning")
+    return {"smart_status": {"passed": passed}, "nvme_smart_health_information_log": log}
+
+
+def attribute(number, name, value=100, raw=0, when_failed="", prefailure=False):
+    row = {"id": number, "name": name, "value": value, "when_failed": when_failed}
+    row |= {"flags": {"prefailure": prefailure}, "raw": {"value": raw}}
+    return {"smart_status": {"passed": True}, "ata_smart_attributes": {"table": [row]}}
+
+
+@pytest.mark.parametrize(
+    ("report", "wear", "problem"),
+    [
+        ({}, None, ""),
+        ({"endurance_used": {"current_percent": 0}}, 0, ""),
+        ({"scsi_percentage_used_endurance_indicator": 7}, 7, ""),
+        (
+            {
+                "ata_device_statistics": {
+                    "pages": [{"number": 7, "table": [{"offset": 8, "value": 9}]}]
+                }
+            },
+            9,
+            "",
+        ),
+        (nvme(percentage_used=104, critical_warning=4), 104, "its reliability is degraded"),
+        (nvme(percentage_used=3, critical_warning=2, media_errors=1), 3, ""),
+        (nvme(media_errors=40), None, "it has had 40 media errors"),
+        (attribute(177, "Wear_Leveling_Count", 6), 94, ""),
+        (attribute(202, "Percent_Lifetime_Remain", 60), 40, ""),
+        (attribute(197, "Current_Pending_Sector", raw=24), None, "it cannot read 24 sectors"),
+        (attribute(190, "Airflow_Temperature_Cel", when_failed="now"), None, ""),
+        (
+            attribute(5, "Spare", when_failed="now", prefailure=True),
+            None,
+            "Spare has reached its limit",
+        ),
+        (FAILING, None, "it predicts its own failure"),
+    ],
+)
+def test_reports_of_each_kind_of_drive_are_understood(report, wear, problem):
+    assert parse(report) == Smart(wear, (problem,) if problem else ())
+
+
+@pytest.fixture
+def drive(tmp_path):
+    (found := tmp_path / "sys/block/sdb").mkdir(parents=True)
+    (found / "serial").write_text("S1\n")
+    return found
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[]", '{"endurance_used": 5}', json.dumps(FAILING | {"serial_number": "OLD"})]
+)
+def test_a_malformed_report_or_that_of_a_former_drive_is_ignored(text, drive, tmp_path):
+    reports = SmartReports([drive], tmp_path)
+    (tmp_path / "sdb.json").write_text(text)
+    assert reports.current(0) == Smart()
+    (tmp_path / "sdb.json").write_text(json.dumps(FAILING))
+    assert reports.current(READ_EVERY_S).problems
+
+
+def test_the_unit_saves_a_failing_drives_report_and_keeps_it_while_the_drive_sleeps(
+    drive, tmp_path
+):
+    unit = (Path(__file__).parents[2] / "systemd/sheepfs-smart.service").read_text()
+    script = re.search(r"ExecStart=/bin/sh -c '(.*?)'", unit, re.DOTALL)[1].replace("$$", "$")
+    script = script.replace("/sys/block/", "sys/block/").replace("/dev/", "sys/block/")
+    for output in (FAILING, {"smartctl": {"exit_status": 2}}):
+        (tmp_path / "smartctl").write_text(f"#!/bin/sh\necho '{json.dumps(output)}'; exit 8")
+        (tmp_path / "smartctl").chmod(0o755)
+        path = f"{tmp_path}:{os.environ['PATH']}"
+        subprocess.run(["sh", "-c", script], cwd=tmp_path, env={"PATH": path}, check=True)
+        assert SmartReports([drive], tmp_path).current(0).problems
+
+
+def test_the_room_is_measured_where_etcd_has_its_data(tmp_path):
+    settings = tmp_path / "etcd"
+    assert etcd_directory(settings) == ETCD_DATA
+    settings.write_text(f'# ETCD_DATA_DIR=/srv\nETCD_DATA_DIR="{tmp_path}/closed/data"\n')
+    assert etcd_directory(settings) == tmp_path / "closed/data"
+    assert room_below(etcd_directory(settings)).total == room_below(tmp_path).total > 0
+
+
+@pytest.mark.parametrize(("inodes", "free"), [(9, 0), (0, 50)])
+async def test_a_file_system_that_has_used_its_inodes_has_no_room(
+    inodes, free, monkeypatch, tmp_path
+):
+    found = SimpleNamespace(f_frsize=1, f_blocks=100, f_bavail=50, f_files=inodes, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda path: found)
+    assert Hardware(str(tmp_path)).status()["system_free"] == free
+
+
+@pytest.mark.parametrize(
+    ("sync_s", "requests_per_s", "kind", "is_pause"),
+    [
+        (0.7, 0, "ssd", True),
+        (0.7, 4, "ssd", True),
+        (9.0, 60, "ssd", False),
+        (0.7, 0, "hdd", False),
+        (2.0, 0, "hdd", True),
+        (0.7, None, "ssd", False),
+        (9.0, 0, "hanging", False),
+    ],
+)
+async def test_a_long_sync_is_a_pause_only_without_progress(
+    sync_s, requests_per_s, kind, is_pause, autojump_clock
+):
+    def activity():
+        if requests_per_s is None:
+            return None
+        return Activity(0, int(trio.current_time() * requests_per_s))
+
+    disk, work = SimpleNamespace(activity=activity), DiskWork(pytest.fail)
+    pauses = DrivePauses(disk, work, lambda: kind == "hanging", is_hard_disk=kind == "hdd")
+    async with trio.open_nursery() as nursery:
+        work.begin_write()
+        nursery.start_soon(pauses.run)
+        await trio.sleep(sync_s)
+        work.end_write()
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert pauses.log.summary(trio.current_time()).times == is_pause

@@ -1,0 +1,234 @@
+"""Drives and switch ports that keep pausing are named, and drives that are only busy are not."""
+
+import logging
+from contextlib import asynccontextmanager
+from random import Random
+
+import pytest
+import trio
+
+from e2e.soak import always_or_at_full_length, gate_cases, in_soak, slow
+from sheepfs.api.checks.verdict import assess
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.node_status import reports_of
+from sheepfs.core.pauses import RECURRING_S, WINDOW_S
+from sheepfs.core.pools import make_pool
+from sheepfs.core.wire import Op
+from sheepfs.net.observer import Observer
+from sim.drive_queue import Batch, Rate
+from sim.kernel import SimMount
+from sim.neighbour import MIB, Load, Neighbour
+from sim.scenario import Size, run
+from sim.sick_nodes import FAULTS, heal, pick, until, with_vm
+from sim.stories import cut_off
+
+pytestmark = slow
+
+BLAMING = {"drive-pauses", "node-pauses", "node-sick", "node-slow", "drive-hangs", "node-down"}
+BUSY_S = 15.0
+BUSY_BYTES = 4 * MIB
+LOADS = [Load(4 << 10, 32), Load(32 << 10, 64), Load(MIB, 4, is_random=False)]
+
+
+async def pause_drive(world, name, seconds):
+    with world.threads.hanging(name):
+        await trio.sleep(seconds)
+
+
+async def pause_queue(world, name, seconds):
+    world.threads.queues[name].submit(Batch(False, [seconds]))
+    await trio.sleep(seconds)
+
+
+async def crawl(world, name, seconds):
+    FAULTS["slow disk"](world, name)
+    await trio.sleep(seconds)
+    heal(world)
+
+
+async def flap_port(world, name, seconds):
+    cut_off(world, name, *(other for other in world.network.hosts if other != name))
+    await trio.sleep(seconds)
+    heal(world)
+
+
+async def repeat(fault, world, name, pause_s, every_s):
+    while True:
+        with trio.CancelScope(shield=True):
+            await fault(world, name, pause_s)
+        await trio.sleep(every_s - pause_s)
+
+
+@asynccontextmanager
+async def meanwhile(*task):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(*task)
+        yield nursery
+        nursery.cancel_scope.cancel()
+
+
+async def ask(cluster):
+    links = dict(cluster.router.links)
+    return reports_of({node: await link.call_json(Op.STATUS) for node, link in links.items()})
+
+
+def blamed(world, reports):
+    """Return (code, host) of each finding that blames a node."""
+    found = world.map()
+    return {
+        (each.code, found.nodes[int(each.subject)].address.partition(":")[0])
+        for each in assess(found, reports).findings
+        if each.code in BLAMING
+    }
+
+
+@gate_cases("pause_drive-2-8-follower", "flap_port-1.5-4.3-leader")
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(
+    ("fault", "pause_s", "every_s"),
+    [
+        *((pause_drive, *rhythm) for rhythm in [(2, 8), (0.5, 2), (1, 10), (4, 30)]),
+        (crawl, 2, 8),
+        *((flap_port, *rhythm) for rhythm in [(1.5, 4.3), (1, 5.3), (2, 15)]),
+    ],
+)
+def test_a_node_that_keeps_pausing_is_named(fault, pause_s, every_s, role):
+    async def story(world, vm):
+        name = pick(world, role)
+        async with meanwhile(repeat, fault, world, name, pause_s, every_s):
+            with trio.fail_after(100):
+                while not (found := blamed(world, await ask(vm.cluster))):
+                    await trio.sleep(2)
+        assert found == {("node-pauses" if fault is flap_port else "drive-pauses", name)}
+
+    with_vm(story)
+
+
+@gate_cases("pause_drive-3-6-follower")
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(
+    ("fault", "pause_s", "every_s"), [(pause_drive, 3, 6), (flap_port, 2, 5.3)]
+)
+def test_a_node_with_severe_pauses_is_out_until_they_end(fault, pause_s, every_s, role, caplog):
+    caplog.set_level(logging.WARNING)
+
+    async def story(world, vm):
+        name = pick(world, role)
+        async with meanwhile(repeat, fault, world, name, pause_s, every_s):
+            await until(lambda: vm.sick, 150)
+            assert "keeps" in str(world.map().sick)
+            await trio.sleep(35)
+            assert world.state_of(name) is NodeState.DOWN
+            assert max(vm.times[-100:]) < 0.1
+        await until(world.is_whole, 50)
+        await trio.sleep(10)
+        assert vm.verdicts == [{name}, set()]
+        assert not blamed(world, await ask(vm.cluster))
+
+    with_vm(story)
+    events = [each for each in caplog.records if "writes wait for node" in each.getMessage()]
+    assert len(events) == (2 if role == "leader" else 1), "each leader tells once"
+
+
+def test_a_mount_knows_for_which_node_it_has_waited():
+    async def story(world, vm):
+        observer = Observer(vm.cluster.router, "second")
+        async with meanwhile(observer.run):
+            await pause_drive(world, world.map().nodes[2].address.partition(":")[0], 3)
+            await trio.sleep(1)
+        assert 2 <= observer.waited_s.pop(2) <= 3.1
+        assert sum(observer.waited_s.values()) < 0.1
+
+    with_vm(story)
+
+
+async def open_disk(mount, name, device_class, copies):
+    await mount.call(lambda cluster: cluster.prepare_pool(make_pool(copies, device_class)))
+    await mount.call(
+        lambda cluster: cluster.catalog.vdis.create(
+            name, BUSY_BYTES, copies, device_class=device_class
+        )
+    )
+    file = await mount.open(name)
+    await file.lock()
+    return file
+
+
+async def keep_flushing(file, every_s, waits):
+    while True:
+        began = trio.current_time()
+        await file.fsync()
+        waits.append(trio.current_time() - began)
+        await trio.sleep(every_s)
+
+
+def slow_down(world, rng, nursery):
+    """Make the drives unequal, and so slow that it is cheap to keep them all busy."""
+    for node in world.nodes:
+        if world.classes[node.name] == "ssd":
+            node.queue.rate = Rate(rng.uniform(150, 400), rng.uniform(10e6, 25e6))
+        else:
+            node.queue.rate = Rate(rng.uniform(60, 120), rng.uniform(8e6, 12e6))
+            # A hard disk empties its cache in one long request.
+            flush_s, every_s = rng.uniform(0.1, 0.6), rng.uniform(2, 6)
+            nursery.start_soon(repeat, pause_queue, world, node.name, flush_s, every_s)
+
+
+def busy_site(seed, fault=None, busy_s=BUSY_S):
+    """Saturate three SSDs and two hard disks; return whom health has blamed, and the last reports.
+
+    `fault` keeps striking the SSD on n1.
+    """
+    rng, found, reports, waits = Random(f"pauses {seed}"), set(), {}, []
+
+    def prepare(world):
+        world.knobs.clear()
+        world.scrub_every_s, world.out_after_s = 0.0, 600.0
+
+    async def main(world, *_):
+        async with world.running():
+            await world.wait_nodes()
+            mount = SimMount(world, "vm", has_bursts=True)
+            await mount.start()
+            # With fewer copies than drives, a neighbour loads only some drives of its class.
+            files = [
+                await open_disk(mount, "ssd.raw", "ssd", 3 if fault else rng.randint(1, 3)),
+                await open_disk(mount, "hdd.raw", "hdd", rng.randint(1, 2)),
+            ]
+            await world.wait_whole()
+            async with trio.open_nursery() as writers, meanwhile(trio.sleep_forever) as others:
+                slow_down(world, rng, others)
+                if fault:
+                    others.start_soon(repeat, fault, world, "n1", 1.5, 4.3)
+                for file in files:
+                    Neighbour(file, BUSY_BYTES, rng.choice(LOADS)).work(writers, busy_s)
+                    others.start_soon(keep_flushing, file, rng.uniform(0.1, 2), waits)
+                while writers.child_tasks:
+                    await trio.sleep(3)
+                    reports.update(await mount.call(ask))
+                    found.update(blamed(world, reports))
+
+    outcome = run(seed, Size(nodes=5, has_classes=True), main, prepare)
+    assert not outcome.problem, "\n".join([*outcome.history[-20:], outcome.problem])
+    assert max(waits) > 0.5, "the load is too light to be mistaken for pauses"
+    return found, reports
+
+
+@in_soak
+@pytest.mark.parametrize("seed", always_or_at_full_length(range(10), range(10, 100)))
+def test_busy_neighbours_and_mixed_classes_get_no_drive_blamed(seed):
+    found, reports = busy_site(seed)
+    assert not found
+    # The same load must not add up to a finding either if it lasted for the whole window.
+    for report in reports.values():
+        for pauses in (report.drive_pauses, *report.silences.values()):
+            assert pauses.seconds * WINDOW_S / BUSY_S < RECURRING_S
+
+
+@in_soak
+@pytest.mark.parametrize(
+    ("fault", "code"), [(pause_queue, "drive-pauses"), (flap_port, "node-pauses")]
+)
+def test_busy_neighbours_hide_no_node_that_pauses(fault, code):
+    found, _ = busy_site(0, fault, 2 * BUSY_S)
+    assert found == {(code, "n1")}
