@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import bench_scale
+from benchmarks import bench_scale, health_cost
 from e2e.soak import slow
 
 
@@ -44,3 +44,20 @@ def test_each_event_shows_in_the_counts():
     assert death["costs"]["leader"]["kinds"]["etcd commit"] >= 2 * death["epochs"] > 0
     assert all(idle["costs"][role]["cpu_s"] > 0 for role in ("node", "leader"))
     assert "| death |" in bench_scale.cost_table(found)
+
+
+@pytest.mark.parametrize(
+    ("calls", "cpu_s", "ok"), [(10, 12, True), (12, 10, False), (10, 21, False)]
+)
+def test_a_health_check_may_grow_linearly(calls, cpu_s, ok):
+    small = {"state": "healthy", "nodes": 100, "calls": 1, "cpu_s": 1}
+    large = small | {"nodes": 1000, "calls": calls, "cpu_s": cpu_s}
+    assert [each["ok"] for each in health_cost.judged([small, large])] == [None, ok]
+
+
+@slow
+def test_a_health_check_makes_no_more_calls_for_each_node_in_a_larger_cluster():
+    costs = [*bench_scale.measure_health(20), *bench_scale.measure_health(100)]
+    assert [cost["verdict"] for cost in costs] == ["ok", "down"] * 2
+    untimed = list(health_cost.judged([cost | {"cpu_s": 0} for cost in costs]))
+    assert health_cost.table(untimed).count("at most linear") == 2

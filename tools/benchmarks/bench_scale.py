@@ -2,7 +2,8 @@
 
 It counts messages, bytes and processor time while a cluster idles, a disk is opened, a node joins
 and one dies. From 100 nodes on, ten times the nodes may double an ordinary node's messages; those
-of the leader and of etcd may grow as the leader's followers do. Exit code 1: they grow faster.
+of the leader and of etcd may grow as the leader's followers do. It also times a health check, which
+may grow in proportion to the cluster. Exit code 1: something grows faster.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+
+from benchmarks import health_cost
 
 TESTS = Path(__file__).parents[2] / "tests"
 NODES = range(4, 4097)
@@ -44,9 +47,18 @@ class Growth:
 
 def measure(nodes: int, idle_s: int) -> Size:
     """Simulate one size in a process of its own. Raises CalledProcessError."""
-    argv = [sys.executable, "-m", "sim.scale", str(nodes), str(idle_s)]
+    return dict(_run("sim.scale", nodes, idle_s))
+
+
+def measure_health(nodes: int) -> list[health_cost.Cost]:
+    """Time a health check at one size. Raises CalledProcessError."""
+    return list(_run("sim.scale.health", nodes))
+
+
+def _run(module: str, *numbers: int) -> Any:
+    argv = [sys.executable, "-m", module, *map(str, numbers)]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
-    return dict(json.loads(subprocess.check_output(argv, cwd=TESTS, env=environment)))
+    return json.loads(subprocess.check_output(argv, cwd=TESTS, env=environment))
 
 
 def growths(sizes: Sequence[Size]) -> Iterator[Growth]:
@@ -121,12 +133,18 @@ def main() -> int:
     )
     parser.add_argument("--idle", type=int, default=10, metavar="S", help="seconds of idling (10)")
     parser.add_argument("--json", action="store_true", help="print JSON, with all kinds of message")
+    parser.add_argument(
+        "--health", action="store_true", help="only the health check, which is quick"
+    )
     arguments = parser.parse_args()
     if arguments.idle < 1:
         parser.error("--idle must be at least 1")
-    sizes = []
+    sizes, checks = [], []
     for nodes in arguments.nodes:
         try:
+            checks += measure_health(nodes)
+            if arguments.health:
+                continue
             sizes.append(measure(nodes, arguments.idle))
         except subprocess.CalledProcessError as error:
             print(f"bench: {nodes} nodes failed (exit {error.returncode})", file=sys.stderr)
@@ -135,9 +153,13 @@ def main() -> int:
             return 130
         if not arguments.json:
             print(cost_table(sizes[-1]), end="\n\n", flush=True)
-    rows = list(growths(sizes))
+    rows, checks = list(growths(sizes)), list(health_cost.judged(checks))
     if arguments.json:
-        print(json.dumps({"sizes": sizes, "growth": [*map(asdict, rows)]}, indent=1))
-    elif rows:
-        print(growth_table(rows))
-    return int(any(row.ok is False for row in rows))
+        print(
+            json.dumps({"sizes": sizes, "growth": [*map(asdict, rows)], "health": checks}, indent=1)
+        )
+    else:
+        if rows:
+            print(growth_table(rows), end="\n\n")
+        print(health_cost.table(checks))
+    return int(any(row.ok is False for row in rows) or any(c["ok"] is False for c in checks))
