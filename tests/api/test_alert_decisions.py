@@ -4,19 +4,35 @@ from dataclasses import replace
 
 import pytest
 
+from fakes.health_facts import NOW, cluster, facts, members
 from sheepfs.api.alerts import conditions
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import KEEP_RESOLVED_S, MOST_ALERTS, Debouncer, Ledger, Progress
 from sheepfs.api.alerts.messages import compose
-from sheepfs.api.analysis.health import Health
+from sheepfs.api.checks.verdict import judge
+from sheepfs.api.mutes import Mute, apply_mutes
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.export_record import ExportsRecord
+from sheepfs.core.node_status import stalled_disk
 
-DOWN = "node 2 at 10.0.0.2:7000 is down"
-FEWER = "32 of 32 groups of the pool of 3 copies have fewer good copies than they should"
+DOWN = cluster("abcd", down=[4], sync=(1, 2))
+REBUILDING = cluster(
+    "abcd", down=[4], sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVERING}
+)
 FAILED = of_backup("vm1", "the backup of vm1 failed: no space", "make room")
 
 
-def health(*reasons, verdict="degraded"):
-    return conditions.of_health(Health(verdict, reasons, (), 0, 0, 0, 0, (), 0, 0, ("start it",)))
+def health(cluster_map=None, mutes=(), **more):
+    found = judge(facts(cluster_map, **more))
+    return conditions.of_health(replace(found, findings=apply_mutes(found.findings, mutes)))
+
+
+def says(cluster_map=None, **fields):
+    return health(cluster_map, says=fields)
+
+
+def stalled(*lines):
+    return says(troubles=list(map(stalled_disk, lines)))
 
 
 class Sender:
@@ -58,29 +74,40 @@ def test_two_samples_far_apart_are_no_lasting_problem():
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ([f"{DOWN}; it is expected back within 5 min", FEWER], [DOWN, "recovery is at 3 %"]),
-        (["node 2 at 10.0.0.2:7000 does not answer: refused"], [f"{DOWN}, and silent: it hangs"]),
-        (["node 1 is nearly full (9 % free); add disks"], ["node 1 is nearly full (8 % free); x"]),
-        (["3 corrupt blocks were found"], ["12 corrupt blocks were found"]),
-        (["it has waited for 45 s"], ["it has waited for 1 h 30 min"]),
+        (says(DOWN, given_up_in_s={4: 300}), says(REBUILDING, recovery={"groups_left": 1})),
+        (health(REBUILDING), health(cluster("abcd", down=[4]))),
+        (health(cluster("abcd"), silent=[4]), health(DOWN)),
+        (says(free=9), says(free=8)),
+        (says(unrepaired_blocks=3), says(unrepaired_blocks=12)),
+        (stalled("a.raw: node 1 is silent"), stalled("a.raw: a drive is full")),
+        (
+            says(**ExportsRecord(1, 1, "a").status(1e5)),
+            says(**ExportsRecord(1, 1, "a").status(1e7)),
+        ),
+        (
+            health(all_say={"packing": {"gaps": [(129, 0, 5)]}}),
+            says(packing={"gaps": [(129, 0, 1)]}),
+        ),
     ],
 )
 def test_numbers_and_stages_only_refresh_the_text(before, after):
     sender = Sender()
-    assert sender.sees(health(*before), 60) == 1
-    assert sender.sees(health(*after), 120) == 0
-    assert sender.ledger.open["health"].text == "\n".join(after)
+    assert sender.sees(before, 60) == 1
+    assert sender.sees(after, 120) == 0
+    assert sender.ledger.open["health"].text == after[0].text != before[0].text
 
 
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        (health(DOWN), health(DOWN, "node 3 at 10.0.0.3:7000 is down")),
-        (health(DOWN), health("node 21 at 10.0.0.2:7000 is down")),
-        (health(DOWN), health(DOWN, verdict="down")),
-        (health(DOWN, "node 1 is nearly full"), health("node 1 is nearly full")),
-        (health("node 1 is nearly full"), health("node 1 is full, writes fail")),
-        (health("etcd on 10.0.0.1 does not answer"), health("etcd on 10.0.0.2 does not answer")),
+        (health(DOWN), health(DOWN, silent=[3, 4])),
+        (health(silent=[2]), health(silent=[3])),
+        (health(DOWN), says(DOWN, peering=1)),
+        (says(DOWN, free=9), says(free=9)),
+        (says(free=9), says(free=0)),
+        (health(members=members(answers=False)), health(members=members(answers=False, name="b"))),
+        (health(REBUILDING), says(REBUILDING, recovery={"groups_left": 1, "waits": "no room"})),
+        (stalled("vm 1.raw: why"), stalled("vm 1.raw: why", "vm 2.raw: why")),
     ],
 )
 def test_another_cause_or_verdict_is_news(before, after):
@@ -89,6 +116,29 @@ def test_another_cause_or_verdict_is_news(before, after):
     since = sender.ledger.open["health"].since
     assert sender.sees(after, 600) == 1
     assert sender.ledger.open["health"].since == since
+
+
+def test_a_mute_sends_nothing_and_its_end_sends_the_alert():
+    sender, muted = Sender(), health(DOWN, [Mute("node-down", "4", NOW)])
+    assert sender.sees(muted, 60) == 0
+    assert not sender.ledger.alerts
+    assert sender.sees(health(DOWN), 60) == 1
+    assert sender.sees(muted, 600) == 0
+    assert sender.ledger.open, "it is not resolved"
+    assert sender.sees(health(DOWN), 60) == 1
+    assert sender.sees(muted, 60) + sender.sees([], 60) == 1
+    assert not sender.ledger.open
+
+
+def test_a_mute_hides_nothing_else():
+    mutes = [Mute("node-down", "4", NOW), Mute("node-nearly-full", "", NOW)]
+    for found in (
+        health(DOWN, mutes, silent=[3, 4]),
+        health(DOWN, mutes, says={"free": 0}),
+        health(cluster("abcd", down=[4], sync=(1,)), mutes),
+        health(cluster(sync=(1, 2)), mutes, says={"free": 9}),
+    ):
+        assert Sender().sees(found, 60) == 1
 
 
 def test_a_successor_neither_repeats_nor_forgets():

@@ -2,6 +2,8 @@
 
 import errno
 import shutil
+import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -10,9 +12,9 @@ import trio
 from fakes.memory_etcd import FakeServer
 from sheepfs import durable
 from sheepfs.api import export_directory
-from sheepfs.api.alerts.conditions import _gist
 from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.export_directory import generations
+from sheepfs.api.health import get_health
 from sheepfs.api.metadata_backups import back_up
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
@@ -125,4 +127,26 @@ def test_health_warns_only_of_exports_that_are_expected_and_overdue():
     assert "on b): on a metadata host, run `sheepctl metadata backup`" in reasons(
         9 * HOUR, old, new
     )
-    assert _gist(reasons(9 * HOUR, old)) == _gist(reasons(99 * HOUR, old)), "one alert, not many"
+
+
+async def test_one_hosts_failure_is_not_hidden_by_anothers_success(tmp_path, monkeypatch):
+    async def export_on(host, directory):
+        monkeypatch.setattr(socket, "gethostname", lambda: host)
+        await back_up(session, directory)
+
+    async def failed():
+        found = (await get_health(session)).findings
+        return [each.subject for each in found if each.code == "export-failed"]
+
+    session = await cluster(1)
+    (tmp_path / "file").touch()
+    for host in "ab":
+        with pytest.raises(SheepError, match="cannot export"):
+            await export_on(host, tmp_path / "file")
+    await export_on("c", tmp_path)
+    assert await failed() == ["a", "b"]
+    await export_on("a", tmp_path)
+    assert await failed() == ["b"]
+    later = time.time() + 4 * HOUR
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert not await failed(), "b has stopped trying, as a host that was removed"

@@ -11,10 +11,14 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
+from sheepfs.api.alerts.ledger import Ledger
+from sheepfs.api.client import Client
+from sheepfs.api.services.alert_checks import find_conditions
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.errors import DiskError
 from sheepfs.core.records import HolderRecord, LockRecord, NodeRecord, NodeWish, OpenerRecord
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Records
 from storaged.leader.downtime import Downtimes
 from storaged.membership.drive_report import node_that_cannot_start, report_failure
@@ -151,6 +155,17 @@ def test_a_mount_that_vanishes_with_open_disks_is_an_alarm(site, sheepctl, held)
     assert site.status()["verdict"] == "ok", "it has only lost etcd"
     site.said.update(heard=False, known=False)
     assert site.status()["verdict"] == "ok", "it ended in a blackout, together with the nodes"
+
+
+def test_a_vanished_mount_reaches_the_alerts(site, sheepctl, held):
+    async def alerts():
+        catalog = Catalog(FakeEtcd(sheepctl.server), KEYS)
+        client = Client(Session.over(catalog, await catalog.config()), None)
+        return await find_conditions(client, Ledger())
+
+    (alert,) = trio.run(alerts)
+    assert alert.title == "health is down"
+    assert "[mount-vanished vms]" in alert.text
 
 
 @pytest.mark.parametrize("case", ["locked", "offered", "mounted anew", "a tool", "taken over"])

@@ -23,6 +23,7 @@ from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
+from sheepfs.api.health import get_health
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import named_maps
@@ -229,6 +230,7 @@ async def test_an_export_stays_overdue_without_a_drive_or_a_target(client, tmp_p
     with pytest.raises(SheepError, match="took a copy"):
         await back_up(client)
     assert await metadata_backups.is_overdue(client)
+    assert "took a copy" in str((await get_health(client)).reasons)
     (tmp_path / f"{lost[0]}.away").rename(tmp_path / lost[0])
     await back_up(client)
     assert not await metadata_backups.is_overdue(client)

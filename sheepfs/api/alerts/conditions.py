@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING
 from sheepfs.api.checks.codes import ADVICE
 
 if TYPE_CHECKING:
+    from sheepfs.api.checks.finding import Finding
     from sheepfs.api.checks.verdict import Health
 
 HEALTH, ETCD, BACKUP = "health", "etcd", "backup/"
 """Keys of conditions; the last is a prefix."""
 
-_EXPLAINS = ("copies-not-rebuilt", "cold-pool-too-small")
-"""Advice that an alert includes, because it says why the cluster does not heal by itself."""
 _AMOUNT = r"\d+(?:\.\d+)?(?: ?(?:%|[KMGTP]i?B|B|ms|s|min|h|d|(?:byte|second|minute|hour|day)s?))?"
 _AMOUNTS = re.compile(rf"(?<![\w.:-])(?<!node ){_AMOUNT}(?: {_AMOUNT})*(?![\w.-])")
 
@@ -49,18 +48,22 @@ def of_health(health: Health) -> list[Condition]:
     # What merely follows opens an alert, but is no news while one is open.
     causes = sorted({each.name for each in loud if not each.follows})
     remedies = [each.remedy for each in shown if each.has_own_remedy or not each.follows]
-    explained = (each for each in health.findings if each.code in _EXPLAINS)
-    remedies += [each.line for each in explained if not each.muted_until]
+    # Advice may say why the cluster does not heal by itself.
+    advice = [each for each in health.findings if each.severity == ADVICE and not each.muted_until]
     return [
         Condition(
             HEALTH,
             f"health is {health.verdict}",
-            "\n".join(f"{each.text} [{each.name}]" for each in shown),
+            "\n".join((*map(_line, shown), *(f"Note: {_line(each)}" for each in advice))),
             "\n".join(dict.fromkeys(remedies)) or shown[0].remedy,
             digest("\n".join((health.verdict, *causes))) if loud else "muted",
             is_muted=not loud,
         )
     ]
+
+
+def _line(found: Finding) -> str:
+    return f"{found.text} [{found.name}]"
 
 
 def of_backup(key: str, text: str, remedy: str, gist: str | None = None) -> Condition:

@@ -1,0 +1,216 @@
+"""Every code is raised by the real checks, and reaches the status, alerts, metrics and manual."""
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from monitoring.scraping import parse
+
+from fakes.health_facts import NOW, cluster, facts, members
+from sheepctl.findings import print_health
+from sheepfs.api.alerts.conditions import of_health
+from sheepfs.api.alerts.ledger import Debouncer, Ledger
+from sheepfs.api.alerts.messages import compose
+from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.api.checks.codes import ADVICE, CODES
+from sheepfs.api.checks.facts import ColdSettings, PolicyUse
+from sheepfs.api.checks.verdict import judge
+from sheepfs.api.services.health_metrics import health_metrics
+from sheepfs.core.clustermap import HOT, NodeState, PlacementGroup, Sickness
+from sheepfs.core.export_record import ExportsRecord
+from sheepfs.core.node_status import (
+    REMOVAL_AWAITS,
+    STALLS,
+    NodeReport,
+    Trouble,
+    failing_disk,
+    stalled_disk,
+)
+from sheepfs.core.pools import make_pool
+from sheepfs.core.restore import Restore
+from sheepfs.core.seen import HighestSeen
+from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
+from sheepfs.metadata.loss_records import Loss, LossRecord
+
+ROOT = Path(__file__).parents[2]
+MANUAL = (ROOT / "docs/operation/troubleshooting.md").read_text()
+ROWS = dict(re.findall(r"^\|.*?\| `([a-z-]+)` \| (down|degraded|advice) \|", MANUAL, re.MULTILINE))
+
+ONE_DOWN = cluster(down=[3], sync=(1, 2))
+REBUILDING = cluster(sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVERING})
+RESTORE = Restore(7, 0, HighestSeen(), was_in_use=True)
+LOSS = Loss(LossRecord(1, NOW, 1, {}, {}, {"3": "back"}))
+
+
+def cold(*holders, **layout):
+    slots = tuple(Slot(node, is_filled=bool(node)) for node in holders)
+    return cluster(cold={129: ColdPool(Code(2, len(slots) - 2), (Stripe(7, slots),))}, **layout)
+
+
+def reported(code):
+    return facts(says={"troubles": [Trouble(code, "3", "a daemon's sentence")]})
+
+
+FROM_DAEMONS = (
+    *("node-unreachable", "node-fails-probe", "node-slow", "segments-lost", "groups-outdated"),
+    *("reads-wait", "counter-ends", "shard-rebuild-waits"),
+)
+CASES = {
+    **{code: reported(code) for code in FROM_DAEMONS},
+    "other": reported("of-a-later-release"),
+    "no-nodes": facts(cluster(zones="", pools={})),
+    "no-node-answers": facts(silent=[1, 2, 3]),
+    "restore-waits": facts(cluster(restore=RESTORE._replace(open_in=7))),
+    "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
+    "restore-unfinished": facts(cluster(restore=RESTORE)),
+    "etcd-restored": facts(says={"refuses_etcd": True}),
+    "etcd-differs": facts(members=members(differs=True)),
+    "etcd-full": facts(members=members(alarms=("NOSPACE",))),
+    "etcd-alarm": facts(members=members(alarms=("CORRUPT",))),
+    "etcd-member-down": facts(members=members(answers=False)),
+    "etcd-nearly-full": facts(members=members(size_bytes=9, quota_bytes=10)),
+    "etcd-few-descriptors": facts(members=members(open_files=99, most_files=100)),
+    "etcd-two-members": facts(members=members()[:2]),
+    "etcd-one-member": facts(members=members()[:1], planned_members=3),
+    "drive-failed": facts(ONE_DOWN, drive="failed"),
+    "drive-hangs": facts(ONE_DOWN, silent=[], says={"disk_hangs_s": 40}),
+    "drive-failing": facts(says={"unreadable_blocks": 16}),
+    "node-down": facts(ONE_DOWN),
+    "node-maintenance": facts(ONE_DOWN, drive="maintenance"),
+    "node-sick": facts(cluster(sick={3: Sickness(3, "it is slow")})),
+    "node-behind": facts(says={"behind": True}),
+    "node-draining": facts(cluster(third={"state": NodeState.DRAINING})),
+    "node-recovering": facts(REBUILDING),
+    "node-full": facts(says={"free": 0}),
+    "node-nearly-full": facts(says={"free": 10}),
+    "few-inodes": facts(says={"inodes": {"total": 100, "free": 1}}),
+    "few-descriptors": facts(says={"descriptors": {"open": 99, "limit": 100}}),
+    "mount-vanished": facts(lost_mounts=[LostMount("vms", "/mnt", ("vm.raw",))]),
+    "disk-stalled": facts(says={"troubles": [stalled_disk('a "vm".raw: node 2 is silent')]}),
+    "flushes-fail": facts(says={"troubles": [failing_disk("the flushes of vm.raw fail: lost")]}),
+    "replicas-unrepairable": facts(says={"scrub": {"unrepairable": 1}}),
+    "blocks-corrupt": facts(says={"unrepaired_blocks": 1}),
+    "histories-diverged": facts(says={"diverged": 1}),
+    "scrub-late": facts(says={"scrub": {"passes": {"deep": {"late_s": 60}}}}),
+    "loss-accepted": facts(losses=[LOSS]),
+    "lost-node-back": facts(losses=[LOSS]),
+    "conversion-stuck": facts(says={"conversion": {"problem": "full"}}),
+    "recovery-waits": facts(says={"recovery": {"groups_left": 1, "waits": "paused"}}),
+    "recovery-running": facts(REBUILDING, says={"recovery": {"groups_left": 1}}),
+    "groups-stopped": facts(cluster(down=[2, 3], sync=(1,))),
+    "groups-await-node": facts(cluster(down=[3], sync=(3,))),
+    "groups-peering": facts(says={"peering": 1}),
+    "groups-await-leader": facts(all_say={"incarnation": 99}),
+    "groups-degraded": facts(ONE_DOWN),
+    "groups-resyncing": facts(REBUILDING),
+    "copies-not-rebuilt": facts(
+        replace(ONE_DOWN, pools={3: (PlacementGroup(7, (1, 2), former=(3,)),)})
+    ),
+    "too-few-nodes": facts(cluster(zones="ab", sync=(1, 2))),
+    "too-few-groups": facts(cluster(zones="abcdefghijkl")),
+    "zone-vital": facts(cluster(zones="aab")),
+    "one-zone": facts(cluster(zones="aaa")),
+    "rack-unknown": facts(cluster(racks="xy")),
+    "racks-differ": facts(cluster(zones="abcc", racks="wxyz")),
+    "rack-vital": facts(cluster(racks="xxy")),
+    "rack-small": facts(cluster(racks="xyz", third={"weight": 0.1})),
+    "class-too-small": facts(cluster(pools={make_pool(3, "hdd"): (PlacementGroup(7, (1, 2, 3)),)})),
+    "class-stands-in": facts(cluster(class_rules={HOT: "ssd"}, third={"device_class": "hdd"})),
+    "node-ignores-classes": facts(cluster(class_rules={HOT: "ssd"}, third={"features": ""})),
+    "packs-lost": facts(says={"packing": {"lost_packs": 1}}),
+    "packs-unreadable": facts(says={"packing": {"waiting_packs": [(129, 0, 1)]}}),
+    "pack-removal-waits": facts(
+        ONE_DOWN, all_say={"packing": {"removal_waits": [REMOVAL_AWAITS.format(3)]}}
+    ),
+    "shards-missing": facts(says={"packing": {"gaps": [(129, 0, 5)]}}),
+    "shards-damaged": facts(says={"packing": {"unrepaired_shards": 1}}),
+    "shards-uncounted": facts(says={"packing": {"uncounted_groups": 1}}),
+    "stripes-unreadable": facts(cold(1, 2, 3, down=[2, 3])),
+    "stripes-degraded": facts(cold(1, 2, 3, down=[3])),
+    "cold-pool-too-small": facts(cold(1, 2, 3, None)),
+    "cold-pool-unknown": facts(says={"stray_pools": [130]}),
+    "cold-policy-unusable": facts(cold=ColdSettings({}, [PolicyUse("vm.raw", 3, 130)])),
+    "cold-default-missing": facts(cold=ColdSettings(default_pool=130)),
+    "clock-skew": facts(all_say={"clock_offset_s": 0}, says={"clock_offset_s": 99}),
+    "own-clock-skew": facts(all_say={"clock_offset_s": 99}),
+    "certificate-expires": facts(says={"certificates": {"node host1": NOW}}),
+    "authority-expires": facts(says={"authority_until": NOW}),
+    "authority-rotating": facts(says={"rotation": "trust"}),
+    "export-stale": facts(says=ExportsRecord(1).status(NOW)),
+    "export-failed": facts(export_failures={"host2": "no room"}),
+}
+
+
+def alert_about(health):
+    ledger = Debouncer(0).step(Ledger(), of_health(health), 0, NOW)
+    return compose("test", ledger.pending("mail")).body if ledger.open else ""
+
+
+@pytest.mark.parametrize("code", CODES)
+def test_a_code_reaches_the_status_an_alert_a_metric_and_the_manual(code, capsys):
+    health = judge(CASES[code])
+    found = next(each for each in health.findings if each.code == code)
+    assert found.remedy
+    print_health(health)
+    assert f"{found.text} [{found.name}]\n" in capsys.readouterr().out
+    assert any(found.text in line for line in (*health.reasons, *health.advice))
+    series = [dict(labels) for _, labels in parse("".join(health_metrics(health))) if labels]
+    assert (code, found.subject) in {(each["code"], each["subject"]) for each in series}
+    assert ROWS[code] == found.severity
+    if found.severity == ADVICE:  # It opens no alert, but comes along with one.
+        assert not alert_about(replace(health, findings=(found,)))
+        health = judge(replace(CASES[code], export_failures={"host1": "no room"}))
+    assert f"{found.text} [{found.name}]" in alert_about(health)
+    assert found.follows or found.severity == ADVICE or found.remedy in alert_about(health)
+
+
+def test_there_are_no_other_codes():
+    assert not judge(facts()).findings
+    assert CASES.keys() == ROWS.keys() == CODES.keys()
+    daemon = "".join(path.read_text() for path in (ROOT / "storaged").rglob("*.py"))
+    assert set(re.findall(r'Trouble\(\s*"(.+?)"', daemon)) == {*FROM_DAEMONS, "groups-peering"}
+
+
+@pytest.mark.parametrize("case", [*map(reported, sorted(STALLS)), CASES["mount-vanished"]])
+def test_the_verdict_is_down_while_anything_is_stalled(case):
+    health = judge(case)
+    assert health.stalled
+    assert health.verdict == "down"
+
+
+def test_the_status_begins_with_the_cause_and_counts_what_is_too_many(capsys):
+    stalls = [stalled_disk(f"vm{n}.raw: it waits") for n in range(50)]
+    print_health(judge(facts(cluster(down=[2, 3], sync=(1,)), all_say={"troubles": stalls})))
+    first, *lines = capsys.readouterr().out.strip().splitlines()
+    assert first == "health: down (node 2 at 10.0.0.2:7000 is down; and 52 more)"
+    labels = ["degraded"] * 2 + ["to do"] * 2 + ["down"] * 11 + ["to do", "follows"]
+    assert [line.split("  ")[0] for line in lines] == labels
+    assert "and 40 more" in lines[-3]
+
+
+def test_a_host_that_is_alive_is_never_to_be_removed():
+    def remedy(**more):
+        return judge(facts(ONE_DOWN, **more)).findings[0].remedy
+
+    assert "sheepctl host remove host3" in remedy()
+    assert "host remove" not in remedy(own_host="host3")
+    assert "host remove" not in remedy(members=members())
+    assert "host remove" not in remedy(all_say={"host": "host3"})
+
+
+def test_troubles_pass_to_and_from_a_release_without_codes():
+    troubles = (
+        stalled_disk("vm 1.raw: group 3: it waits"),
+        Trouble("reads-wait", "", "node 1 cannot read cold data: it waits for shards of node 2"),
+        failing_disk("the flushes of vm.raw fail: writes were lost"),
+        Trouble("other", "", "node 2 cannot reach node 3"),
+    )
+    assert [each.subject for each in troubles] == ["vm 1.raw", "", "vm.raw", ""]
+    sent = json.loads(json.dumps(NodeReport(troubles=troubles).encode()))
+    assert NodeReport.decode(sent | {"of a later release": 1}).troubles == troubles
+    del sent["troubles"]
+    assert NodeReport.decode(sent).troubles == troubles
+    paused = {1: NodeReport.decode({"stalled": ["3 stripes wait: recovery is paused"]})}
+    assert judge(replace(facts(), reports=facts().reports | paused)).verdict == "degraded"
