@@ -28,6 +28,7 @@ from sheepfs.core.node_status import (
     failing_disk,
     stalled_disk,
 )
+from sheepfs.core.pauses import Pauses
 from sheepfs.core.pools import make_pool
 from sheepfs.core.restore import Restore
 from sheepfs.core.seen import HighestSeen
@@ -40,6 +41,7 @@ ROWS = dict(re.findall(r"^\|.*?\| `([a-z-]+)` \| (down|degraded|advice) \|", MAN
 
 ONE_DOWN = cluster(down=[3], sync=(1, 2))
 REBUILDING = cluster(sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVERING})
+PAUSES = Pauses(9, 18.0, recur=True)
 RESTORE = Restore(7, 0, HighestSeen(), was_in_use=True)
 LOSS = Loss(LossRecord(1, NOW, 1, {}, {}, {"3": "back"}))
 
@@ -74,9 +76,17 @@ CASES = {
     "etcd-few-descriptors": facts(members=members(open_files=99, most_files=100)),
     "etcd-two-members": facts(members=members()[:2]),
     "etcd-one-member": facts(members=members()[:1], planned_members=3),
+    "etcd-not-replicated": facts(members=members()[:1], planned_members=1),
+    "etcd-host-full": facts(members=members(), says={"system_total": 1 << 30, "system_free": 0}),
+    "etcd-slow": facts(members=members(syncs=40, fast_syncs=20)),
     "drive-failed": facts(ONE_DOWN, drive="failed"),
     "drive-hangs": facts(ONE_DOWN, silent=[], says={"disk_hangs_s": 40}),
     "drive-failing": facts(says={"unreadable_blocks": 16}),
+    "drive-pauses": facts(says={"drive_pauses": PAUSES}),
+    "node-pauses": facts(all_say={"pinged": [3], "silences": {3: PAUSES}}),
+    "pauses-widespread": facts(all_say={"drive_pauses": PAUSES}),
+    "drive-worn": facts(says={"wear_percent": 90}),
+    "drive-smart-warning": facts(says={"smart_problems": ["it predicts its own failure"]}),
     "node-down": facts(ONE_DOWN),
     "node-maintenance": facts(ONE_DOWN, drive="maintenance"),
     "node-sick": facts(cluster(sick={3: Sickness(3, "it is slow")})),
