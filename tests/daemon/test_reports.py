@@ -131,6 +131,7 @@ def test_a_mounts_figures_go_with_its_connection() -> None:
         report(at="now"),
         report(at=float("inf")),
         {**report(), "vdis": {}},
+        {**report(), "worst_s": float("nan")},
         report(row(1), 5),
         report(row(-1)),
         report(row(1 << 32)),
@@ -181,3 +182,14 @@ def test_what_mounts_do_is_counted_from_their_first_report_on() -> None:
     assert reports.work == Work(0, 5, 0, 5 * 4096, 5000)
     reports.take(mount, report(row(1, **written(4)), at=7.0))
     assert reports.work.writes == 9, "the mount had forgotten the disk, and began anew"
+
+
+def test_the_status_has_flushes_and_the_last_minutes_longest_request(monkeypatch) -> None:
+    reports, mount = MountReports(), client()
+    for at, worst_s, expected_s in ((1, 2.0, 2.0), (31, 0.5, 2.0), (62, 0.1, 0.5), (200, 0, 0)):
+        monkeypatch.setattr(storaged.reports, "wall_clock", lambda at=at: at)
+        flushed = row(1, flush=Meter([at], 0, at * 1000).encode())
+        reports.take(mount, {**report(flushed, at=at), "worst_s": worst_s})
+        assert reports.status()["served_more"]["worst_s"] == expected_s
+    assert Work.in_status(reports.status()) == Work(flushes=199, flush_nanoseconds=199_000)
+    assert len(reports.status()["served"]) == 5, "a leader of release 0.4 fails on further keys"

@@ -9,7 +9,7 @@ import pytest
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS
 from sheepfs.api.analysis.history import pace
-from sheepfs.core.curves import DAY, HOUR, MONTH, CurvePoint, Curves, Span
+from sheepfs.core.curves import DAY, HOUR, MONTH, WEEK, CurvePoint, Curves, Span, due
 
 GIB = 1 << 30
 
@@ -58,3 +58,34 @@ def test_history_is_drawn_and_given_as_json(sheepctl: Bench) -> None:
     assert [one["writes"] for one in told["points"]][-2:] == [29.0, 30.0]
     assert len(told["points"]) == 30
     assert sheepctl.good("cluster history month --json").json["points"] == []
+
+
+def test_a_week_keeps_flushes_and_the_longest_request(sheepctl: Bench) -> None:
+    at = time.time() // WEEK.step_s * WEEK.step_s
+    calm = CurvePoint(at - 60, flushes=9.0, flush_latency_s=0.01, worst_s=0.02)
+    paused = CurvePoint(at, flushes=1.0, flush_latency_s=0.41, worst_s=2.0)
+    made = due({HOUR.name: [calm, paused]}, at)[WEEK.name]
+    sheepctl.put(KEYS.curve_point(WEEK.name, WEEK.place(at)), made.encode())
+    out = " ".join(sheepctl.good("cluster history week").out.split())
+    for row in ("requests, flushed 5.0/s", "latency, flush 50 ms", "any kind 2.0 s", "--top"):
+        assert row in out
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--top --node 1", "only one of"),
+        ("--since 2h", "need one of"),
+        ("day --top --since 2h", "either"),
+        ("month --top", "only a week"),
+        ("--top --until 9d", "only a week"),
+        ("--top --since 1h --until 2h", "before its end"),
+        ("--node 7", "there is no node 7"),
+        ("--node sdb", "--node"),
+        ("--disk nothing", "there is no disk"),
+    ],
+)
+def test_a_question_without_an_answer_is_refused(sheepctl: Bench, options: str, said: str) -> None:
+    done = sheepctl(f"cluster history {options}")
+    assert done.code
+    assert said in done.err
