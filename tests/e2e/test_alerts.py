@@ -6,12 +6,15 @@ A loaded machine may cause alerts of its own, so tests/api/test_alert_service.py
 import json
 import shutil
 import sys
+from contextlib import suppress
+from urllib.request import urlopen
 
 import pytest
 
 from e2e.mounted_cluster import QuickCluster
 from e2e.soak import in_soak
 from fakes.alert_receivers import mail_server, webhook
+from fakes.etcd_process import free_ports
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
 pytestmark = in_soak
@@ -68,6 +71,35 @@ def expect(servers, title, text=""):
             return False
 
         wait_for(has_arrived, DEADLINE_S, f"the message {title!r}")
+
+
+def test_a_finding_and_its_mute_reach_the_metrics(cluster, tmp_path):
+    def is_shown():
+        with suppress(OSError), urlopen(f"http://{address}/metrics", timeout=DEADLINE_S) as page:
+            return wanted in page.read().decode()
+        return False
+
+    wanted = '{code="node-down",subject="1",level="degraded",follows="0",muted="1"} 1'
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    serve = [
+        sys.executable,
+        "-c",
+        SHEEPCTL,
+        *cluster.options,
+        "alert",
+        "serve",
+        "--metrics",
+        address,
+    ]
+    service = ManagedProcess("service", tmp_path, serve, {})
+    cluster.nodes[1].kill()
+    cluster.sheepctl("alert", "mute", "node-down", "1", "--for", "1h")
+    service.start()
+    try:
+        wait_for(is_shown, DEADLINE_S, "the metric")
+    finally:
+        service.kill()
+        print(service.last_words(40))
 
 
 def test_alerts_outlast_a_daemon_the_sender_and_etcd(cluster, services, tmp_path):

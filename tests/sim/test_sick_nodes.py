@@ -18,6 +18,7 @@ from sheepfs.core.wire import Op
 from sheepfs.net.link import connect_node
 from sheepfs.net.observer import SUSPECTED_S, Observer
 from sheepfs.net.sampling import Sample
+from sim.health import health_of
 from sim.machine import HOST
 from sim.promises import PROMISES
 from sim.sick_nodes import FAULTS, OBJECTS, change_setting, heal, links_of, pick, until, with_vm
@@ -280,6 +281,8 @@ def test_a_node_that_is_slow_for_one_mount_only_is_named():
         assert not vm.verdicts
         (complaint,) = await vm.complaints()
         assert "is slow for the mount vm" in complaint
+        (found,) = (await health_of(vm.cluster)).findings
+        assert (found.code, found.text) == ("node-slow", complaint)
         heal(world)
         await trio.sleep(10)
         assert not await vm.complaints()

@@ -21,6 +21,7 @@ from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.records import LeaderRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume.volume import Volume
+from sim.health import health_of
 from sim.machine import HOST
 from sim.stories import LONGEST_WAIT_S, MIB, assert_found, change, cut_off, is_joining, tell, write
 from sim.world import CLUSTER, World
@@ -264,7 +265,10 @@ def test_disks_that_hang_all_at_once_lose_nothing_and_the_status_says_who_waits(
                     nursery.start_soon(completion, volume.flush)
                     await trio.sleep(60)
                     found = await stalled(cluster)
+                    health = await health_of(cluster)
             assert found == ["v1.raw: a flush waits for node 1, 2, 3"]
+            assert health.verdict == "down"
+            assert "disk-stalled v1.raw" in [each.name for each in health.findings]
             await completion(lambda done: volume.write(0, b"b" * 4096, done))
             with trio.fail_after(10):
                 await completion(volume.flush)
