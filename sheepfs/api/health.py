@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import ProtocolError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
 from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import RecoveryRecord
@@ -135,15 +137,23 @@ async def health_with(
         drives or await drives_for_health(session, cluster_map, reports),
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
         losses=await session.catalog.losses.all(),
-        export_failures=(await session.setting(FAILURES, FailuresRecord())).current(time.time()),
+        export_failures=await _export_failures(session),
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
     )
     health = judge(facts)
-    if not health.findings:
-        return health
-    muted = await mutes.list_all(session)
+    muted = []
+    if health.findings:
+        with suppress(ProtocolError):  # An unreadable record must not hide the findings.
+            muted = await mutes.list_all(session)
     return replace(health, findings=mutes.apply_mutes(health.findings, muted))
+
+
+async def _export_failures(session: Session) -> Mapping[str, str]:
+    try:
+        return (await session.setting(FAILURES, FailuresRecord())).current(time.time())
+    except ProtocolError:
+        return {}
 
 
 def _planned_members(session: Session) -> int:

@@ -24,7 +24,13 @@ from sheepfs.api import export_directory
 from sheepfs.api.client import with_session
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, TerminalError
-from sheepfs.core.export_record import EXPORTS, FAILURES, ExportsRecord, FailuresRecord
+from sheepfs.core.export_record import (
+    EXPORTS,
+    FAILURES,
+    OWN_DIRECTORY,
+    ExportsRecord,
+    FailuresRecord,
+)
 from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
 from sheepfs.feedback import note
 from sheepfs.identity.files import AUTHORITY
@@ -80,20 +86,21 @@ async def expect_no_exports(session: Session) -> None:
 
 
 @asynccontextmanager
-async def noting_outcome(session: Session) -> AsyncIterator[None]:
+async def noting_outcome(session: Session, suffix: str = "") -> AsyncIterator[None]:
     """Tell health whether this host's export fails, which another's success would hide."""
+    host = socket.gethostname() + suffix
     try:
         yield
     # Other errors come from an etcd that is away or rolled back, which must not be written to.
     except (NotStoredError, NotCopiedError) as error:
         with suppress(SheepError):
-            await _note_failure(session, str(error))
+            await _note_failure(session, host, str(error))
         raise
-    await _note_failure(session, None)
+    await _note_failure(session, host, None)
 
 
-async def _note_failure(session: Session, failure: str | None) -> None:
-    host, key, now = socket.gethostname(), session.keys.setting(FAILURES), time.time()
+async def _note_failure(session: Session, host: str, failure: str | None) -> None:
+    key, now = session.keys.setting(FAILURES), time.time()
 
     async def decide(draft: Draft) -> None:
         old = await draft.get(key, FailuresRecord) or FailuresRecord()
@@ -144,7 +151,7 @@ async def back_up(
         SheepError: etcd went back or does not answer, or the file cannot be written. All earlier
             exports stay.
     """
-    async with noting_outcome(session):
+    async with noting_outcome(session, OWN_DIRECTORY):
         made = await store_export(session, directory, site or {})
     # Only now: a full etcd takes no changes, but is worth exporting.
     await record_export(session)

@@ -121,14 +121,21 @@ def apply_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> tuple[Fin
     """
     ends = {(each.code, each.subject): each.until for each in mutes}
 
-    def end_of(each: Finding) -> float:
-        return max(ends.get((each.code, subject), 0.0) for subject in ("", each.subject))
+    def end_of(code: str, subject: str) -> float:
+        return max(ends.get((code, ""), 0.0), ends.get((code, subject), 0.0))
 
-    end_of_causes = min((end_of(each) for each in findings if each.code in ABSENCES), default=0.0)
+    absent = [end_of(each.code, each.subject) for each in findings if each.code in ABSENCES]
+    # A node that is back and resyncs is still covered by the mute of its absence.
+    back = [
+        max(end_of(code, each.subject) for code in ABSENCES)
+        for each in findings
+        if each.code == "node-recovering"
+    ]
+    end_of_causes = min(absent or back, default=0.0)
     loud, muted = [], []
     for each in findings:
         inherited = end_of_causes if each.follows and each.severity == DEGRADED else 0.0
-        if until := max(end_of(each), inherited):
+        if until := max(end_of(each.code, each.subject), inherited):
             muted.append(replace(each, muted_until=until))
         else:
             loud.append(each)

@@ -8,6 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
@@ -19,6 +20,8 @@ NO_ANSWER = "no answer"
 """Part of the error text for a node that timed out instead of refusing the connection."""
 REMOVAL_AWAITS = "node {} may still use them"
 """How `packing.removal_waits` names a node that is down."""
+RECOVERY_PAUSED = "paused"
+"""The value of `recovery.waits` while an operator has paused it."""
 FLUSHES_OF = "the flushes of "
 """Begins a mount's line about a disk whose flushes fail."""
 STALLS = frozenset({"disk-stalled", "reads-wait", "groups-peering", "groups-outdated"})
@@ -231,4 +234,16 @@ def _troubles_of_older(answer: Mapping[str, Any]) -> Iterator[Trouble]:
         else:
             yield stalled_disk(line)
     for line in answer.get("complaints") or ():
-        yield failing_disk(line) if line.startswith(FLUSHES_OF) else Trouble("other", "", line)
+        yield failing_disk(line) if line.startswith(FLUSHES_OF) else _older_complaint(line)
+
+
+def _older_complaint(line: str) -> Trouble:
+    for code, pattern in (
+        ("node-unreachable", r" cannot reach node (\d+)"),
+        ("node-slow", r"^node (\d+) is slow for "),
+        ("node-fails-probe", r"^node (\d+) stays out "),
+        ("segments-lost", r"^node (\d+) has lost "),
+    ):
+        if match := re.search(pattern, line):
+            return Trouble(code, match[1], line)
+    return Trouble("other", "", line)

@@ -362,6 +362,10 @@ class Peering:
 
     # -- reporting ----------------------------------------------------------------------------
 
+    def waits(self) -> list[str]:
+        """Return the sentences of `troubles`."""
+        return [each.text for each in self.troubles()]
+
     def troubles(self) -> list[Trouble]:
         """Describe the groups that are peering (I12), except those that health finds in the map."""
         gate = self._gate

@@ -36,6 +36,7 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
+from sheepfs.core.node_status import RECOVERY_PAUSED
 from sheepfs.core.pools import copies_in
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
@@ -67,7 +68,7 @@ LONGEST_REST_S = 300.0
 the map changes: a disk may stay full for long, and listing millions of objects is expensive.
 Fetching a patch that finds no room counts as comparison time from its second attempt on. Most
 are not fetched again until they fit, so the first attempt says nothing about the next round."""
-PAUSED = "paused"
+PAUSED = RECOVERY_PAUSED
 NO_ROOM = "the drive is full up to the reserve"
 
 

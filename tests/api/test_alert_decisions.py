@@ -13,7 +13,7 @@ from sheepfs.api.checks.verdict import judge
 from sheepfs.api.mutes import Mute, apply_mutes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.export_record import ExportsRecord
-from sheepfs.core.node_status import stalled_disk
+from sheepfs.core.node_status import RECOVERY_PAUSED, stalled_disk
 
 DOWN = cluster("abcd", down=[4], sync=(1, 2))
 REBUILDING = cluster(
@@ -85,7 +85,7 @@ def test_two_samples_far_apart_are_no_lasting_problem():
             says(**ExportsRecord(1, 1, "a").status(1e7)),
         ),
         (
-            health(all_say={"packing": {"gaps": [(129, 0, 5)]}}),
+            says(packing={"gaps": [(129, 0, 5)]}),
             says(packing={"gaps": [(129, 0, 1)]}),
         ),
     ],
@@ -105,6 +105,8 @@ def test_numbers_and_stages_only_refresh_the_text(before, after):
         (health(DOWN), says(DOWN, peering=1)),
         (says(DOWN, free=9), says(free=9)),
         (says(free=9), says(free=0)),
+        (says(DOWN, peering=1), says(cluster("abcd", down=[4], sync=(1,)), peering=1)),
+        tuple(says(recovery={"groups_left": 1, "waits": why}) for why in (RECOVERY_PAUSED, "full")),
         (health(members=members(answers=False)), health(members=members(answers=False, name="b"))),
         (health(REBUILDING), says(REBUILDING, recovery={"groups_left": 1, "waits": "no room"})),
         (stalled("vm 1.raw: why"), stalled("vm 1.raw: why", "vm 2.raw: why")),
@@ -118,16 +120,27 @@ def test_another_cause_or_verdict_is_news(before, after):
     assert sender.ledger.open["health"].since == since
 
 
-def test_a_mute_sends_nothing_and_its_end_sends_the_alert():
+def test_a_mute_opens_no_alert_and_its_end_sends_the_alert():
     sender, muted = Sender(), health(DOWN, [Mute("node-down", "4", NOW)])
     assert sender.sees(muted, 60) == 0
     assert not sender.ledger.alerts
     assert sender.sees(health(DOWN), 60) == 1
-    assert sender.sees(muted, 600) == 0
-    assert sender.ledger.open, "it is not resolved"
+    assert sender.sees(muted, 600) == 1
+    assert "only muted findings remain" in sender.ledger.open["health"].title
     assert sender.sees(health(DOWN), 60) == 1
-    assert sender.sees(muted, 60) + sender.sees([], 60) == 1
+    assert sender.sees(muted, 60) + sender.sees([], 60) == 2
     assert not sender.ledger.open
+
+
+def test_a_muted_stall_is_no_news_beside_another_finding():
+    fields = {"free": 9, "troubles": [stalled_disk("a.raw: why")]}
+    assert health(mutes=[Mute("disk-stalled", "a.raw", NOW)], says=fields) == says(free=9)
+
+
+def test_a_mute_lasts_while_its_node_resyncs():
+    back = cluster(sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVERING})
+    assert health(back, [Mute("node-maintenance", "3", NOW)])[0].is_muted
+    assert not health(back, [Mute("node-maintenance", "2", NOW)])[0].is_muted
 
 
 def test_a_mute_hides_nothing_else():

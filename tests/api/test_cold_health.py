@@ -52,6 +52,8 @@ def test_a_missing_shard_degrades_and_is_no_second_alert():
     assert found.verdict == "degraded"
     assert says(found, "1 of 1 stripes of the cold pool archive have fewer shards")
     rebuilding = health(cold_map(down=[4], slots=(Slot(7, 4), *FILLED[1:])))
+    lacking = health(cold_map([4], (Slot(1, 4), *FILLED[1:])), packing={"gaps": [(129, 0, 5)]})
+    assert of_health(lacking)[0].signature == of_health(found)[0].signature
     assert says(rebuilding, "1 are being rebuilt")
     without = health(replace(cold_map(down=[4]), cold={}))
     assert len({of_health(each)[0].signature for each in (found, rebuilding, without)}) == 1

@@ -9,7 +9,7 @@ import pytest
 from monitoring.scraping import parse
 
 from fakes.health_facts import NOW, cluster, facts, members
-from sheepctl.findings import print_health
+from sheepctl.findings import exit_code, print_health
 from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.alerts.messages import compose
@@ -200,6 +200,21 @@ def test_the_status_begins_with_the_cause_and_counts_what_is_too_many(capsys):
     assert "and 40 more" in lines[-3]
 
 
+def test_an_outage_is_not_blamed_on_a_mere_warning(capsys):
+    health = judge(facts(says={"peering": 1, "authority_until": NOW}))
+    print_health(health)
+    printed = capsys.readouterr().out
+    assert printed.startswith("health: down (1 groups serve nothing")
+    assert "follows" not in printed
+    assert exit_code(health) == exit_code(judge(CASES["disk-stalled"])) == 1
+
+
+def test_many_stalled_disks_push_nothing_out_of_an_alert():
+    stalls = [stalled_disk(f"vm{n}.raw: it waits") for n in range(99)]
+    health = judge(facts(cluster(down=[2, 3], sync=(1,)), all_say={"troubles": stalls}))
+    assert "[groups-stopped]" in alert_about(health)
+
+
 def test_a_host_that_is_alive_is_never_to_be_removed():
     def remedy(**more):
         return judge(facts(ONE_DOWN, **more)).findings[0].remedy
@@ -215,9 +230,9 @@ def test_troubles_pass_to_and_from_a_release_without_codes():
         stalled_disk("vm 1.raw: group 3: it waits"),
         Trouble("reads-wait", "", "node 1 cannot read cold data: it waits for shards of node 2"),
         failing_disk("the flushes of vm.raw fail: writes were lost"),
-        Trouble("other", "", "node 2 cannot reach node 3"),
+        Trouble("node-unreachable", "3", "node 2 cannot reach node 3"),
     )
-    assert [each.subject for each in troubles] == ["vm 1.raw", "", "vm.raw", ""]
+    assert [each.subject for each in troubles] == ["vm 1.raw", "", "vm.raw", "3"]
     sent = json.loads(json.dumps(NodeReport(troubles=troubles).encode()))
     assert NodeReport.decode(sent | {"of a later release": 1}).troubles == troubles
     del sent["troubles"]

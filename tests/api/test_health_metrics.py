@@ -1,5 +1,7 @@
 """The alert service's metrics follow the cluster, and never show an old verdict."""
 
+import socket
+
 import trio
 from monitoring.scraping import parse
 
@@ -10,6 +12,12 @@ from sheepfs.api.services.health_metrics import EVERY_S, PATIENCE_S, HealthWatch
 from sheepfs.api.session import Session
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
+
+
+async def test_a_port_that_is_taken_ends_only_the_metrics(caplog):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        await HealthWatch(None).serve(f"127.0.0.1:{taken.getsockname()[1]}")
+    assert "no metrics are served" in caplog.text
 
 
 async def test_findings_are_withdrawn_while_etcd_is_away(autojump_clock, nursery):

@@ -165,7 +165,8 @@ def test_a_vanished_mount_reaches_the_alerts(site, sheepctl, held):
 
     (alert,) = trio.run(alerts)
     assert alert.title == "health is down"
-    assert "[mount-vanished vms]" in alert.text
+    assert "[mount-vanished vms:/mnt/vdis]" in alert.text
+    assert sheepctl.good("status").out.startswith("health: down"), "scripts may start the VMs"
 
 
 @pytest.mark.parametrize("case", ["locked", "offered", "mounted anew", "a tool", "taken over"])

@@ -6,12 +6,22 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from sheepctl.output import print_facts, print_verdict
-from sheepfs.api.checks.codes import ADVICE
+from sheepfs.api.checks.codes import ABSENCES, ADVICE, DOWN, OUTAGE_CAUSES
 from sheepfs.api.health import Finding, Health
 from sheepfs.api.text import moment
 
 MOST_OF_A_CODE = 10
 """So that a hundred stalled disks do not push their cause off the screen."""
+_NEED_VMS_STARTED = ("mount-vanished", "flushes-fail")
+
+
+def exit_code(health: Health) -> int:
+    """Return 1 if the verdict is `down`, unless only a start of VMs can end that.
+
+    Scripts wait for a 0 before they start VMs, and would wait for ever.
+    """
+    down = {each.code for each in health.findings if each.severity == DOWN}
+    return int(not down.issubset(_NEED_VMS_STARTED))
 
 
 def print_health(health: Health) -> None:
@@ -24,8 +34,10 @@ def print_health(health: Health) -> None:
 
 def _headline(findings: Sequence[Finding]) -> list[str]:
     problems = [each for each in findings if each.severity != ADVICE]
-    loud = [each.text for each in problems if not each.muted_until]
-    parts = loud[:1]
+    loud = [each for each in problems if not each.muted_until]
+    # A warning such as a late scrub explains no outage.
+    telling = [each for each in loud if each.code in OUTAGE_CAUSES or each.severity == DOWN]
+    parts = [each.text for each in (telling or loud)[:1]]
     if len(loud) > 1:
         parts.append(f"and {len(loud) - 1} more")
     if muted := len(problems) - len(loud):
@@ -34,7 +46,7 @@ def _headline(findings: Sequence[Finding]) -> list[str]:
 
 
 def _rows(findings: Sequence[Finding]) -> Iterator[tuple[str, str]]:
-    has_cause = any(not each.follows and each.severity != ADVICE for each in findings)
+    has_cause = any(each.code in ABSENCES for each in findings)
     for (code, until), group in groupby(findings, lambda each: (each.code, each.muted_until)):
         alike = list(group)
         shown = alike[:MOST_OF_A_CODE]

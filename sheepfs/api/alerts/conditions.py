@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import TYPE_CHECKING
 
-from sheepfs.api.checks.codes import ADVICE
+from sheepfs.api.checks.codes import ADVICE, DOWN
+from sheepfs.api.checks.finding import Finding, verdict_of
 
 if TYPE_CHECKING:
-    from sheepfs.api.checks.finding import Finding
     from sheepfs.api.checks.verdict import Health
 
 HEALTH, ETCD, BACKUP = "health", "etcd", "backup/"
 """Keys of conditions; the last is a prefix."""
 
+MOST_OF_A_CODE = 3
+"""An alert is short, and many findings of one code must not push the others out."""
 _AMOUNT = r"\d+(?:\.\d+)?(?: ?(?:%|[KMGTP]i?B|B|ms|s|min|h|d|(?:byte|second|minute|hour|day)s?))?"
 _AMOUNTS = re.compile(rf"(?<![\w.:-])(?<!node ){_AMOUNT}(?: {_AMOUNT})*(?![\w.-])")
 
@@ -44,26 +48,32 @@ def of_health(health: Health) -> list[Condition]:
     if not found:
         return []
     loud = [each for each in found if not each.muted_until]
-    shown = loud or found
-    # What merely follows opens an alert, but is no news while one is open.
-    causes = sorted({each.name for each in loud if not each.follows})
-    remedies = [each.remedy for each in shown if each.has_own_remedy or not each.follows]
+    if not loud:
+        title = f"health is {health.verdict}, but only muted findings remain"
+        return [Condition(HEALTH, title, *_describe(found), "muted", is_muted=True)]
+    # What merely follows is no news while an alert is open, unless it stops reads or writes.
+    news = {each.name for each in loud if not each.follows}
+    news |= {each.code for each in loud if each.severity == DOWN}
     # Advice may say why the cluster does not heal by itself.
-    advice = [each for each in health.findings if each.severity == ADVICE and not each.muted_until]
-    return [
-        Condition(
-            HEALTH,
-            f"health is {health.verdict}",
-            "\n".join((*map(_line, shown), *(f"Note: {_line(each)}" for each in advice))),
-            "\n".join(dict.fromkeys(remedies)) or shown[0].remedy,
-            digest("\n".join((health.verdict, *causes))) if loud else "muted",
-            is_muted=not loud,
-        )
-    ]
+    text, remedy = _describe([each for each in health.findings if not each.muted_until])
+    verdict = verdict_of(loud)
+    signature = digest("\n".join((verdict, *sorted(news))))
+    return [Condition(HEALTH, f"health is {verdict}", text, remedy, signature)]
 
 
-def _line(found: Finding) -> str:
-    return f"{found.text} [{found.name}]"
+def _describe(findings: Sequence[Finding]) -> tuple[str, str]:
+    """Return the text and the remedy of an alert."""
+    lines, remedies = [], []
+    for code, group in groupby(findings, lambda each: each.code):
+        alike = list(group)
+        for each in alike[:MOST_OF_A_CODE]:
+            is_advice = each.severity == ADVICE
+            lines.append(f"{'Note: ' if is_advice else ''}{each.text} [{each.name}]")
+            if not is_advice and (each.has_own_remedy or not each.follows):
+                remedies.append(each.remedy)
+        if len(alike) > MOST_OF_A_CODE:
+            lines.append(f"and {len(alike) - MOST_OF_A_CODE} more [{code}]")
+    return "\n".join(lines), "\n".join(dict.fromkeys(remedies)) or findings[0].remedy
 
 
 def of_backup(key: str, text: str, remedy: str, gist: str | None = None) -> Condition:

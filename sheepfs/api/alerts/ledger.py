@@ -185,14 +185,10 @@ class Debouncer:
             if timer is None or timer.told != told:
                 timer = _Timer(told)
             if timer.is_due(condition.signature if condition else None, elapsed_s, self._delay_s):
-                if alert and condition and condition.is_muted:
-                    # No news. But the signature changes, so that the end of the mute is.
-                    alerts[key] = _alert(condition, alert.number, alert.since)
-                elif condition:
-                    number += 1
+                number += 1
+                if condition:
                     alerts[key] = _alert(condition, number, alert.since if alert else now)
                 else:
-                    number += 1
                     alerts[key] = replace(alerts[key], number=number, resolved=now)
             elif refreshes and alert and condition and timer.state == "same":
                 alerts[key] = _alert(condition, alert.number, alert.since)

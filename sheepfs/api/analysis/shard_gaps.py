@@ -99,8 +99,7 @@ class ShardGaps:
             lacks.update({node: count for node, count in nodes.items() if count})
         for node, count in sorted(lacks.items()):
             text = f"node {node} lacks {count} shards of cold data: see sheepctl cluster recovery"
-            # Without a subject, or each node that finishes its part of a rebuild would be news.
-            yield Trouble("shards-missing", "", text)
+            yield Trouble("shards-missing", str(node), text)
         if self.damaged:
             text = f"{self.damaged} damaged shards were found and not repaired yet"
             yield Trouble("shards-damaged", "", text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import NamedTuple
 
 DOWN = "down"
@@ -136,5 +137,7 @@ CODES: dict[str, Code] = {
     "one-zone": Code(ADVICE),
 }
 
+OUTAGE_CAUSES = frozenset(takewhile(lambda code: code != "mount-vanished", CODES))
+"""The codes above "What does not work"."""
 ABSENCES = frozenset({"drive-failed", "drive-hangs", "node-down", "node-maintenance", "node-sick"})
 """The codes of a node that is out of service, from which missing copies and recovery follow."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.checks.damage import SEE_DAMAGE
@@ -26,8 +27,12 @@ _REMEDIES = {
 def check_cold(facts: Facts) -> Iterator[Finding]:
     """Say what is wrong with cold data."""
     gaps = ShardGaps.of(facts.answers)
+    slots = (s for pool in facts.map.cold.values() for stripe in pool.stripes for s in stripe.slots)
+    rebuilding = {str(slot.node) for slot in slots if not slot.is_filled}
     for code, subject, text in (*gaps.unreadable(), *gaps.weakened()):
-        yield finding(code, subject, text, _REMEDIES.get(code, ""))
+        found = finding(code, subject, text, _REMEDIES.get(code, ""))
+        # A node that takes over another's slots lacks their shards as a matter of course.
+        yield replace(found, follows=True) if subject in rebuilding else found
     for number in sorted(facts.map.cold):
         yield from _stripes(facts, number)
     yield from _removal(facts)

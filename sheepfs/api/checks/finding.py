@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from sheepfs.api.checks.codes import CODES
+from sheepfs.api.checks.codes import CODES, DEGRADED, DOWN
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +50,12 @@ def finding(code: str, subject: str | int, text: str, remedy: str = "") -> Findi
     """Return a finding. A new subject sends a new alert, so keep amounts and times out of it."""
     kind = CODES[code]
     return Finding(code, str(subject), kind.severity, text, remedy or kind.remedy, kind.follows)
+
+
+def verdict_of(findings: Iterable[Finding]) -> str:
+    """Return the worst severity; `ok` if there is only advice."""
+    severities = {each.severity for each in findings}
+    return next((worst for worst in (DOWN, DEGRADED) if worst in severities), "ok")
 
 
 def lines(findings: Iterable[Finding]) -> list[str]:

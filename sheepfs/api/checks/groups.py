@@ -9,6 +9,7 @@ from sheepfs.api.analysis.readiness import peering_reasons, unadmitted_groups
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.core.node_status import RECOVERY_PAUSED
 from sheepfs.core.outage import awaited, will_resume
 
 
@@ -40,7 +41,10 @@ def check_outage(facts: Facts) -> Iterator[Finding]:
         nodes = sorted({node for group in groups for node in awaited(facts.map, *group)})
         named = ", ".join(f"{n} ({'behind' if n in facts.up else 'down'})" for n in nodes)
         text = f"{len(groups)} groups serve nothing, and wait for the data of node {named}"
-        remedy = "bring it back. If that is gone for good: sheepctl cluster recover --accept-loss"
+        remedy = (
+            "bring it back. If that is gone for good, `sheepctl cluster recover` shows what would"
+            " be lost. To go on without it: sheepctl cluster recover --accept-loss"
+        )
         if all(will_resume(facts.map, *group) for group in groups):
             remedy = "wait. Other nodes have that data too, and take over after the peer wait"
         yield finding("groups-await-node", "", text, remedy)
@@ -53,8 +57,10 @@ def check_outage(facts: Facts) -> Iterator[Finding]:
 
 def check_recovery(facts: Facts) -> Iterator[Finding]:
     """Tell the progress of recovery. One that is stuck is a trouble of its own."""
-    recovery = whole_recovery(node_recoveries(facts.answers))
+    nodes = node_recoveries(facts.answers)
+    recovery = whole_recovery(nodes)
     if recovery and recovery.waits:
-        yield finding("recovery-waits", "", sentence(recovery))
+        is_paused = all(each.waits in ("", RECOVERY_PAUSED) for each in nodes)
+        yield finding("recovery-waits", "paused" if is_paused else "stuck", sentence(recovery))
     elif recovery and not facts.is_whole:
         yield finding("recovery-running", "", sentence(recovery))

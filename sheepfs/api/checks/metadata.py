@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.export_record import OWN_DIRECTORY
 from sheepfs.core.restore import RELEASE
 from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
 from sheepfs.units import format_duration
@@ -34,9 +35,11 @@ def check_newest_export(facts: Facts) -> Iterator[Finding]:
 
 def check_failed_exports(facts: Facts) -> Iterator[Finding]:
     """Name the hosts whose last export has failed: their copies grow old, whatever others do."""
-    for host, why in sorted(facts.export_failures.items()):
+    for job, why in sorted(facts.export_failures.items()):
+        host = job.removesuffix(OWN_DIRECTORY)
+        command = "sheepctl metadata backup" + ("" if host == job else " DIR")
         text = f"the last metadata export on {host} has failed: {why}"
-        remedy = f"mend that, and run `sheepctl metadata backup` on {host}"
+        remedy = f"mend that, and run `{command}` on {host}"
         yield finding("export-failed", host, text, remedy)
 
 

@@ -101,7 +101,7 @@ def _down(facts: Facts, node: Node, report: NodeReport, expected: str) -> Findin
         remedy = f"look at the drive of node {node.id}: it does not answer{_uses(drive)}"
     elif report.answers:
         remedy = _if_replaced(node.id, report, drive)
-    else:
+    elif not held_until(node):
         remedy = _how_to_revive(facts, node.id, report)
     if report.timed_out:
         text += ", and silent: it hangs, or it cannot be reached"
@@ -180,4 +180,4 @@ def check_troubles(facts: Facts) -> Iterator[Finding]:
 def check_mounts(facts: Facts) -> Iterator[Finding]:
     """Name the mounts that have vanished with open disks."""
     for mount in facts.lost_mounts:
-        yield finding("mount-vanished", mount.host, mount.reason, mount.remedy)
+        yield finding("mount-vanished", f"{mount.host}:{mount.path}", mount.reason, mount.remedy)

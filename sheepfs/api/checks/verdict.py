@@ -25,9 +25,9 @@ from sheepfs.api.checks import (
     resources,
     sentences,
 )
-from sheepfs.api.checks.codes import CODES, DEGRADED, DOWN
+from sheepfs.api.checks.codes import ADVICE, CODES
 from sheepfs.api.checks.facts import ColdSettings, Facts
-from sheepfs.api.checks.finding import Finding
+from sheepfs.api.checks.finding import Finding, verdict_of
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.node_status import (
     STALLS,
@@ -98,7 +98,7 @@ class Health:
 def judge(facts: Facts) -> Health:
     """Return the health of a cluster."""
     found = [each for check in CHECKS for each in check(facts)]
-    found.sort(key=lambda each: _RANKS[each.code])
+    found.sort(key=lambda each: (each.severity == ADVICE, each.follows, _RANKS[each.code]))
     reports, space = facts.answers.values(), together(facts.rooms.values())
     return Health(
         verdict=verdict_of(found),
@@ -118,12 +118,6 @@ def judge(facts: Facts) -> Health:
         activity=_rebalancing(facts),
         classes=class_spaces(facts.map, facts.rooms),
     )
-
-
-def verdict_of(findings: Iterable[Finding]) -> str:
-    """Return the worst severity; `ok` if there is only advice."""
-    severities = {each.severity for each in findings}
-    return next((worst for worst in (DOWN, DEGRADED) if worst in severities), "ok")
 
 
 def assess(

@@ -31,7 +31,6 @@ from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.metadata.store import LeaseKeeper
-from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors
 
@@ -79,9 +78,7 @@ async def serve(
         async with open_store(where) as (store, keys), trio.open_nursery() as nursery:
             service = Service(where, Catalog(store, keys), file, nursery, host, delay_s)
             if metrics:
-                watch = HealthWatch(Catalog(store, keys))
-                await nursery.start(Exporter(watch.metrics).run, metrics)
-                nursery.start_soon(watch.run)
+                nursery.start_soon(HealthWatch(Catalog(store, keys)).serve, metrics)
             nursery.start_soon(service.run)
             on_ready()
             await stopped()

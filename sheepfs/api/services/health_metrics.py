@@ -14,8 +14,10 @@ import trio
 from sheepfs.api.checks.codes import DEGRADED, DOWN
 from sheepfs.api.health import Health, get_health
 from sheepfs.api.session import Session
+from sheepfs.core.errors import SheepError
 from sheepfs.core.quoting import cause
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import Complaint
 
@@ -32,6 +34,16 @@ class HealthWatch:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._health: Health | None = None
+
+    async def serve(self, address: str) -> None:
+        """Check and serve until cancelled. An unusable address must not stop the alerts."""
+        async with trio.open_nursery() as nursery:
+            try:
+                await nursery.start(Exporter(self.metrics).run, address)
+            except (SheepError, OSError) as error:
+                log.error("no metrics are served: %s", error)
+                return
+            await self.run()
 
     async def run(self) -> None:
         """Check until cancelled."""

@@ -95,6 +95,7 @@ AREA = Area(
         The manual's troubleshooting page explains the codes; see also `alert mute`.
 
         Exits with 1 if the verdict is `down`: some reads or writes wait or fail.
+        A vanished mount or failing flushes alone give 0, since VMs can be started.
         """,
         WATCH,
     ),

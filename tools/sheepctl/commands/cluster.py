@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
-from sheepctl.findings import print_health
+from sheepctl.findings import exit_code, print_health
 from sheepctl.output import (
     answer,
     confirm,
@@ -150,7 +150,7 @@ async def cluster_status(arguments: Namespace) -> int:
             )
         else:
             _print_status(f"{arguments.cluster} ({found.uuid})", found, backups)
-        return 1 if found.health.verdict == "down" else 0
+        return exit_code(found.health)
 
     try:
         async with open_client(arguments) as client:
