@@ -13,8 +13,9 @@ from typing import Any
 
 import trio
 
+from sheepfs.core.pools import HDD
 from sheepfs.core.room import Room
-from storaged.membership.device_class import MOUNTS, SYSFS, drives_below
+from storaged.membership.device_class import MOUNTS, SYSFS, detect_class, drives_below
 from storaged.smart import SmartReports
 
 ETCD_SETTINGS = Path("/etc/default/etcd")
@@ -25,6 +26,7 @@ class Hardware:
     """`root`: the data directory; empty if it is on no real drive."""
 
     def __init__(self, root: str) -> None:
+        self.rotates = bool(root) and detect_class(Path(root)) == HDD
         drives: list[Path] = []
         with suppress(OSError):
             drives = drives_below(Path(root), SYSFS, MOUNTS) if root else []

@@ -7,6 +7,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.outliers import Observation, probers
 from sheepfs.core.pauses import PauseLog
 from sheepfs.core.wire import Op
@@ -20,7 +21,7 @@ RELAYED_ALIKE = 4
 SILENCE_S = 0.5
 """A ping that takes longer has met a silence. One lost packet costs TCP only 0.2 s."""
 BUSY_LINK_BYTES = 1 << 20
-"""A ping whose answer has queued behind so much data shows a busy link, not a silent one."""
+"""A ping that has queued behind so much data shows a busy link, not a silent one."""
 
 
 class Observing:
@@ -33,22 +34,29 @@ class Observing:
         self._observer = Observer(router, f"node {node}", node=node, on_observation=self._own)
         self._turn = 0.0
         self._relayed: Counter[tuple[int, ...]] = Counter()
-        self._silences: defaultdict[int, PauseLog] = defaultdict(PauseLog)
+        self._silences: defaultdict[tuple[int, int], PauseLog] = defaultdict(PauseLog)
+        """By node and incarnation."""
         self.run = self._observer.run
         router.on_ping = self._note_ping
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `NodeReport` about other nodes' silences."""
-        now = trio.current_time()
-        found = {node: log.summary(now) for node, log in self._silences.items()}
+        now, nodes = trio.current_time(), self._router.map.nodes
+        for node, incarnation in list(self._silences):
+            if node not in nodes or nodes[node].incarnation != incarnation:
+                del self._silences[node, incarnation]
+        found = {node: log.summary(now) for (node, _), log in self._silences.items()}
         return {
             "pinged": list(self._router.watched),
             "silences": {node: pauses for node, pauses in found.items() if pauses.times},
         }
 
-    def _note_ping(self, link: Link, took_s: float, arrived_bytes: int) -> None:
-        if took_s > SILENCE_S and arrived_bytes < BUSY_LINK_BYTES:
-            self._silences[link.node].add(took_s, trio.current_time())
+    def _note_ping(self, link: Link, took_s: float, ahead_bytes: int) -> None:
+        if took_s <= SILENCE_S or ahead_bytes >= BUSY_LINK_BYTES:
+            return
+        node = self._router.map.nodes.get(link.node)
+        if node and node.state is not NodeState.RECOVERING:  # A resync may fill its port.
+            self._silences[link.node, link.incarnation].add(took_s, trio.current_time())
 
     def take(self, observation: Observation, relayed: bool) -> None:
         """Take the report of another program."""

@@ -9,6 +9,7 @@ Source: smartmontools, src/ataprint.cpp, src/nvmeprint.cpp and src/scsiprint.cpp
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import inf
@@ -50,6 +51,7 @@ class SmartReports:
     def __init__(self, drives: Sequence[Path], reports: Path = REPORTS) -> None:
         self._serials = {drive.name: serial_number(drive) for drive in drives}
         self._reports = reports
+        self._started = time.time()
         self._read_at, self._known = -inf, Smart()
 
     def current(self, now: float) -> Smart:
@@ -67,10 +69,12 @@ class SmartReports:
 
     def _read(self, name: str) -> Smart:
         with suppress(OSError, *MALFORMED):
-            report = json.loads((self._reports / f"{name}.json").read_bytes())
-            # Until the next run, the report may be about the drive that this one has replaced.
-            theirs, ours = report.get("serial_number", ""), self._serials[name]
-            if theirs in ours or ours in theirs:
+            file = self._reports / f"{name}.json"
+            report = json.loads(file.read_bytes())
+            # An older report may be about the drive that this one has replaced. The serial number
+            # cannot decide alone: behind some adapters, the kernel knows another one.
+            is_same = report.get("serial_number") == self._serials[name]
+            if is_same or file.stat().st_mtime > self._started:
                 return parse(report)
         return Smart()
 

@@ -82,6 +82,7 @@ class NodeReport:
     disk_hangs_s: float = 0.0
     conversion: Mapping[str, Any] | None = None
     drive_pauses: Pauses | None = None
+    work_per_s: float = 0.0
     wear_percent: int | None = None
     smart_problems: Sequence[str] = ()
 

@@ -1,7 +1,8 @@
 """Which nodes keep pausing, judged from all nodes' reports. Health and the leader share it. Pure.
 
 Always holds:
-- A node is an outlier only in comparison with its probers, and a drive only within its class.
+- A node is an outlier only in comparison with its peers. A drive is compared only with drives of
+  its class that have a similar load, because idle drives never pause.
 - A node's silences are those that most hosts see. So a host whose own port flaps, and which sees
   every node fall silent, gets none of them blamed.
 """
@@ -10,12 +11,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports
-from sheepfs.core.outliers import SLOW_FACTOR, probers
+from sheepfs.core.outliers import PROBERS, SLOW_FACTOR, is_busy, probers
 from sheepfs.core.pauses import WINDOW_S, Pauses
 
 OUTLIER_FACTOR = 3.0
@@ -42,8 +44,9 @@ class PausingNode(NamedTuple):
     @property
     def is_outlier(self) -> bool:
         """Whether it pauses far more than half of its peers. Two bad drives do not hide."""
-        usual_s = self.peers_s[(len(self.peers_s) - 1) // 2] if self.peers_s else 0.0
-        return self.is_certain and self.pauses.seconds > OUTLIER_FACTOR * usual_s
+        if not self.is_certain or not self.peers_s:
+            return False
+        return self.pauses.seconds > OUTLIER_FACTOR * self.peers_s[(len(self.peers_s) - 1) // 2]
 
     @property
     def is_severe(self) -> bool:
@@ -69,7 +72,7 @@ def find_pausing(cluster_map: ClusterMap, reports: Reports) -> Iterator[PausingN
     drives = {n: each.drive_pauses for n, each in reports.items() if each.drive_pauses is not None}
     for node, pauses in drives.items():
         if pauses.recur:
-            peers = probers(cluster_map, node, cluster_map.nodes[node].device_class)
+            peers = _drive_peers(cluster_map, reports, node)
             yield PausingNode(node, True, pauses, _seconds_of(peers, drives))
     if not any(pauses.recur for each in reports.values() for pauses in each.silences.values()):
         return
@@ -79,6 +82,19 @@ def find_pausing(cluster_map: ClusterMap, reports: Reports) -> Iterator[PausingN
         if pauses.recur:
             peers_s = _seconds_of(probers(cluster_map, node), agreed)
             yield PausingNode(node, False, pauses, peers_s, is_certain=len(views[node]) > 1)
+
+
+def _drive_peers(cluster_map: ClusterMap, reports: Reports, node: int) -> list[int]:
+    """Return a few drives of its class that have work enough, those of other hosts first."""
+    nodes, own = cluster_map.nodes, cluster_map.nodes[node].device_class
+    peers = (
+        n
+        for n in dict.fromkeys((*probers(cluster_map, node, own), *reports))
+        if n != node and n in reports and nodes[n].is_of(own)
+        if nodes[n].state is NodeState.ACTIVE and not cluster_map.sickness(n)
+        if not is_busy(reports[node].work_per_s, [reports[n].work_per_s])
+    )
+    return list(islice(peers, PROBERS))
 
 
 def _seconds_of(nodes: list[int], found: Mapping[int, Pauses]) -> tuple[float, ...]:

@@ -112,8 +112,8 @@ class Router:
         """Called when a link is up."""
         self.on_lost: list[Callable[[Link], None]] = []
         """Called when a link has ended."""
-        self.on_ping: Callable[[Link, float, int], None] = lambda link, took_s, arrived_bytes: None
-        """Called when a watched node has answered a ping, with the bytes that came meanwhile."""
+        self.on_ping: Callable[[Link, float, int], None] = lambda link, took_s, ahead_bytes: None
+        """Called when a watched node has answered a ping, with the bytes that were ahead of that."""
         self.on_end: list[Callable[[], None]] = []
         """Called when the router stops, so that nothing waits for a node forever."""
         self.feed = MapFeed(lambda: self.map, self.take_encoded, is_daemon=bool(skip_node))
@@ -287,6 +287,8 @@ class Router:
         nodes, me = self.map.nodes, self._skip_node
         if me:
             peers = heartbeat.of_node(self.map, me)
+            # Pings must go on showing whether a sick node still falls silent while it is out.
+            peers += filter(self.map.sickness, self.watched)
         else:
             peers = heartbeat.of_client(self.map, self.client)
         peers += [node for node in self._also_watched if node in nodes and node != me]
@@ -444,13 +446,14 @@ class Router:
     async def _ping(self, link: Link, backoff: Backoff) -> None:
         """Notice a node that went silent while its connection still looks alive."""
         answered_bytes, sent = link.answered_bytes, trio.current_time()
+        queued_bytes = link.connection.queued_bytes
         try:
             reply, _ = await link.call(Op.PING, timeout_s=max(PING_TIMEOUT_S, backoff.timeout_s))
             backoff.answered(trio.current_time() - sent)
             self.feed.ping_answered(link, reply)
             if link.node in self.watched:
                 self.heard[link.node, link.incarnation] = now = trio.current_time()
-                self.on_ping(link, now - sent, link.answered_bytes - answered_bytes)
+                self.on_ping(link, now - sent, queued_bytes + link.answered_bytes - answered_bytes)
         except SheepError:
             node = self.map.nodes.get(link.node)
             if node is not None and not link.lost:

@@ -16,8 +16,9 @@ from sheepfs.tasks import sleep_about
 
 READ_EVERY_S = 120.0
 READINGS = 5
+FOLLOWER_POLL_S = 10.0
 Reading = dict[str, tuple[int, int]]
-"""Member's name -> its syncs, and how many of them were fast."""
+"""Member's address -> its syncs, and how many of them were fast."""
 
 
 class EtcdSyncs:
@@ -31,17 +32,17 @@ class EtcdSyncs:
         self._readings: deque[Reading] = deque(maxlen=READINGS)
 
     def earlier(self) -> Reading:
-        """Return each member's oldest reading. The newest is too recent to compare with."""
-        older = list(self._readings)[:-1] if self._is_leader() else []
-        return {name: counts for reading in reversed(older) for name, counts in reading.items()}
+        """Return each member's oldest reading."""
+        readings = reversed(self._readings) if self._is_leader() else ()
+        return {host: counts for reading in readings for host, counts in reading.items()}
 
     async def run(self) -> None:
         """Read until cancelled."""
         while True:
-            await sleep_about(READ_EVERY_S)
+            await sleep_about(READ_EVERY_S if self._readings else FOLLOWER_POLL_S)
             if not self._is_leader():
                 self._readings.clear()
                 continue
             with suppress(SheepError):
-                members = await self._members()
-                self._readings.append({m.name: (m.syncs, m.fast_syncs) for m in members if m.syncs})
+                members = [m for m in await self._members() if m.hosts and m.syncs]
+                self._readings.append({m.hosts[0]: (m.syncs, m.fast_syncs) for m in members})

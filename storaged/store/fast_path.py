@@ -89,6 +89,8 @@ class FastPath:
         """Call back when the earlier changes of some layers are durable."""
         self.append = segments.append
         """Start one write to the log for all commits that were told not to start their own."""
+        self.is_flushing = segments.is_flushing
+        """Return whether flushes have to wait for the drive at this moment."""
         self.place_finder = segments.place_finder
         """Return what finds the usual blocks of READS; `locate` sees to the rows that it skips."""
         self.breaks_in = segments.breaks_in

@@ -45,15 +45,15 @@ def test_only_the_room_on_a_members_host_counts_even_after_its_crash(free, total
 @pytest.mark.parametrize(
     ("before", "now", "is_slow"),
     [
-        pytest.param(None, (50, 20), True, id="slow from its start"),
-        pytest.param(None, (10, 7), False, id="a few"),
+        pytest.param(None, (50, 20), False, id="may be long ago"),
+        pytest.param((1, 1), (10, 7), False, id="a few"),
         pytest.param((9000, 9000), (9050, 9020), True, id="has become slow"),
         pytest.param((100, 0), (150, 50), False, id="has recovered"),
         pytest.param((9000, 9000), (50, 20), True, id="has restarted"),
     ],
 )
 def test_the_recent_syncs_decide(before, now, is_slow):
-    leader = report(1, etcd_syncs={"host1": before} if before else {})
+    leader = report(1, etcd_syncs={"10.0.0.1": before} if before else {})
     found = names([member(1, syncs=now[0], fast_syncs=now[1])], leader)
     assert found == ["etcd-slow host1"] * is_slow
 
@@ -65,7 +65,7 @@ async def test_the_leader_remembers_the_syncs_of_some_minutes_ago(autojump_clock
     syncs = EtcdSyncs(members, lambda: True)
     with trio.move_on_after((READINGS + 2.5) * READ_EVERY_S):
         await syncs.run()
-    assert syncs.earlier() == {"host1": (3, 0)}
+    assert syncs.earlier() == {"10.0.0.1": (3, 0)}
 
 
 @pytest.mark.parametrize(
@@ -85,4 +85,5 @@ def test_the_first_host_may_not_leave_the_majority_to_a_weak_member(states, may_
     hosts = dict(enumerate(states.split(), 1))
     members = [member(n, syncs=50 * (state == "slow")) for n, state in hosts.items()]
     reports = {n: report(n, MIB if state == "full" else GIB) for n, state in hosts.items()}
+    reports[9] = report(9, etcd_syncs={each.hosts[0]: (0, 0) for each in members})
     assert (not stop_obstacles(members, reports, Host("host1", "10.1.0.1"))) == may_stop

@@ -78,7 +78,9 @@ CASES = {
     "etcd-one-member": facts(members=members()[:1], planned_members=3),
     "etcd-not-replicated": facts(members=members()[:1], planned_members=1),
     "etcd-host-full": facts(members=members(), says={"system_total": 1 << 30, "system_free": 0}),
-    "etcd-slow": facts(members=members(syncs=40, fast_syncs=20)),
+    "etcd-slow": facts(
+        members=members(syncs=40, fast_syncs=20), says={"etcd_syncs": {"10.0.0.3": (9, 9)}}
+    ),
     "drive-failed": facts(ONE_DOWN, drive="failed"),
     "drive-hangs": facts(ONE_DOWN, silent=[], says={"disk_hangs_s": 40}),
     "drive-failing": facts(says={"unreadable_blocks": 16}),

@@ -78,8 +78,8 @@ def judge(zones, fields, hard_disks=()):
         ([MANY, MANY, NONE], (), {1: "outlier", 2: "outlier"}),
         ([MANY, MANY, MANY], (), {1: "alike", 2: "alike", 3: "alike"}),
         ([MANY, MANY, NONE], (1, 2), {1: "alike", 2: "alike"}),
-        ([MANY, NONE, NONE], (1,), {1: "outlier"}),
-        pytest.param([MANY, None, None], (), {1: "outlier"}, id="older peers"),
+        ([MANY, NONE, NONE], (1,), {1: "alike"}),
+        pytest.param([MANY, None, None], (), {1: "alike"}, id="older peers"),
     ],
 )
 def test_a_drive_is_compared_with_others_of_its_class(drives, hard_disks, grades):
@@ -100,3 +100,11 @@ def test_a_host_whose_port_flaps_gets_no_other_blamed(zones, grades):
         return {"silences": {n: MANY for n, z in enumerate(zones, 1) if (z == "a") != is_inside}}
 
     assert judge(zones, fields) == grades
+
+
+@pytest.mark.parametrize(("loaded", "grade"), [({1}, "alike"), ({1, 4, 6}, "severe")])
+def test_a_loaded_drive_is_not_compared_with_idle_ones(loaded, grade):
+    def fields(n):
+        return {"drive_pauses": MANY if n == 1 else NONE, "work_per_s": 900 * (n in loaded)}
+
+    assert judge("aabbcc", fields) == {1: grade}

@@ -72,11 +72,18 @@ def drive(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "[]", '{"endurance_used": 5}', json.dumps(FAILING | {"serial_number": "OLD"})]
+    "text",
+    [
+        "",
+        "[]",
+        '{"serial_number": "S1", "endurance_used": 5}',
+        json.dumps(FAILING | {"serial_number": "OLD"}),
+    ],
 )
 def test_a_malformed_report_or_that_of_a_former_drive_is_ignored(text, drive, tmp_path):
     reports = SmartReports([drive], tmp_path)
     (tmp_path / "sdb.json").write_text(text)
+    os.utime(tmp_path / "sdb.json", (0, 0))
     assert reports.current(0) == Smart()
     (tmp_path / "sdb.json").write_text(json.dumps(FAILING))
     assert reports.current(READ_EVERY_S).problems
@@ -94,6 +101,12 @@ def test_the_unit_saves_a_failing_drives_report_and_keeps_it_while_the_drive_sle
         path = f"{tmp_path}:{os.environ['PATH']}"
         subprocess.run(["sh", "-c", script], cwd=tmp_path, env={"PATH": path}, check=True)
         assert SmartReports([drive], tmp_path).current(0).problems
+
+
+def test_a_new_report_counts_whatever_its_serial_number(drive, tmp_path):
+    (tmp_path / "sdb.json").write_text(json.dumps(FAILING | {"serial_number": "behind a bridge"}))
+    os.utime(tmp_path / "sdb.json", (1 << 32, 1 << 32))
+    assert SmartReports([drive], tmp_path).current(0).problems
 
 
 def test_the_room_is_measured_where_etcd_has_its_data(tmp_path):
@@ -122,7 +135,7 @@ async def test_a_file_system_that_has_used_its_inodes_has_no_room(
         (0.7, 0, "hdd", False),
         (2.0, 0, "hdd", True),
         (0.7, None, "ssd", False),
-        (9.0, 0, "hanging", False),
+        (9.0, 0, "not waited for", False),
     ],
 )
 async def test_a_long_sync_is_a_pause_only_without_progress(
@@ -134,7 +147,9 @@ async def test_a_long_sync_is_a_pause_only_without_progress(
         return Activity(0, int(trio.current_time() * requests_per_s))
 
     disk, work = SimpleNamespace(activity=activity), DiskWork(pytest.fail)
-    pauses = DrivePauses(disk, work, lambda: kind == "hanging", is_hard_disk=kind == "hdd")
+    pauses = DrivePauses(
+        disk, work, lambda: kind != "not waited for", int, is_hard_disk=kind == "hdd"
+    )
     async with trio.open_nursery() as nursery:
         work.begin_write()
         nursery.start_soon(pauses.run)
@@ -142,4 +157,4 @@ async def test_a_long_sync_is_a_pause_only_without_progress(
         work.end_write()
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
-    assert pauses.log.summary(trio.current_time()).times == is_pause
+    assert pauses.status()["drive_pauses"].times == is_pause

@@ -9,6 +9,7 @@ import trio
 
 from e2e.soak import always_or_at_full_length, gate_cases, in_soak, slow
 from sheepfs.api.checks.verdict import assess
+from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.node_status import reports_of
 from sheepfs.core.pauses import RECURRING_S, WINDOW_S
@@ -21,6 +22,7 @@ from sim.neighbour import MIB, Load, Neighbour
 from sim.scenario import Size, run
 from sim.sick_nodes import FAULTS, heal, pick, until, with_vm
 from sim.stories import cut_off
+from storaged.leader.leader import Leader
 
 pytestmark = slow
 
@@ -105,12 +107,15 @@ def test_a_node_that_keeps_pausing_is_named(fault, pause_s, every_s, role):
 
 
 @gate_cases("pause_drive-3-6-follower")
-@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("role", ["leader", "follower", "one of many"])
 @pytest.mark.parametrize(
     ("fault", "pause_s", "every_s"), [(pause_drive, 3, 6), (flap_port, 2, 5.3)]
 )
-def test_a_node_with_severe_pauses_is_out_until_they_end(fault, pause_s, every_s, role, caplog):
+def test_a_node_with_severe_pauses_is_out_until_they_end(
+    fault, pause_s, every_s, role, caplog, monkeypatch
+):
     caplog.set_level(logging.WARNING)
+    monkeypatch.setattr(heartbeat, "PEERS", 2)  # Of four nodes, not all watch each other.
 
     async def story(world, vm):
         name = pick(world, role)
@@ -125,9 +130,39 @@ def test_a_node_with_severe_pauses_is_out_until_they_end(fault, pause_s, every_s
         assert vm.verdicts == [{name}, set()]
         assert not blamed(world, await ask(vm.cluster))
 
-    with_vm(story)
+    with_vm(story, 4 if role == "one of many" else 3)
     events = [each for each in caplog.records if "writes wait for node" in each.getMessage()]
     assert len(events) == (2 if role == "leader" else 1), "each leader tells once"
+
+
+@in_soak
+def test_pauses_during_a_resync_are_not_held_against_the_drive(monkeypatch):
+    async def story(world, vm):
+        node = next(each for each in world.nodes if each is not world.leader())
+        with monkeypatch.context() as patch:
+            patch.setattr(Leader, "joined", lambda *_: None)
+            await node.kill(power=True)
+            await until(lambda: world.state_of(node.name) is NodeState.RECOVERING, 30)
+            async with meanwhile(repeat, pause_drive, world, node.name, 2, 6):
+                await trio.sleep(28)
+        await until(world.is_whole, 20)
+        assert not blamed(world, await ask(vm.cluster))
+
+    with_vm(story)
+
+
+@in_soak
+def test_a_drive_without_counters_is_never_taken_out_for_long_syncs():
+    async def story(world, vm):
+        name = pick(world, "follower")
+        for node in world.nodes:
+            node.disk.activity = lambda: None
+        async with meanwhile(repeat, pause_drive, world, name, 3, 6):
+            await trio.sleep(100)
+        assert blamed(world, await ask(vm.cluster)) == {("drive-pauses", name)}
+        assert not vm.verdicts
+
+    with_vm(story)
 
 
 def test_a_mount_knows_for_which_node_it_has_waited():
@@ -167,11 +202,12 @@ def slow_down(world, rng, nursery):
     for node in world.nodes:
         if world.classes[node.name] == "ssd":
             node.queue.rate = Rate(rng.uniform(150, 400), rng.uniform(10e6, 25e6))
+            flush_s = rng.uniform(0.01, 0.15)
         else:
             node.queue.rate = Rate(rng.uniform(60, 120), rng.uniform(8e6, 12e6))
-            # A hard disk empties its cache in one long request.
-            flush_s, every_s = rng.uniform(0.1, 0.6), rng.uniform(2, 6)
-            nursery.start_soon(repeat, pause_queue, world, node.name, flush_s, every_s)
+            flush_s = rng.uniform(0.1, 0.6)
+        # A drive empties its cache in one long request.
+        nursery.start_soon(repeat, pause_queue, world, node.name, flush_s, rng.uniform(2, 6))
 
 
 def busy_site(seed, fault=None, busy_s=BUSY_S):

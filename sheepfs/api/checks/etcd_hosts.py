@@ -87,9 +87,11 @@ def _lacks_room(member: EtcdMember, room: Room | None) -> bool:
 
 
 def _slowness(member: EtcdMember, reports: Reports) -> str:
-    """Describe the syncs since the leader's earlier reading, or else since the member's start."""
-    readings = (report.etcd_syncs.get(member.name) for report in reports.values())
-    syncs_before, fast_before = next(filter(None, readings), (0, 0))
+    """Describe the syncs since the leader's earlier reading; empty unless they were slow."""
+    readings = (each.etcd_syncs.get(host) for each in reports.values() for host in member.hosts)
+    if not (reading := next(filter(None, readings), None)):
+        return ""
+    syncs_before, fast_before = reading
     syncs, fast = member.syncs - syncs_before, member.fast_syncs - fast_before
     if not 0 <= fast <= syncs:  # The member has restarted since that reading.
         syncs, fast = member.syncs, member.fast_syncs

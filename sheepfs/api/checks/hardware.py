@@ -20,7 +20,7 @@ def check_pauses(facts: Facts) -> Iterator[Finding]:
     yield from (_outlier(facts, each) for each in pausing if each.is_outlier)
     alike = [each for each in pausing if not each.is_outlier]
     if nodes := some(str(each.node) for each in alike if each.is_drive):
-        text = f"several drives keep pausing alike (node {nodes})"
+        text = f"drives keep pausing, and no comparable drive does better (node {nodes})"
         remedy = "limit the busiest disks (`sheepctl top`), or use drives that are made for servers"
         yield finding("pauses-widespread", "drives", text, remedy)
     if nodes := some(str(each.node) for each in alike if not each.is_drive):

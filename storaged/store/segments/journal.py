@@ -383,6 +383,10 @@ class Journal:
         if effects.puts:
             self._rows_end = self.head
 
+    def is_flushing(self) -> bool:
+        """Return whether a flush waits, or an append is under way that the next would wait for."""
+        return self._is_appending or bool(self._flushes)
+
     def append(self) -> None:
         """Start the next append, if one is wanted and the log is idle."""
         if self._is_appending or not (self._sealed or self._is_due):

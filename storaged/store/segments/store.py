@@ -280,6 +280,7 @@ class SegmentStore(StoreReader):
         self.prepare_repair = partial(lost_segments.prepare_repair, state)
         self.hear = self._journal.hear
         self.commit, self.append = self._journal.commit, self._journal.append
+        self.is_flushing = self._journal.is_flushing
         self.write_delay_s = self._journal.write_delay_s
         self.now = self._admission
         self.breaks_in = partial(lookup.breaks_in, state)
