@@ -208,7 +208,12 @@ def test_an_outage_is_not_blamed_on_a_mere_warning(capsys):
     printed = capsys.readouterr().out
     assert printed.startswith("health: down (1 groups serve nothing")
     assert "follows" not in printed
-    assert exit_code(health) == exit_code(judge(CASES["disk-stalled"])) == 1
+    assert exit_code(health) == 1
+
+
+@pytest.mark.parametrize("code", ["disk-stalled", "flushes-fail", "reads-wait", "mount-vanished"])
+def test_trouble_of_single_disks_keeps_the_released_exit_code(code):
+    assert exit_code(judge(CASES[code])) == 0
 
 
 def test_many_stalled_disks_push_nothing_out_of_an_alert():

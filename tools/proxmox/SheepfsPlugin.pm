@@ -179,8 +179,6 @@ my sub attempt ($words, %how) {
     );
     my $answer = eval { JSON::PP->new->decode($output) };
     return ($answer, undef) if $answer && $exit_code == 0;
-    # The status exits with 1 while any disk is stalled, and is an answer all the same.
-    return ($answer, undef) if ref($answer) eq 'HASH' && $answer->{verdict};
     return (undef, $answer->{error}) if ref($answer) eq 'HASH' && $answer->{error};
     chomp($errors);
     my $message = "sheepctl @$words failed: " . ($errors || 'it gave no answer');

@@ -12,16 +12,16 @@ from sheepfs.api.text import moment
 
 MOST_OF_A_CODE = 10
 """So that a hundred stalled disks do not push their cause off the screen."""
-_NEED_VMS_STARTED = ("mount-vanished", "flushes-fail")
+_OF_SINGLE_DISKS = ("mount-vanished", "flushes-fail", "disk-stalled", "reads-wait")
 
 
 def exit_code(health: Health) -> int:
-    """Return 1 if the verdict is `down`, unless only a start of VMs can end that.
+    """Return 1 if the verdict is `down`, unless only single disks are affected.
 
-    Scripts wait for a 0 before they start VMs, and would wait for ever.
+    Scripts and plugins take a 1 to mean that the whole storage is unusable.
     """
     down = {each.code for each in health.findings if each.severity == DOWN}
-    return int(not down.issubset(_NEED_VMS_STARTED))
+    return int(not down.issubset(_OF_SINGLE_DISKS))
 
 
 def print_health(health: Health) -> None:

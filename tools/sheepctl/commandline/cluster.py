@@ -94,8 +94,8 @@ AREA = Area(
         Each finding has a line, causes first, which ends with its code and subject.
         The manual's troubleshooting page explains the codes; see also `alert mute`.
 
-        Exits with 1 if the verdict is `down`: some reads or writes wait or fail.
-        A vanished mount or failing flushes alone give 0, since VMs can be started.
+        Exits with 1 if some placement group or cold data is not served. Trouble of
+        single disks or mounts also makes the verdict `down`, but exits with 0.
         """,
         WATCH,
     ),

@@ -26,6 +26,7 @@ from sheepctl.output import answer, say
 from sheepfs.api.analysis.lost_mounts import dismiss_lost_mount
 from sheepfs.api.analysis.readiness import Readiness, readiness
 from sheepfs.api.session import open_session
+from sheepfs.core.node_status import answering
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve
 
@@ -112,7 +113,7 @@ async def _look(arguments: Namespace) -> Readiness:
             cluster_map = await session.cluster_map()
             if not cluster_map.nodes:
                 return Readiness()  # A new cluster has no disks to wait for.
-            statuses = await session.reports(cluster_map)
+            statuses = answering(await session.statuses(cluster_map))
     except NO_ANSWER as error:
         return Readiness(lacking=(f"etcd does not answer: {error}",))
     # A node that has not seen this map yet cannot say which of its groups are peering.
