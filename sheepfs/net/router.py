@@ -113,7 +113,7 @@ class Router:
         self.on_lost: list[Callable[[Link], None]] = []
         """Called when a link has ended."""
         self.on_ping: Callable[[Link, float, int], None] = lambda link, took_s, ahead_bytes: None
-        """Called when a watched node has answered a ping, with the bytes that were ahead of that."""
+        """Called when a watched node has answered a ping, with the bytes that were in its way."""
         self.on_end: list[Callable[[], None]] = []
         """Called when the router stops, so that nothing waits for a node forever."""
         self.feed = MapFeed(lambda: self.map, self.take_encoded, is_daemon=bool(skip_node))

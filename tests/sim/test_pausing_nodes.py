@@ -1,7 +1,7 @@
 """Drives and switch ports that keep pausing are named, and drives that are only busy are not."""
 
 import logging
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from random import Random
 
 import pytest
@@ -11,6 +11,7 @@ from e2e.soak import always_or_at_full_length, gate_cases, in_soak, slow
 from sheepfs.api.checks.verdict import assess
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.node_status import reports_of
 from sheepfs.core.pauses import RECURRING_S, WINDOW_S
 from sheepfs.core.pools import make_pool
@@ -70,8 +71,14 @@ async def meanwhile(*task):
 
 
 async def ask(cluster):
-    links = dict(cluster.router.links)
-    return reports_of({node: await link.call_json(Op.STATUS) for node, link in links.items()})
+    """Return all nodes' reports. A flapping port may break a link, so try until all answer."""
+    statuses = {}
+    while missing := cluster.router.map.nodes.keys() - statuses.keys():
+        with suppress(UnreachableError):
+            if link := cluster.router.link(min(missing)):
+                statuses[link.node] = await link.call_json(Op.STATUS)
+        await trio.sleep(0.01)
+    return reports_of(statuses)
 
 
 def blamed(world, reports):
@@ -106,7 +113,7 @@ def test_a_node_that_keeps_pausing_is_named(fault, pause_s, every_s, role):
     with_vm(story)
 
 
-@gate_cases("pause_drive-3-6-follower")
+@in_soak
 @pytest.mark.parametrize("role", ["leader", "follower", "one of many"])
 @pytest.mark.parametrize(
     ("fault", "pause_s", "every_s"), [(pause_drive, 3, 6), (flap_port, 2, 5.3)]
