@@ -299,7 +299,7 @@ def say_without(after: Stopping) -> str:
 async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
     """Return what happens to placement groups if these nodes stop now."""
     found = await session.cluster_map()
-    return without_now(found, await session.reports(found), nodes)
+    return without_now(found, await session.statuses(found), nodes)
 
 
 def without_now(found: ClusterMap, statuses: Statuses, nodes: Sequence[int]) -> Stopping:
