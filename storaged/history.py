@@ -2,8 +2,8 @@
 
 Always holds:
 - A report is answered before it is written. A mount would count a late answer against this node.
-- The history takes nothing of the drive's reserve, and its errors never take the node out.
-- One thread at most works on the file, in short turns.
+- The history takes nothing of the drive's reserve, and frees nothing to make room for itself.
+- One thread at most works on the file. A question keeps it busy for at most half of the time.
 """
 
 from __future__ import annotations
@@ -12,14 +12,23 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import Any
 
 import trio
 
-from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, SheepError, UsageError
+from sheepfs.core.errors import (
+    MALFORMED,
+    NoSpaceError,
+    ProtocolError,
+    RetryableError,
+    SheepError,
+    UsageError,
+)
 from sheepfs.core.tallies import DRIVE, MAX_REPORT_BYTES, MINUTES, RINGS, Heading, Tally, select
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Header
+from sheepfs.monitoring.logs import Complaint
 from sheepfs.monitoring.recorder import Recorder, TallyCounter
 from sheepfs.net.router import Router
 from sheepfs.tasks import wall_clock
@@ -31,6 +40,8 @@ log = logging.getLogger(__name__)
 
 MOST_WAITING = 128
 """Reports that wait for the drive."""
+RETRY_S = 60.0
+"""After a report could not be stored."""
 SKEW_S = 1800
 """A clock that is further ahead would overwrite steps which are still wanted."""
 STEPS_AT_ONCE = 8
@@ -48,9 +59,16 @@ class HistoryKeeper:
         self._waiting: deque[str] = deque()
         self._has_news = trio.Event()
         self._file = trio.Lock()
+        self._is_failing = False
+        self._complaint = Complaint()
 
     def take(self, report: object) -> None:
-        """Queue a report. Raises UsageError if it is malformed, RetryableError if too many wait."""
+        """Queue a report.
+
+        Raises:
+            UsageError: it is malformed.
+            RetryableError: the drive is full or slow. The sender tries another node, or later.
+        """
         if not isinstance(report, str) or len(report) > MAX_REPORT_BYTES:
             raise UsageError("a report of the history is a text of at most 64 KiB")
         if not report.isascii() or history_file.SEPARATOR in report + "\n":
@@ -61,31 +79,39 @@ class HistoryKeeper:
             raise UsageError(str(error)) from error
         if not RINGS[heading.step_s].has(heading.at, wall_clock() + heading.step_s + SKEW_S):
             raise UsageError("a report of the history is too old, or the hosts' clocks differ")
-        if len(self._waiting) >= MOST_WAITING:
-            raise RetryableError("too many reports of the history wait for this drive")
+        if self._is_failing or len(self._waiting) >= MOST_WAITING:
+            raise RetryableError("this drive cannot store the history just now")
         self._waiting.append(report)
         self._has_news.set()
 
     async def run(self) -> None:
         """Write reports until cancelled."""
         while True:
-            await self._has_news.wait()
+            with trio.move_on_after(RETRY_S if self._is_failing else inf):
+                await self._has_news.wait()
             self._has_news = trio.Event()
             await self.save()
 
     async def save(self) -> None:
-        """Write the reports that wait."""
+        """Write the reports that wait, as far as the drive takes them."""
         async with self._file:
-            while self._waiting:
-                try:
-                    await trio.to_thread.run_sync(self._store, self._waiting.popleft())
-                except (OSError, SheepError) as error:
-                    log.debug("a report of the history is not stored: %s", error)
+            try:
+                while self._waiting:
+                    await trio.to_thread.run_sync(self._store, self._waiting[0])
+                    self._waiting.popleft()
+            except (OSError, SheepError) as error:
+                if self._complaint.due():
+                    log.warning("the history of disks and drives is not stored here: %s", error)
+            self._is_failing = bool(self._waiting)
 
     def _store(self, report: str) -> None:
+        disk, space = self._directory.disk, self._directory.space
         self._directory.health.check()
-        self._directory.space.check(history_file.SLOT_BYTES)
-        history_file.store(self._directory.disk, report)
+        space.check_inode()
+        # Not `space.check`, which would delete quarantined shards to make room (I4).
+        if disk.space().free < space.reserve_bytes + history_file.SLOT_BYTES:
+            raise NoSpaceError("only the reserve is left on the drive")
+        history_file.store(disk, report)
 
     async def tell(self, client: Client, header: Header, question: dict[str, Any]) -> None:
         """Reply with `page`."""
@@ -104,21 +130,22 @@ class HistoryKeeper:
         with trio.move_on_after(PAGE_S):
             while done < len(ends) and size_bytes < PAGE_BYTES:
                 some = ends[done : done + STEPS_AT_ONCE]
-                found = await self._read(step_s, some)
-                if subjects:
-                    found = [text for report in found if (text := select(report, subjects))]
-                reports += found
-                size_bytes += sum(map(len, found))
-                done += len(some)
+                async with self._file:
+                    began = trio.current_time()
+                    found = await trio.to_thread.run_sync(self._read, step_s, some, subjects)
+                    reports += found
+                    size_bytes += sum(map(len, found))
+                    done += len(some)
+                    # People ask when drives are slow, so rest for as long as the read took.
+                    await trio.sleep(trio.current_time() - began)
         return {"reports": reports, "steps": done}
 
-    async def _read(self, step_s: int, ends: list[int]) -> list[str]:
-        disk = self._directory.disk
+    def _read(self, step_s: int, ends: list[int], subjects: list[tuple[str, int]]) -> list[str]:
         try:
-            async with self._file:
-                return await trio.to_thread.run_sync(history_file.read_steps, disk, step_s, ends)
+            found = history_file.read_steps(self._directory.disk, step_s, ends)
         except OSError as error:
             raise RetryableError(f"its history cannot be read: {error.strerror}") from error
+        return [text for one in found if (text := select(one, subjects))] if subjects else found
 
 
 def _parse(question: dict[str, Any]) -> tuple[int, list[int], list[tuple[str, int]]]:

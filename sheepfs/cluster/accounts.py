@@ -94,20 +94,24 @@ class Reporter:
         """Report until cancelled."""
         while True:
             await sleep_about(REPORT_S)
-            rows = list(self._rows())
-            worst_s = round(self._look(rows), 6)
-            link = self._pick_link()
-            if link is None:
-                continue
-            if link is not self._link:
-                self._link = link
-                self._reported.clear()
-            at = trio.current_time()
-            changed = self._take_changed(rows)
-            for first in range(0, max(1, len(changed)), ROWS_AT_ONCE):
-                body = self._encode(at, changed[first : first + ROWS_AT_ONCE], worst_s)
-                link.request(Op.REPORT, next_request(), ignore_answer, body)
-                await trio.lowlevel.checkpoint()
+            await self.report()
+
+    async def report(self) -> None:
+        """Send one report, without waiting for the answer."""
+        rows = list(self._rows())
+        worst_s = round(self._look(rows), 6)
+        link = self._pick_link()
+        if link is None:
+            return
+        if link is not self._link:
+            self._link = link
+            self._reported.clear()
+        at = trio.current_time()
+        changed = self._take_changed(rows)
+        for first in range(0, max(1, len(changed)), ROWS_AT_ONCE):
+            body = self._encode(at, changed[first : first + ROWS_AT_ONCE], worst_s)
+            link.request(Op.REPORT, next_request(), ignore_answer, body)
+            await trio.lowlevel.checkpoint()
 
     def _pick_link(self) -> Link | None:
         links = self._router.links

@@ -100,13 +100,14 @@ async def _monitored(me: Cluster, owner: str, nursery: trio.Nursery) -> AsyncIte
     router, volumes = me.router, me.volumes
     observer = Observer(router, owner, lambda: bool(volumes.attachments.held_before()))
     tallies = DiskTallies(lambda: observer.waited_s)
+    reporter = Reporter(router, owner, volumes.accounts, tallies.look)
     recorder = Recorder(router, owner.partition(":")[0], tallies.take)
     nursery.start_soon(observer.run)
-    nursery.start_soon(Reporter(router, owner, volumes.accounts, tallies.look).run)
+    nursery.start_soon(reporter.run)
     nursery.start_soon(watch_slow, lambda: [(a.name, a.traffic) for a in volumes.accounts()])
     nursery.start_soon(recorder.run)
     yield
-    tallies.look(volumes.accounts())
+    await reporter.report()
     await recorder.end()
 
 

@@ -8,7 +8,7 @@ import trio
 
 from sheepfs.cluster.accounts import Account
 from sheepfs.core.tallies import DISK, HELD, Tally
-from sheepfs.monitoring.recorder import TallyCounter
+from sheepfs.monitoring.recorder import LONG_S, TallyCounter
 
 
 class DiskTallies:
@@ -21,6 +21,8 @@ class DiskTallies:
     def __init__(self, held_s: Callable[[], Mapping[int, float]]) -> None:
         self._held_s = held_s
         self._counted_s: dict[int, float] = {}
+        self._long_s: dict[int, float] = {}
+        """Node -> the long waits for it since the last `take`."""
         self._disks: dict[int, tuple[TallyCounter, str, int]] = {}
         """The counter, name and pool by id."""
         self._looked = trio.current_time()
@@ -38,12 +40,24 @@ class DiskTallies:
             self._disks[account.item] = (counter, account.name, account.pool or pool)
             longest_s = counter.look(now, passed_s * account.stalled, passed_s * account.is_limited)
             worst_s = max(worst_s, longest_s)
+        self._look_at_nodes()
         return worst_s
+
+    def _look_at_nodes(self) -> None:
+        before, self._counted_s = self._counted_s, dict(self._held_s())
+        for node, held_s in self._counted_s.items():
+            # The ordinary latency of a sound node would add up, too.
+            if (new_s := held_s - before.get(node, 0.0)) >= LONG_S:
+                self._long_s[node] = self._long_s.get(node, 0.0) + new_s
 
     def take(self) -> Iterator[Tally]:
         """Yield the tallies since the last call."""
+        is_in_use = False
         for item, (counter, name, pool) in self._disks.items():
-            yield counter.take(DISK, item, name, pool)
-        before, self._counted_s = self._counted_s, dict(self._held_s())
-        for node, held_s in self._counted_s.items():
-            yield Tally(HELD, node, waited_us=max(0, round((held_s - before.get(node, 0)) * 1e6)))
+            tally = counter.take(DISK, item, name, pool)
+            is_in_use |= bool(tally.requests or tally.waited_us)
+            yield tally
+        long_s, self._long_s = self._long_s, {}
+        if is_in_use:  # Otherwise only pings have waited.
+            for node, held_s in long_s.items():
+                yield Tally(HELD, node, waited_us=round(held_s * 1e6))

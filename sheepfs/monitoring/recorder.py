@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from math import ceil
 
 import trio
@@ -150,11 +151,13 @@ class Recorder:
                 self._unsent.discard(step)
 
     async def _send(self, report: str) -> bool:
-        """Give a report to one node in each of `COPIES` zones. Return whether any took it."""
+        """Give a report to `COPIES` nodes, spread over zones. Return whether any took it."""
         zones, keepers = self._zones(), []
+        # The tasks share these iterators, so each zone gets one turn, and each node one offer.
+        unused_zones = iter(zones)
 
         async def place_one_copy() -> None:
-            for zone in zones:  # The tasks share this iterator, so each zone is tried once.
+            for zone in chain(unused_zones, zones):
                 for node in zone:
                     if await self._offer(node, report):
                         keepers.append(node)
@@ -165,7 +168,7 @@ class Recorder:
                 nursery.start_soon(place_one_copy)
         return bool(keepers)
 
-    def _zones(self) -> Iterator[list[int]]:
+    def _zones(self) -> list[Iterator[int]]:
         """Return the nodes at hand by zone, in an order that differs between processes."""
         router = self._router
         linked = [link.node for link in router.watched_links()]
@@ -175,7 +178,7 @@ class Recorder:
             node = router.map.nodes.get(number)
             if node is not None and node.state is not NodeState.DOWN:
                 zones.setdefault(node.zone, []).append(number)
-        return iter(zones.values())
+        return [iter(nodes) for nodes in zones.values()]
 
     async def _offer(self, node: int, report: str) -> bool:
         with suppress(SheepError):  # A node of an older release refuses it, too.

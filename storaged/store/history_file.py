@@ -2,8 +2,8 @@
 
 Always holds:
 - The file never grows beyond `SIZE_BYTES`. A new step overwrites an expired one.
-- It is never synced, and nothing depends on it. A slot that is torn, damaged, unreadable or of
-  another format counts as empty.
+- Nothing waits for it to be durable. A slot that is torn, damaged, unreadable or of another format
+  counts as empty.
 """
 
 from __future__ import annotations

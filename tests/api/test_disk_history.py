@@ -62,6 +62,12 @@ CASES = {
     "own host cut off": ([PAUSED, *map(held, NODES)], [], [], [("unknown", None)]),
     "drive of another class": ([PAUSED, held(4)], [drive(4, PAUSED)], [], [("unknown", None)]),
     "neighbour": ([SLOW], [BUSY, *(drive(n, SLOW) for n in NODES)], [], [("neighbour", 2)]),
+    "overloaded drive": (
+        [SLOW],
+        [BUSY, drive(3, SLOW.plus(BUSY))],
+        [],
+        [("neighbour", 2), ("drive", 3)],
+    ),
     "always busy": ([PAUSED], [BUSY, drive(3, PAUSED)], [BUSY], [("drive", 3)]),
     "shares nothing": ([SLOW], [BUSY._replace(pool=HDDS)], [], [("unknown", None)]),
     "shares the host": ([SLOW, BUSY._replace(pool=HDDS)], [], [], [("neighbour", 2)]),
@@ -119,7 +125,7 @@ class Site:
 
 
 @pytest.fixture
-async def site(fake_etcd, monkeypatch, autojump_clock):
+async def site(fake_etcd, monkeypatch):
     async def at_once(work, *arguments):
         return work(*arguments)
 
@@ -135,7 +141,7 @@ async def site(fake_etcd, monkeypatch, autojump_clock):
     return site
 
 
-async def test_copies_count_once_and_hosts_add_up_a_week_later(site):
+async def test_copies_count_once_and_hosts_add_up_a_week_later(site, autojump_clock):
     at, since = NOW - 7 * DAY_S + 900, NOW - 7 * DAY_S
     await site.keep(report([FAST], at, 900))
     await site.keep(report([PAUSED, held(3)], at, 900, version=2), nodes=[2])
@@ -154,7 +160,7 @@ async def test_copies_count_once_and_hosts_add_up_a_week_later(site):
     ]
 
 
-async def test_of_many_episodes_the_worst_are_explained(site):
+async def test_of_many_episodes_the_worst_are_explained(site, autojump_clock):
     for number in range(MOST_EPISODES + 3):
         tally = FAST._replace(waited_us=(1 + number) * 10**6)
         await site.keep(report([tally], NOW - 120 * number), nodes=[1])
@@ -163,7 +169,7 @@ async def test_of_many_episodes_the_worst_are_explained(site):
     assert found.more_episodes == 3
 
 
-async def test_a_node_refuses_bad_reports_and_questions(site):
+async def test_a_node_refuses_bad_reports_and_questions(site, autojump_clock):
     keeper, good = site.keepers[1], report([FAST]).encode()
     untimely = [report([FAST], at).encode() for at in (NOW + 1, NOW + 3600, NOW - 2 * DAY_S)]
     for bad in (None, "", "[60]", good + "\n", good + "\ud800", good * 1000, *untimely):
@@ -178,7 +184,17 @@ async def test_a_node_refuses_bad_reports_and_questions(site):
         keeper.take(good)
 
 
-async def test_the_history_leaves_the_reserve_alone(site):
+async def test_a_full_drive_frees_nothing_and_refuses_until_it_has_room(
+    site, nursery, autojump_clock
+):
+    site.keepers[1]._directory.space.free_spare = pytest.fail
     site.disks[1].fill(1 << 20)
     await site.keep(report([FAST]))
     assert [disk.exists(history_file.NAME) for disk in site.disks.values()] == [False, True]
+    with pytest.raises(RetryableError):
+        await site.keep(report([FAST]))
+    site.disks[1].fill(GIB)
+    nursery.start_soon(site.keepers[1].run)
+    await trio.sleep(history.RETRY_S + 1)
+    assert site.disks[1].exists(history_file.NAME)
+    await site.keep(report([FAST]))

@@ -56,14 +56,14 @@ class Site:
 
 
 @pytest.fixture
-async def site(autojump_clock, nursery, monkeypatch):
+async def site(nursery, monkeypatch):
     monkeypatch.setattr(recorder, "wall_clock", trio.current_time)
     site = Site()
     nursery.start_soon(site.recorder.run)
     return site
 
 
-async def test_minutes_with_requests_go_to_three_hosts_that_accept_them(site):
+async def test_minutes_with_requests_go_to_three_hosts_that_accept_them(site, autojump_clock):
     site.refuse({1, 5, 2})
     for _ in range(2):
         site.new = [ONE_READ]
@@ -73,7 +73,14 @@ async def test_minutes_with_requests_go_to_three_hosts_that_accept_them(site):
     assert sorted(copies) == [(0, 4), (2, 4), (3, 4)]
 
 
-async def test_a_long_wait_and_the_end_of_a_process_are_reported_early(site):
+async def test_a_single_host_keeps_copies_on_several_drives(site, autojump_clock):
+    site.refuse(site.links.keys() - {1, 5})
+    site.new = [ONE_READ]
+    await trio.sleep(61)
+    assert [len(site.links[node].reports) for node in (1, 5)] == [2, 2]
+
+
+async def test_a_long_wait_and_the_end_of_a_process_are_reported_early(site, autojump_clock):
     site.new = [ONE_READ._replace(waited_us=10**6)]
     await trio.sleep(16)
     assert (60, 60, 1) in site.reads()
@@ -82,7 +89,7 @@ async def test_a_long_wait_and_the_end_of_a_process_are_reported_early(site):
     assert (60, 60, 2) in site.reads()
 
 
-async def test_a_host_that_was_cut_off_sends_its_last_hour_and_all_quarters(site):
+async def test_a_host_that_was_cut_off_sends_its_last_hour_and_all_quarters(site, autojump_clock):
     site.links.clear()
     for _ in range(75):
         site.new = [ONE_READ]
@@ -96,16 +103,16 @@ async def test_a_host_that_was_cut_off_sends_its_last_hour_and_all_quarters(site
 async def test_a_stall_counts_while_it_lasts_and_only_once(autojump_clock):
     held_s, traffic = {}, Traffic()
     tallies = DiskTallies(lambda: held_s)
-    for _ in range(10):
+    for second in range(10):
         await trio.sleep(1)
+        held_s.update({2: second * 0.1, 3: second})
         tallies.look([Account(1, "vm", traffic, stalled=True, pool=3)])
-    held_s[3] = 9.0
     assert [(one.id, one.waited_us / 1e6) for one in tallies.take()] == [(1, 10), (3, 9)]
     await trio.sleep(1)
     traffic.write.add_many(32, 11 * 10**9, 0)
     assert tallies.look([Account(1, "vm", traffic, stalled=False)]) == 11
-    disk, node = tallies.take()
+    (disk,) = tallies.take()
     assert (disk.writes, disk.worst_us, disk.waited_us, disk.pool) == (32, 11e6, 1e6, 3)
-    assert node.waited_us == 0
+    held_s[3] += 1  # A ping of a mount that is idle.
     tallies.look([Account(1, "vm", Traffic(), stalled=False)])
-    assert next(tallies.take()).writes == 0, "the mount had forgotten the disk, and began anew"
+    assert list(tallies.take()) == [Tally(DISK, 1, "vm", 3)], "its counters have begun anew"

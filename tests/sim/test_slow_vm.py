@@ -104,7 +104,7 @@ def test_a_pausing_drive_is_named_after_restarts_a_move_and_the_death_of_its_hos
     tell(story)
 
 
-@slow
+@in_soak
 def test_a_busy_neighbour_on_another_host_is_named():
     async def story(site):
         busy = await full_disk(site.mounts[1], "busy.raw", 8 * MIB)
@@ -113,6 +113,16 @@ def test_a_busy_neighbour_on_another_host_is_named():
             await site.commit(30)
         await site.next_minute()
         assert await site.causes() == [("neighbour", busy.vdi)]
+
+    tell(story)
+
+
+@in_soak
+def test_an_idle_cluster_records_nothing():
+    async def story(site):
+        before = [node.disk.blocks_of("history") for node in site.world.nodes]
+        await site.next_minute()
+        assert [node.disk.blocks_of("history") for node in site.world.nodes] == before
 
     tell(story)
 

@@ -7,7 +7,7 @@ that step, and much less so while the disk was fast.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_low
 
 from sheepfs.api.analysis.history import format_count, format_latency
@@ -80,7 +80,7 @@ class Step:
 
     @property
     def unexplained_per_s(self) -> float:
-        """The bytes that nodes served to neither a mount nor a recovery; 0 if those are few."""
+        """The bytes that nodes served to no recorded disk or recovery; 0 if those are few."""
         served = sum(one.read_bytes + one.written_bytes for one in self.drives.values())
         explained = sum(one.recovered_bytes for one in self.drives.values()) + sum(
             one.read_bytes + one.written_bytes * (copies_in(one.pool) or MAX_COPIES)
@@ -115,7 +115,8 @@ class Causes:
         disk = step.disks[self._vdi]
         if disk.limited_us:
             yield Cause("limit", "its own limit of requests or bandwidth held it back")
-        yield from self._slow_nodes(step, disk)
+        nodes, overloaded = list(self._slow_nodes(step, disk)), self._overloaded(step, disk)
+        yield from (cause for cause in nodes if cause.node not in overloaded)
         if disk.limited_us > step.seconds * 1e6 / 2:
             return  # That is reason enough, whoever else was busy.
         yield from self._busy_disks(step, calm, disk)
@@ -124,7 +125,17 @@ class Causes:
             yield Cause("recovery", f"recovery copied {rate}/s between drives")
         if _has_risen(step.unexplained_per_s, (one.unexplained_per_s for one in calm)):
             rate = format_size(step.unexplained_per_s)
-            yield Cause("programs", f"a backup, an import or another program moved {rate}/s")
+            yield Cause("programs", f"an unrecorded client, such as a backup, moved {rate}/s")
+        # These come last, since they may be sound: whoever loaded them is the likelier cause.
+        for cause in nodes:
+            if cause.node in overloaded:
+                yield replace(cause, text=f"{cause.text}, but it had far more work than the others")
+
+    def _overloaded(self, step: Step, disk: Tally) -> set[int]:
+        nodes = self._nodes_of(disk.pool)
+        loads = {n: one.load / step.seconds for n, one in step.drives.items() if n in nodes}
+        typical = median_low(loads.values() or [0.0])
+        return {node for node, load in loads.items() if _has_risen(load, [typical])}
 
     def _nodes_of(self, pool: int) -> set[int]:
         """Return the nodes of the classes that a pool uses. Its members may have changed since."""

@@ -123,11 +123,13 @@ def _tell_problems(problems: Mapping[int, str]) -> None:
 
 def _print_episodes(name: str, history: History) -> None:
     count = len(history.episodes) + history.more_episodes
-    verdict = {0: "was not slower than usual", 1: "was slow once"}.get(
-        count, f"was slow {count} times"
-    )
-    print(printable(f"{name} {verdict}"), end="")
-    print(f"; these are the {len(history.episodes)} worst" if history.more_episodes else "")
+    verdicts = {0: "was not slower than usual", 1: "was slow once"}
+    verdict = verdicts.get(count, f"was slow {count} times")
+    step_s = history.span.step_s
+    recorded, first = format_duration(len(history.points) * step_s), history.points[0].at - step_s
+    print(printable(f"{name} {verdict} in {recorded} of recorded use since {moment(first)}"))
+    if history.more_episodes:
+        print(f"these are the {len(history.episodes)} worst; --since and --until show others")
     for one in history.episodes:
         is_same_day = moment(one.start, "%F") == moment(one.end, "%F")
         end = moment(one.end, "%H:%M") if is_same_day else moment(one.end)
