@@ -17,8 +17,16 @@ from sheepfs.api.health import get_health
 from sheepfs.api.services.health_metrics import health_metrics
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.node_status import NodeReport, stalled_disk
-from sheepfs.core.records import ClusterConfig, HolderRecord, LockRecord, NodeRecord
+from sheepfs.core.records import (
+    ClusterConfig,
+    HolderRecord,
+    LockRecord,
+    NameRecord,
+    NodeRecord,
+    VdiRecord,
+)
 from sheepfs.metadata.catalog import Catalog
 
 CONFIG = ClusterConfig("ab" * 16)
@@ -43,18 +51,18 @@ def cluster_map(count, dead):
 
 async def fill(etcd, found, dead):
     """Each host has a mount that holds some disks. Those of dead hosts have lost their locks."""
-    catalog = Catalog(etcd, KEYS)
-    await put(etcd, KEYS.config, CONFIG.encode())
+    records = {KEYS.config: CONFIG}
     for n in found.nodes:
-        await put(etcd, KEYS.place(n), NodeRecord(n, "", 0, f"h{n}").encode())
+        records[KEYS.place(n)] = NodeRecord(n, "", 0, f"h{n}")
         owner = f"h{n}:1:/mnt"
-        for disk in range(DISKS_PER_NODE):
-            vdi = (await catalog.vdis.create(f"vm{n}-{disk}.raw", 1 << 30, 3)).id
-            await put(
-                etcd, KEYS.holder(vdi), HolderRecord(0, owner, f"c{n}", resumes=True).encode()
-            )
+        for vdi in range(n * DISKS_PER_NODE, (n + 1) * DISKS_PER_NODE):
+            records[KEYS.vdi(f"vm{vdi}.raw")] = VdiRecord(vdi, 1 << 30, 3, vdi, vdi, vdi)
+            records[KEYS.vdi_name(vdi)] = NameRecord(f"vm{vdi}.raw")
+            records[KEYS.holder(vdi)] = HolderRecord(0, owner, f"c{n}", resumes=True)
             if n not in dead:
-                await put(etcd, KEYS.lock(vdi), LockRecord(vdi, 0, owner).encode())
+                records[KEYS.lock(vdi)] = LockRecord(vdi, 0, owner)
+    for key, record in records.items():
+        etcd.server.commit(Transaction([], [Put(key, record.encode())]))
     await put(etcd, KEYS.map, found.encoded)
 
 
