@@ -23,8 +23,8 @@ from storaged.store.disk import Disk
 
 POLL_S = 0.21
 """No divisor of a second, so that regular pauses cannot always fall between two polls."""
-LEAST_REQUESTS = 3
-"""In one poll. A hard disk that seeks for every request completes five times as many."""
+LEAST_REQUESTS = 2
+"""In one poll. A hard disk that seeks for every request completes seven times as many."""
 LONG_SYNC_S = 1.0
 """What a sync may take without visible progress: on a hard disk, which empties its cache in one
 request, or on a file system without counters."""

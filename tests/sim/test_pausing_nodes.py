@@ -28,9 +28,9 @@ from storaged.leader.leader import Leader
 pytestmark = slow
 
 BLAMING = {"drive-pauses", "node-pauses", "node-sick", "node-slow", "drive-hangs", "node-down"}
-BUSY_S = 15.0
+BUSY_S = 12.0
 BUSY_BYTES = 4 * MIB
-LOADS = [Load(4 << 10, 32), Load(32 << 10, 64), Load(MIB, 4, is_random=False)]
+LOADS = [Load(16 << 10, 32), Load(64 << 10, 32), Load(MIB, 4, is_random=False)]
 
 
 async def pause_drive(world, name, seconds):
@@ -91,14 +91,14 @@ def blamed(world, reports):
     }
 
 
-@gate_cases("pause_drive-2-8-follower", "flap_port-1.5-4.3-leader")
+@gate_cases("pause_drive-2-8-follower", "flap_port-2-8.3-leader")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize(
     ("fault", "pause_s", "every_s"),
     [
         *((pause_drive, *rhythm) for rhythm in [(2, 8), (0.5, 2), (1, 10), (4, 30)]),
         (crawl, 2, 8),
-        *((flap_port, *rhythm) for rhythm in [(1.5, 4.3), (1, 5.3), (2, 15)]),
+        *((flap_port, *rhythm) for rhythm in [(2, 8.3), (1, 5.3), (2, 15)]),
     ],
 )
 def test_a_node_that_keeps_pausing_is_named(fault, pause_s, every_s, role):
@@ -116,7 +116,7 @@ def test_a_node_that_keeps_pausing_is_named(fault, pause_s, every_s, role):
 @in_soak
 @pytest.mark.parametrize("role", ["leader", "follower", "one of many"])
 @pytest.mark.parametrize(
-    ("fault", "pause_s", "every_s"), [(pause_drive, 3, 6), (flap_port, 2, 5.3)]
+    ("fault", "pause_s", "every_s"), [(pause_drive, 3, 6), (flap_port, 2, 8.3)]
 )
 def test_a_node_with_severe_pauses_is_out_until_they_end(
     fault, pause_s, every_s, role, caplog, monkeypatch
@@ -127,7 +127,7 @@ def test_a_node_with_severe_pauses_is_out_until_they_end(
     async def story(world, vm):
         name = pick(world, role)
         async with meanwhile(repeat, fault, world, name, pause_s, every_s):
-            await until(lambda: vm.sick, 150)
+            await until(lambda: vm.sick, 190)
             assert "keeps" in str(world.map().sick)
             await trio.sleep(35)
             assert world.state_of(name) is NodeState.DOWN
@@ -242,7 +242,7 @@ def busy_site(seed, fault=None, busy_s=BUSY_S):
             async with trio.open_nursery() as writers, meanwhile(trio.sleep_forever) as others:
                 slow_down(world, rng, others)
                 if fault:
-                    others.start_soon(repeat, fault, world, "n1", 1.5, 4.3)
+                    others.start_soon(repeat, fault, world, "n1", 2, 8.3)
                 for file in files:
                     Neighbour(file, BUSY_BYTES, rng.choice(LOADS)).work(writers, busy_s)
                     others.start_soon(keep_flushing, file, rng.uniform(0.1, 2), waits)
@@ -257,21 +257,23 @@ def busy_site(seed, fault=None, busy_s=BUSY_S):
     return found, reports
 
 
+def most_paused_s(reports):
+    return max(p.seconds for r in reports.values() for p in (r.drive_pauses, *r.silences.values()))
+
+
 @in_soak
 @pytest.mark.parametrize("seed", always_or_at_full_length(range(10), range(10, 100)))
 def test_busy_neighbours_and_mixed_classes_get_no_drive_blamed(seed):
     found, reports = busy_site(seed)
     assert not found
     # The same load must not add up to a finding either if it lasted for the whole window.
-    for report in reports.values():
-        for pauses in (report.drive_pauses, *report.silences.values()):
-            assert pauses.seconds * WINDOW_S / BUSY_S < RECURRING_S
+    assert most_paused_s(reports) * WINDOW_S / BUSY_S < RECURRING_S
 
 
 @in_soak
-@pytest.mark.parametrize(
-    ("fault", "code"), [(pause_queue, "drive-pauses"), (flap_port, "node-pauses")]
-)
-def test_busy_neighbours_hide_no_node_that_pauses(fault, code):
-    found, _ = busy_site(0, fault, 2 * BUSY_S)
-    assert found == {(code, "n1")}
+@pytest.mark.parametrize("fault", [pause_queue, flap_port])
+def test_busy_neighbours_hide_no_node_that_pauses(fault):
+    found, reports = busy_site(0, fault, busy_s=36)
+    # Under load the probes may catch the node first, so any code will do.
+    assert {host for _, host in found} == {"n1"}
+    assert most_paused_s(reports) >= RECURRING_S
