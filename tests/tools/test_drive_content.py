@@ -2,6 +2,7 @@
 
 import random
 import shutil
+import struct
 import subprocess
 import tarfile
 from pathlib import Path
@@ -48,6 +49,30 @@ def test_a_device_that_wipefs_has_cleared_needs_no_consent(device, maker):
     assert not devices.formatting(device).is_harmless
     subprocess.run(["wipefs", "--all", "--quiet", device], check=True)
     assert devices.formatting(device).is_harmless
+
+
+UUID = bytes(range(1, 17))
+# For formats whose tools are rarely installed: an offset, and the bytes around the magic number.
+HEADERS = {
+    "bcache": (4096, struct.pack("<3Q", 7, 8, 1), "c68573f64e1a45ca8265f57f48ba6d81", UUID),
+    "F2FS": (1024, b"", "1020f5f2", struct.pack("<2H4I", 1, 15, 9, 3, 12, 9)),
+    "VMFS": (MIB, b"", "0dd001c0", struct.pack("<I524x", 5) + b"49edf842-dcb35d37-b383-0021"),
+    "GFS2": (65536, b"", "01161970", struct.pack(">I8xI4xI", 1, 100, 1801)),
+    "RAID": (-65536, b"", "fc4e2ba9", struct.pack("<4I", 0, 90, 0, 0) + UUID),
+    "a controller's RAID": (-512, b"", "de11de11", bytes(range(28)) + b"01.02.00"),
+    "DRBD": (-4096, bytes(60), "8374026d", struct.pack(">5i", 96, -64, 257, -88, 4096)),
+}
+
+
+@pytest.mark.parametrize("name", HEADERS)
+def test_a_header_counts_as_cleared_only_without_its_magic_number(device, name):
+    offset, before, digits, after = HEADERS[name]
+    magic = bytes.fromhex(digits)
+    for written, verdict in (magic, "it has DATA"), (bytes(len(magic)), f"it had {name},"):
+        with device.open("r+b") as file:
+            file.seek(offset % device.stat().st_size)
+            file.write(before + written + after)
+        assert verdict in devices.formatting(device).what
 
 
 @slow

@@ -30,18 +30,41 @@ _CLEARED = (
     ("LVM", 512, rb"LABELONE.{16}\0{8}"),
     ("LUKS", 0, rb"\0{7}[\x01\x02].{64}sha"),
     ("RAID", 4096, rb"\0{4}\x01\0\0\0.{136}\x08\0{7}"),
+    ("RAID", 0, rb"\0{4}\x01\0\0\0.{4}\0{4}(?!\0{16}).{16}[ -~].{111}\0{8}"),
     ("swap", 1024, rb"\x01\0\0\0(?!\0{4}).{4}\0{4}.{32}\0{3028}"),
     ("FAT", 0, rb"\0.\x90[ -~]{8}\0[\x02\x10].{497}\0\0"),
     ("NTFS or exFAT", 0, rb"\xeb[\x52\x76]\x90\0{8}"),
     ("ZFS", 0x4000, rb"\x01\x01\0\0.{16}\0\0\0\x07version"),
     ("an ISO image", 0x8000, rb"\x01\0{5}\x01\0[ -~]{64}"),
     ("Ceph", 0, rb"\0{22}\n[0-9a-f-]{36}\n"),
+    ("bcache", 4104, rb"\x08\0{7}[\0-\x06]\0{23}(?!\0{16})"),
+    ("bcachefs", 4120, rb"\0{16}(?!\0{16}).{64}\x08\0{7}"),
+    ("F2FS", 1024, rb"\0{4}\x01\0.\0(\x09\0\0\0\x03|\x0c\0{4})\0\0\0\x0c\0\0\0\x09\0\0\0"),
+    ("VMFS", 1 << 20, rb"\0{4}[\x03-\x06]\0\0\0.{524,8192}?[0-9a-f]{8}-[0-9a-f]{8}-[0-9a-f]{4}-"),
+    ("GFS2", 0x10000, rb"\0{7}\x01.{8}\0\0\0\x64.{4}\0\0\x07"),
+    *(("OCFS2", 1024 << n, rb"\0{8}.{4}\xff{4}.{28}\x31\0\0\0.{32}\x02\0{7}") for n in range(4)),
+    ("JFS", 0x8000, rb"\0{4}[\x01\x02]\0\0\0.{8}\0\x10\0\0\x0c\0"),
+    ("VDO", 0, rb"\0{8}\x05\0\0\0[\x04\x05]\0{7}[^\0]\0{7}"),
+    ("ReFS", 0, rb"\0{16}FSRS"),
+    ("BitLocker", 0, rb"\0{11}.{149}\x3b\xd6\x67\x49\x29\x2e\xd8\x4a"),
+    ("APFS", 8, rb"\x01\0{7}.{8}\x01\0\0\x80\0{9}\x10\0\0"),
+    ("HFS+", 1024, rb"\0\0\0[\x04\x05].{4}(10\.0|HFSJ|H\+Lx)"),
 )
 """What `wipefs --all` leaves of a format: its name, an offset, and a pattern of the bytes there.
 
 wipefs zeroes only a header's magic number. The rest of the header shows that somebody has cleared
 the device on purpose. A format that is missing here only costs a question.
+Source: util-linux, libblkid/src/superblocks/ and its sample images.
 """
+_CLEARED_AT_END = (
+    ("RAID", range(128, 256), rb"\0{8}\x5a\0{11}(?!\0{4})"),
+    ("RAID", range(16, 24), rb"\0{4}\x01\0\0\0.{4}\0{4}(?!\0{16}).{16}[ -~].{95}\0{8}(?!\0{8})"),
+    ("Intel RAID", (2, 16), rb"\0{32}(?!\0{4}).{4}..\0\0.{16}[\x01-\x20][\0-\x02].{158}[ -~]{8}"),
+    ("a controller's RAID", (1, 8, 257), rb"\0{4}.{28}0[12]\.0\d\.00"),
+    ("DRBD", range(8, 16), rb".{60}\0{4}.{4}\xff\xff.{6}\xff.{3}\0\0\x10\0"),
+)
+"""Likewise, but with each number of sectors that the header may lie before the device's end."""
+_END_BYTES, _SECTOR_BYTES = 256 << 10, 512
 
 
 def formatting(device: Path) -> Erasure:
@@ -49,15 +72,26 @@ def formatting(device: Path) -> Erasure:
     named = _named(device)
     try:
         with device.open("rb") as file:
-            start = file.read(EDGE_BYTES)
-            for name, offset, pattern in _CLEARED:
-                if re.compile(pattern, re.DOTALL).match(start, offset):
-                    return replace(named, what=f"it had {name}, and was cleared", is_harmless=True)
+            if name := _cleared_format(file.fileno(), named.size_bytes):
+                return replace(named, what=f"it had {name}, and was cleared", is_harmless=True)
             if _is_blank(file.fileno(), named.size_bytes):
                 return replace(named, what="it is blank", is_harmless=True)
     except OSError as error:
         raise UsageError(f"cannot read {device}: {error.strerror}") from error
     return replace(named, what="it has DATA of an unknown kind, which will be erased")
+
+
+def _cleared_format(fd: int, size_bytes: int) -> str:
+    start = os.pread(fd, EDGE_BYTES, 0)
+    for name, offset, pattern in _CLEARED:
+        if re.compile(pattern, re.DOTALL).match(start, offset):
+            return name
+    end = os.pread(fd, _END_BYTES, max(0, size_bytes - _END_BYTES))
+    for name, sectors, pattern in _CLEARED_AT_END:
+        header = re.compile(pattern, re.DOTALL)
+        if any(header.match(end, len(end) - count * _SECTOR_BYTES) for count in sectors):
+            return name
+    return ""
 
 
 def _is_blank(fd: int, size_bytes: int) -> bool:
