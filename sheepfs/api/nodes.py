@@ -420,7 +420,7 @@ async def remove(session: Session, node: int, *, accept_loss: bool = False) -> N
 
     before = await session.cluster_map()
     if before.cold and node in before.nodes and not accept_loss:
-        problem = removal_problem(before, node) or await _shard_problem(session, node)
+        problem = removal_problem(before, node) or await settled_shard_problem(session, node)
         if problem:
             raise TerminalError(problem)
     await session.catalog.records.commit(decide)
@@ -437,7 +437,7 @@ async def remove(session: Session, node: int, *, accept_loss: bool = False) -> N
     )
 
 
-async def _shard_problem(session: Session, node: int) -> str:
+async def settled_shard_problem(session: Session, node: int) -> str:
     """Like `shard_problem`, after a short wait for counts and hand-overs that are under way."""
     deadline = trio.current_time() + SHARDS_SETTLE_S
     while True:

@@ -15,7 +15,9 @@ from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import remove_file
+from sim.outages import sheepctl
 from sim.packed_cluster import BLOCKS, DISK, told, with_packs, within
+from sim.test_accepted_losses import succeed
 from sim.test_packing_stories import HEADER_BLOCKS, count_calls
 from sim.test_unused_pools import reasons, session_of
 from sim.world import down
@@ -287,6 +289,9 @@ async def test_a_dead_node_is_needed_if_another_lacks_shards(world, cold):
         await until_health(cold, lambda said: "1 packs of cold data cannot be read" in said)
         with pytest.raises(TerminalError, match="--accept-loss"):
             await nodes.remove(session, dead)
+        code, said = await sheepctl(world, f"node remove {dead} --dry-run")
+        assert (code, "other nodes lack shards" in said) == (1, True), said
+        await succeed(world, f"node remove {dead} --dry-run --accept-loss")
         await nodes.remove(session, dead, accept_loss=True)
         await until_health(cold, lambda said: "1 packs of cold data are lost" in said)
 

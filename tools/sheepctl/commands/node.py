@@ -26,6 +26,7 @@ from sheepfs.api.nodes import (
     quarantined_objects,
     remove,
     set_weight,
+    settled_shard_problem,
     undrain,
     why_silent,
 )
@@ -217,7 +218,13 @@ async def _plan_removal(session: Session, arguments: Namespace) -> Plan:
     if arguments.drain:
         steps.insert(0, Step("move the data to other nodes", partial(empty, session, found, nodes)))
     view = await ClusterView.of_map(session, found)
-    return replace(await view.plan_removal(nodes, drains=arguments.drain), steps=steps)
+    plan = replace(await view.plan_removal(nodes, drains=arguments.drain), steps=steps)
+    if not found.cold or plan.refusals or plan.last_copies or has_flag(arguments, "accept_loss"):
+        return plan
+    # Only the nodes know of missing shards. A drain waits until its shards are handed over.
+    drained = view.up(nodes) if arguments.drain else []
+    problems = [await settled_shard_problem(session, n) for n in nodes if n not in drained]
+    return replace(plan, refusals=list(filter(None, problems)))
 
 
 async def node_weight(arguments: Namespace) -> int:
