@@ -23,6 +23,7 @@ from typing import Any
 import trio
 
 from sheepfs.cluster.holder_requests import make_way
+from sheepfs.cluster.restored_maps import complete_record
 from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
@@ -143,11 +144,11 @@ class Attachments:
         return attachment
 
     async def _refuse_unadopted(self) -> None:
-        """A restored record may lack map objects, and a flush would create them anew, empty."""
+        """VMs that start with their restored hosts must not run on a disk's former map."""
         catalog = self._catalog
         if self._router.map.restore and await awaits_adoption(catalog.store, catalog.keys):
             raise TerminalError(
-                "the cluster was restored, and a write could destroy a disk's later data. Shut the"
+                "the cluster was restored, and a disk may still lack its later data. Shut the"
                 " VMs down, and run: sheepctl metadata adopt"
             )
 
@@ -163,6 +164,7 @@ class Attachments:
                     self._catalog, vdi, self._owner, keeper, self._fence, purpose, goes_on,
                     on_left=lambda vdi: self._retry_in_background(partial(self._free, vdi)),
                     journal=self._journal, grace_s=READ_LEASE_S,
+                    prepare=partial(complete_record, self._router),
                 )  # fmt: skip
             except VdiNotFoundError:
                 # Deleted, while a program here has it open: it lives on.

@@ -332,6 +332,7 @@ async def attach(
     on_left: Callable[[int], None] = lambda vdi: None,
     journal: Journal | None = None,
     grace_s: float = 0.0,
+    prepare: Callable[[Attachment], Awaitable[None]] | None = None,
 ) -> Attachment:
     """Become the one holder of a VDI.
 
@@ -349,6 +350,7 @@ async def attach(
             then call `let_go_unused` once etcd answers.
         journal: Of the mount, if a next process can go on with the VDI.
         grace_s: Waited after fencing a holder that has not detached: it may read for that long.
+        prepare: Awaited after `fence` if the record is restored. It may fail the attach likewise.
 
     Cancellation: the lock is released (within a few seconds), as when `fence` fails.
 
@@ -373,6 +375,8 @@ async def attach(
                 held.token = fencing.token(attached)
                 await fence(held.vdi, held.token)
                 await trio.sleep(0 if held.was_clean or goes_on else grace_s)
+                if held.is_restored and prepare and await held.is_locked():
+                    await prepare(held)
                 if await held.is_locked() and not lease.lost.is_set():
                     return held
         await backoff.wait()
@@ -433,7 +437,7 @@ async def _take(
     mine = await catalog.activity.inherited(record)
     mine = dataclasses.replace(mine, generation=generation, clean=False, touched_after=0.0)
     if record.generation < fencing.generation:
-        mine = await _with_new_layer(draft, catalog, mine)
+        mine = await with_new_layer(draft, catalog, mine)
     # The open layers lie on both sides of the restore until a holder has saved the real size.
     former = serial_of(mine.layer)
     spans_gap = bool(mine.next) and serial_of(mine.next) - former > least_layer_gap(former)
@@ -446,7 +450,7 @@ async def _take(
     return held, fencing
 
 
-async def _with_new_layer(draft: Draft, catalog: Catalog, record: VdiRecord) -> VdiRecord:
+async def with_new_layer(draft: Draft, catalog: Catalog, record: VdiRecord) -> VdiRecord:
     """Give a VDI a new open layer, if its own is from before a restore of metadata.
 
     A snapshot that the metadata lacks may have frozen that one. Writes there would change the

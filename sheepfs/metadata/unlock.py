@@ -11,9 +11,8 @@ from __future__ import annotations
 import dataclasses
 
 from sheepfs.core.errors import HeldElsewhereError
-from sheepfs.core.keys import Keys
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
-from sheepfs.metadata.attach import Fence
+from sheepfs.metadata.attach import Fence, with_new_layer
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 
@@ -72,7 +71,7 @@ async def force_unlock(
                 " this new holder",
                 holder,
             )
-        _end_generation(draft, keys, name, await catalog.activity.inherited(record), fencing)
+        await _end_generation(draft, catalog, name, record, fencing)
         draft.delete(keys.lock(vdi))
         draft.delete(keys.opener(vdi, owner))  # Its files are fenced, though it may not know yet.
         return owner
@@ -103,7 +102,7 @@ async def unlock_silent(catalog: Catalog, vdi: int, fence: Fence, owner: str) ->
         if lock is not None or now != seen or record.generation != last.generation:
             return None
         fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
-        _end_generation(draft, keys, name, await catalog.activity.inherited(record), fencing)
+        await _end_generation(draft, catalog, name, record, fencing)
         return fencing.token(seen.mod_revision + 1)
 
     token = await catalog.records.commit(decide)
@@ -112,9 +111,13 @@ async def unlock_silent(catalog: Catalog, vdi: int, fence: Fence, owner: str) ->
     return token is not None
 
 
-def _end_generation(
-    draft: Draft, keys: Keys, name: str, record: VdiRecord, fencing: FencingRecord
+async def _end_generation(
+    draft: Draft, catalog: Catalog, name: str, record: VdiRecord, fencing: FencingRecord
 ) -> None:
+    keys, record = catalog.keys, await catalog.activity.inherited(record)
+    if record.generation < fencing.generation:
+        # With the new generation, the next attach could not tell that the record is restored.
+        record = await with_new_layer(draft, catalog, record)
     generation = fencing.generation_after(record.generation)
     draft.put(keys.vdi(name), dataclasses.replace(record, generation=generation))
     # Without its name, or its next process would find itself the last holder, and go on.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncGenerator, Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -46,17 +46,19 @@ class Inventory:
 
 
 async def usage_of(
-    router: Router, node: int, layers: Collection[int] = (), flags: int = 0
-) -> AsyncIterator[memoryview]:
+    router: Router, node: int, layers: Collection[int] = (), flags: int = 0, *, after: int = 0
+) -> AsyncGenerator[memoryview, None]:
     """Yield what a node has (of some layers): `USAGE` records by object id, some at a time.
 
     The event loop has its turn after each piece, however many objects there are.
+
+    Args:
+        after: only objects with a higher id are listed.
 
     Raises:
         SheepError: the node cannot be asked.
     """
     wanted = b"".join(_LAYER.pack(layer) for layer in layers)
-    after = 0
     while True:
         link = router.link(node)
         if link is None:

@@ -25,7 +25,7 @@ import trio
 from sheepfs.callbacks import in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
-from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
+from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object, serial_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.mount_lane import MapLease, ObjectLease
@@ -341,7 +341,7 @@ class StoredReads:
         began = self._now()
         is_in_order = await self._ask_etcd(patience_s)
         compares = not is_in_order and not volume.record.clean
-        if compares and is_in_order is not None:
+        if (compares or self._may_lack_maps()) and is_in_order is not None:
             compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
@@ -352,6 +352,14 @@ class StoredReads:
             self._lease.begin(began)
         self._looked_at = trio.current_time()
         return is_in_order is not None
+
+    def _may_lack_maps(self) -> bool:
+        """Return whether a restored record may show later data as a hole. An attach finds it."""
+        record, restore = self._volume.record, self._router.map.restore
+        if restore is None or serial_of(record.next or record.layer) > restore.seen.layer:
+            return False
+        count = -(-record.size // _MAPPED_BYTES)
+        return not all(record.maps >> index & 1 for index in range(count))
 
     def _use(self, token: int, *, compares: bool, is_unchanged: bool = False) -> None:
         if self._volume.attached is None:
@@ -389,7 +397,7 @@ class StoredReads:
         try:
             # Its holder may have detached after the record was read.
             volume.refresh(*await self._attacher.read_record(volume.record.id))
-            if not volume.record.clean:
+            if not volume.record.clean or self._may_lack_maps():
                 await volume.begin_resync()
             return True
         except (HeldElsewhereError, FencedError, VdiNotFoundError, *NO_ANSWER) as error:

@@ -201,11 +201,13 @@ async def test_writers_and_the_release_wait_for_a_complete_adoption(world, cold)
             assert (await adopt(cold.mount)).problems
             with pytest.raises(TerminalError, match="sheepctl metadata adopt"):
                 await cold.write(0, noise(2), "empty.raw")
-            async with cold.mount.opened(await id_of(cold, "empty.raw")) as volume:
+            async with cold.mount.opened(await id_of(cold)) as volume:
                 await volume.borrow()
                 with pytest.raises(TerminalError, match="sheepctl metadata adopt"):
                     await volume.attach()
-            with pytest.raises(TerminalError, match="--accept-loss"):
+            with pytest.raises(
+                TerminalError, match=r"Run `sheepctl metadata adopt`.*--accept-loss"
+            ):
                 await release_with_yes(cold)
             await adopt(cold.mount, force=True)
         await cold.write(0, noise(3))

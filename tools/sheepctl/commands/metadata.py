@@ -47,9 +47,9 @@ from storaged.offline.salvage import Salvage
 
 _MEANING = """\
 The cluster will go on with that. Disks and snapshots made later lose their names; their data
-stays until sheepctl metadata release. Older disks keep their data, but have the size they had.
-If a part of 2 TiB was first written to later, it reads as zeros. Ids, tokens and epochs continue
-beyond all that may have been used."""
+stays until sheepctl metadata release. Older disks keep their data. One that was moved or rolled
+back later needs sheepctl metadata adopt. Ids, tokens and epochs continue beyond all that may have
+been used."""
 _HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
 _RELEASING = """\
 A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
@@ -246,6 +246,7 @@ async def _plan_release(client: Client, hold: Hold) -> Plan:
         [Step("let the nodes free unused data", partial(release, client, hold))],
         warnings=[*reasons, *_RELEASING.splitlines(), *stakes],
         last_copies=["the data that still awaits `sheepctl metadata adopt`"] if is_early else [],
+        remedy="Run `sheepctl metadata adopt` first",
     )
 
 
@@ -290,7 +291,7 @@ def _print(export: Export, reasons: list[str], looked: bool) -> None:
         for reason in reasons:
             print(f"  {printable(reason)}")
         print("Rescue that first (sheepctl rescue --list).")
-        print("Or go on, and run `sheepctl metadata adopt` before any VM starts.")
+        print("Or go on, and bring it back with `sheepctl metadata adopt`.")
     elif looked:
         print("These data directories show no changes that etcd lacks.")
     else:

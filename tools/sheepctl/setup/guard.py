@@ -68,6 +68,7 @@ class Plan:
         survival: None if the cluster loses no part, or cannot be asked.
         asks_at_terminal: a person is asked even if a script would need no consent.
         undo: takes the changes back after a step has failed.
+        remedy: how to keep the last copies, as a sentence without its full stop.
     """
 
     steps: Sequence[Step] = ()
@@ -79,6 +80,7 @@ class Plan:
     survival: Survival | None = None
     asks_at_terminal: bool = False
     undo: Callable[[], None] | None = None
+    remedy: str = "Start the hosts and nodes that are down, or move the data first"
 
     @property
     def stakes(self) -> set[object]:
@@ -158,7 +160,7 @@ def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) 
                 for line in plan.describe():
                     print(printable(line), flush=True)
         if any(plan.last_copies for plan in plans) and not has_flag(arguments, "accept_loss"):
-            advice = "Start the hosts and nodes that are down, or move the data first"
+            advice = next(plan.remedy for plan in plans if plan.last_copies)
             if not dry_run:
                 raise TerminalError(
                     f"{otherwise}: this may give up a last copy. {advice}. To lose that data for"
