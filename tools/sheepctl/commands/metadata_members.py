@@ -17,12 +17,12 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from sheepctl.output import answer
-from sheepctl.setup import etcd_alone
+from sheepctl.setup import etcd_alone, etcd_database
 from sheepctl.setup.enrollment import refuse_expired
 from sheepctl.setup.etcd_states import Members, hosts_in, look_at_members
 from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
 from sheepctl.setup.guard import UNCHANGED, Plan, guarded
-from sheepctl.setup.host_etcd import HostEtcd, check_room, endpoints, place_for_former_data
+from sheepctl.setup.host_etcd import DATA, HostEtcd, check_room, endpoints, place_for_former_data
 from sheepctl.setup.host_plan import IDENTITY, check_address, own_address
 from sheepctl.setup.steps import Step, exclusively
 from sheepfs.api.session import Address, open_session
@@ -32,6 +32,10 @@ from sheepfs.metadata.etcd_probe import State
 
 _ACCEPT = (
     'The nodes refuse older metadata: see "Accept an older etcd" in docs/operation/metadata.md.'
+)
+_WITHOUT_LOG = (
+    "This member has lost its log, so its database becomes a new etcd. Prefer a member that has"
+    " both. The former members will not stop by themselves: keep them off until they rejoin."
 )
 _AFTER_RECOVERY = (
     "Give etcd its other members back:",
@@ -131,7 +135,13 @@ async def _plan_rejoin(arguments: Namespace, etcd: HostEtcd) -> Plan:
         Step("start a new member with the others' data", partial(_join, etcd, sources, blockers)),
         Step("compare it with the others", partial(_compare, arguments, etcd)),
     ]
-    return Plan(steps, warnings=warnings, notes=notes, last_copies=_lost_changes(witnesses))
+    return Plan(
+        steps,
+        warnings=warnings,
+        notes=notes,
+        last_copies=_lost_changes(witnesses),
+        remedy="First find out which member has the right data",
+    )
 
 
 async def _compare(arguments: Namespace, etcd: HostEtcd) -> None:
@@ -156,10 +166,11 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
     members, voters = await _look(arguments, etcd)
     if members.works_here and voters == [etcd.address]:
         return Plan(notes=["There is nothing left to recover."])
-    _refuse(members.why_not_recover(has_data=etcd.has_data()), members)
+    cluster = arguments.cluster
+    lacks_log = not etcd.has_data() and etcd_database.has_cluster(DATA, cluster)
+    _refuse(members.why_not_recover(has_data=etcd.has_data() or lacks_log), members)
     if lost or not arguments.dry_run:
         _refuse(members.why_unconfirmed(lost), members)
-    cluster = arguments.cluster
     async with etcd_alone.trial(IDENTITY, cluster) as where, open_session(where) as session:
         _, revision = await session.store.list(session.keys.config)
         disks = len(await session.catalog.vdis.all())
@@ -167,7 +178,7 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
     notes = [*members.describe(), f"This member is at revision {revision}. Disks: {disks}"]
     notes += witnesses.describe()
     if witnesses.ahead:
-        notes.append("This member is outdated. Try the member of another host first.")
+        notes.append("This member is outdated.")
     drop_others = partial(etcd_alone.drop_other_members, IDENTITY, cluster)
     steps = [
         Step(f"stop etcd, and copy its data to {place_for_former_data()}", etcd_alone.keep_copy),
@@ -175,7 +186,13 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
         Step("start etcd", etcd.start_alone),
     ]
     warning = "All other members of etcd are removed for good, with any change that only they have."
-    return Plan(steps, warnings=[warning], notes=notes, last_copies=_lost_changes(witnesses))
+    return Plan(
+        steps,
+        warnings=[warning, _WITHOUT_LOG] if lacks_log else [warning],
+        notes=notes,
+        last_copies=_lost_changes(witnesses),
+        remedy="Try the member of another host first",
+    )
 
 
 def _lost_changes(witnesses: Witnesses) -> list[str]:

@@ -3,6 +3,7 @@
 This uses `etcd --force-new-cluster`, which every version has, and not a restore of a snapshot. The
 etcd keeps its id, and records the other members as removed. So a former member that comes back
 stops as soon as it reaches a current one, instead of forming a second etcd with its old peers.
+Only a member without its log needs a restore first (`etcd_database`), and so gets a new id.
 
 Always holds:
 - The option is never in etcd's settings, where it would drop the members again at each start.
@@ -24,6 +25,7 @@ from typing import IO
 
 import trio
 
+from sheepctl.setup.etcd_database import add_missing_log
 from sheepctl.setup.host_etcd import (
     DATA,
     READY_S,
@@ -47,7 +49,9 @@ _QUOTA_BYTES = 8 << 30
 async def trial(identity: Path, cluster: str) -> AsyncIterator[Address]:
     """Serve a temporary copy of this host's member. Raises TerminalError: it does not start."""
     try:
-        async with _running(_copy(), identity, cluster) as where:
+        copy = _copy()
+        add_missing_log(copy, identity)
+        async with _running(copy, identity, cluster) as where:
             yield where
     finally:
         shutil.rmtree(DATA / "copy", ignore_errors=True)
@@ -65,6 +69,7 @@ def keep_copy() -> None:
 
 async def drop_other_members(identity: Path, cluster: str) -> None:
     """Make this host's stopped member the only one. It can be repeated. Raises TerminalError."""
+    add_missing_log(DATA, identity)
     async with _running(DATA, identity, cluster) as where, open_store(where) as (store, _):
         # After a crash, the database can have a last change that etcd has now cut from its log.
         # With a snapshot after that point, new members get the database, and not the log.

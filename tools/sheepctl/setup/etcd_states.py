@@ -83,8 +83,8 @@ class Members(NamedTuple):
             )
         if not has_data:
             return (
-                "this host's member of etcd has no data, or only a part. Run this on a host that"
-                f" has all of it. If none has, see {RUNBOOK}"
+                "this host's member of etcd has no data. Run this on a host that has it."
+                f" If none has, see {RUNBOOK}"
             )
         if State.DIFFERS in self.states.values():
             return (

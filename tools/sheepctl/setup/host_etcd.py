@@ -75,6 +75,10 @@ class HostEtcd:
     def _peer(self) -> str:
         return f"https://{_bracketed(self.address)}:{self.ports.peers}"
 
+    def peer_entry(self) -> tuple[str, str]:
+        """Return the name and the URL by which the other members know it."""
+        return _name(), self._peer
+
     def is_running(self) -> bool:
         """Return whether it runs as a member of a sheepfs cluster's etcd."""
         return self.is_ours() and _is_settled() and self.serves([self.address])
