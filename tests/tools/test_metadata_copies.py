@@ -1,16 +1,18 @@
 """Copies of the metadata reach the drives and the targets, and a restore finds the newest."""
 
+import io
 import json
 import shutil
 import threading
 from argparse import Namespace
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 import trio
 from api.test_metadata_backups import cluster
 
+from e2e.soak import slow
 from sheepctl.commands import cluster_restore
 from sheepctl.commands.metadata_restore import metadata_fetch
 from sheepctl.setup import host_disks, host_plan, metadata_copies, restore_source
@@ -261,3 +263,27 @@ async def test_only_a_listener_at_an_abandoned_address_may_be_a_stranger(
     plan = await cluster_restore._other_hosts(export, setup)
     assert bool(plan.refusals) == is_refused
     assert listener in (plan.refusals or plan.warnings)[0]
+
+
+@slow
+@pytest.mark.parametrize("role", ["admin", "appender"])
+async def test_a_bucket_takes_copies_and_returns_the_newest(
+    client, s3_server, tmp_path, monkeypatch, role
+):
+    url, access, key_file = s3_server.new_url(), getattr(s3_server, role), tmp_path / "cloud.key"
+    for each in s3_server.admin, access:
+        await targets.add(client, "cloud", url, str(key_file), each)
+    monkeypatch.setattr(in_targets, "RECENT", 1)
+    monkeypatch.setattr(in_targets, "DAILY", 1)
+    for number in range(2):
+        await client.catalog.vdis.create(f"later{number}.raw", 1 << 20, 1)
+        assert "target cloud" in (await back_up(client)).copies
+    async with targets.opened(client, "cloud") as repository:
+        assert len(list(repository.store.list("backups/"))) == (1 if role == "admin" else 2)
+
+    (tmp_path / "key").write_text(KEY.text)
+    monkeypatch.setattr("sys.stdin", io.StringIO(access.secret_key))
+    paths = {"location": url, "directory": str(tmp_path / "out"), "key": str(tmp_path / "key")}
+    await metadata_fetch(Namespace(json=False, force=False, **paths, **asdict(access)))
+    assert (tmp_path / "out/metadata.json").read_bytes() == restore_source.newest_copy([]).encode()
+    assert (tmp_path / "out/cloud.key").read_text() in key_file.read_text()
