@@ -73,6 +73,8 @@ def test_a_header_counts_as_cleared_only_without_its_magic_number(device, name):
             file.seek(offset % device.stat().st_size)
             file.write(before + written + after)
         assert verdict in devices.formatting(device).what
+    write_data(device, 0, 2 * MIB)
+    assert not devices.formatting(device).is_harmless
 
 
 @slow

@@ -86,6 +86,8 @@ def _cleared_format(fd: int, size_bytes: int) -> str:
     for name, offset, pattern in _CLEARED:
         if re.compile(pattern, re.DOTALL).match(start, offset):
             return name
+    if start != bytes(len(start)):
+        return ""  # A header at the end can outlive years of another use.
     end = os.pread(fd, _END_BYTES, max(0, size_bytes - _END_BYTES))
     for name, sectors, pattern in _CLEARED_AT_END:
         header = re.compile(pattern, re.DOTALL)
