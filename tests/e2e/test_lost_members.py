@@ -118,6 +118,16 @@ def lose_two_members(data, first, second, third):
     data.assert_whole(first, second, third)
 
 
+def keep_only_a_database(data, first, second, third):
+    for system in (first, second):
+        crash_etcd(system, f"rm -r {MEMBER}")
+    crash_etcd(third, f"rm -r {MEMBER}/wal")
+    assert "has lost its log" in typed(third, f"{RECOVER} {lost(first, second)} --yes")
+    for system in (first, second):
+        typed(system, f"{REJOIN} --yes")
+    data.assert_whole(first, second, third)
+
+
 def give_up_members_that_come_back(data, first, second, third):
     """They form no second etcd. An outdated member is not recovered by mistake."""
     crash_etcd(first, f"cp -a {MEMBER} /root/outdated")
@@ -186,3 +196,4 @@ def test_lost_members_and_dead_hosts_are_replaced_under_a_guest(site):
     replace_one_host(data, first, third, spare)
     heirs = replace_two_hosts(data, site, second, third, spare)
     give_up_members_that_come_back(data, *heirs, third)
+    keep_only_a_database(data, *heirs, third)

@@ -70,6 +70,8 @@ def _restore(database: Path, target: Path, etcd: HostEtcd) -> None:
     }
     # etcd 3.4 has no etcdutl, and the etcdctl of 3.6 cannot restore.
     program = "etcdutl" if shutil.which("etcdutl") else "etcdctl"
+    if not shutil.which(program):
+        raise TerminalError("a member without its log needs etcd's tools: install etcd-client")
     flags = (f"--{option}={value}" for option, value in options.items())
     try:
         run(program, "snapshot", "restore", database, *flags, ETCDCTL_API="3")
