@@ -11,6 +11,7 @@ Source: docs/internals/restore.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -72,7 +73,8 @@ class Adoption:
         extended: disks that had data which their records did not cover.
         half_moved: disks whose change of class or copies was interrupted.
         gone: disks and snapshots whose maps no node has.
-        empty: disks without data. If they were moved or copied into, a found map has theirs.
+        empty: disks without data from before the restore. If they were moved or copied into, a
+            found map has theirs.
         trashed: disks in the trash, which may have left it later.
         problems: why something was left as it is.
     """
@@ -105,6 +107,11 @@ async def adopt(
     if not dry_run and (force or not adopter.done.problems):
         await cluster.store.commit(Transaction([], [Delete(cluster.keys.unadopted)]))
     return adopter.done
+
+
+async def complete_known_disks(cluster: Cluster) -> None:
+    """Adopt only the later parts of known disks' maps. Raises as `adopt`."""
+    await _Adopter(cluster, False, Adoption()).complete_known()
 
 
 @with_cluster
@@ -184,6 +191,14 @@ class _Adopter:
                     )
                 moved(len(maps))
 
+    async def complete_known(self) -> None:
+        """Extend the records that lack map objects. A disk in use has done that at its attach."""
+        await self._take_stock()
+        for layer, (_, disk) in list(self._disks.items()):
+            if self._survey.stored.get(layer, 0) & ~disk.maps:
+                with suppress(*_OBSTACLES):
+                    await self._extend(layer)
+
     async def _take_stock(self) -> None:
         """Read the records before the nodes' lists, so that no new map seems to be gone."""
         catalog, prefix = self._catalog, self._catalog.keys.layers
@@ -221,7 +236,16 @@ class _Adopter:
         for family in families:
             await self._catalog.roots.read_maps(family, partial(read, family))
         disks = {layer: disk for layer, (_, disk) in self._disks.items() if layer in family_of}
+        stored = {layer: each for layer, each in stored.items() if not self._was_empty(each)}
         return Known(disks, family_of, stored, self._layers)
+
+    def _was_empty(self, summary: MapSummary) -> bool:
+        """Return whether a map from before the restore has only data from after it."""
+        restore = self._cluster.router.map.restore
+        if restore is None or not summary.layers:
+            return False
+        last = max(restore.known.layer, restore.seen.layer)
+        return serial_of(summary.id) <= last < min(map(serial_of, summary.layers))
 
     async def _adopt_maps(self, later: Iterable[int], known: Known) -> None:
         summaries = [await self._survey.read(each) for each in later if each not in known.families]
@@ -234,6 +258,8 @@ class _Adopter:
             return
         cluster, (name, disk) = self._cluster, self._disks[map_layer]
         summary = await self._survey.read(map_layer, disk.maps)
+        if self._was_empty(summary):
+            self.done.empty.append(name)
         size = await self._survey.size_for(summary, disk.size)
         new_pools = set(map(pool_of_layer, self._unrecorded_elsewhere(summary)))
         if (summary.maps, size) == (disk.maps, disk.size) and not new_pools:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from sheepfs.api.adoption import complete_known_disks
 from sheepfs.api.client import Client, with_session
 from sheepfs.api.session import Session
 from sheepfs.cluster.unknown_layers import record_unknown_layers
@@ -62,6 +63,7 @@ async def release(client: Client, hold: Hold) -> None:
     if hold.obstacle:
         raise TerminalError(f"nothing was released: {hold.obstacle}")
     async with client.connect() as cluster:
+        await complete_known_disks(cluster)
         await record_unknown_layers(cluster, unnamed=False)
     if not await restore_hold.release(client.session.store, client.session.keys, hold.reasons):
         raise TerminalError(

@@ -16,7 +16,16 @@ from dataclasses import replace
 import trio
 
 from sheepfs.core.errors import RetryableError, UnreachableError
-from sheepfs.core.geometry import index_of, is_map_object, map_object, pool_of_layer
+from sheepfs.core.geometry import (
+    MAP_ENTRIES_PER_OBJECT,
+    OBJECT_SIZE,
+    index_of,
+    is_map_object,
+    map_object,
+    pool_of_layer,
+    serial_of,
+)
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import FLAG_UNCHARGED, USAGE
 from sheepfs.metadata.attach import Attachment
 from sheepfs.net.router import Router
@@ -27,6 +36,17 @@ log = logging.getLogger(__name__)
 
 PATIENCE_S = 30.0
 RETRY_S = 0.5
+
+
+def needs_resync(router: Router, record: VdiRecord) -> bool:
+    """Return whether a disk is unclean, or has a restored record that may lack map objects."""
+    if not record.clean:
+        return True
+    restore = router.map.restore
+    if restore is None or serial_of(record.layer) > restore.seen.layer:
+        return False
+    last = record.size // (MAP_ENTRIES_PER_OBJECT * OBJECT_SIZE)
+    return not all(record.maps >> index & 1 for index in range(last + 1))
 
 
 async def complete_record(router: Router, held: Attachment) -> None:

@@ -42,6 +42,7 @@ from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
 
+LATER_MAPS_S = 10.0
 READER_MAP_S = 1.0
 """The record and the map are refreshed after this long, even if no node refuses the token."""
 LOOK_S = 2.0
@@ -340,8 +341,10 @@ class StoredReads:
             return True
         began = self._now()
         is_in_order = await self._ask_etcd(patience_s)
+        if is_in_order is not None and self._is_restored():
+            is_in_order = await self._find_later_maps()
         compares = not is_in_order and not volume.record.clean
-        if (compares or self._may_lack_maps()) and is_in_order is not None:
+        if compares and is_in_order is not None:
             compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
@@ -353,13 +356,27 @@ class StoredReads:
         self._looked_at = trio.current_time()
         return is_in_order is not None
 
-    def _may_lack_maps(self) -> bool:
-        """Return whether a restored record may show later data as a hole. An attach finds it."""
-        record, restore = self._volume.record, self._router.map.restore
-        if restore is None or serial_of(record.next or record.layer) > restore.seen.layer:
-            return False
-        count = -(-record.size // _MAPPED_BYTES)
-        return not all(record.maps >> index & 1 for index in range(count))
+    def _is_restored(self) -> bool:
+        """Return whether the record is older than a restore, and no holder has checked it."""
+        restore = self._router.map.restore
+        return restore is not None and serial_of(self._volume.record.layer) <= restore.seen.layer
+
+    async def _find_later_maps(self) -> bool | None:
+        """Wait until a restored record shows no later data as a hole (I3). Any attach mends it.
+
+        Returns as `_ask_etcd` does. Raises UnreachableError: nobody could attach the VDI.
+        """
+        volume = self._volume
+        give_up = self._now() + LATER_MAPS_S
+        while volume.attached is None and self._is_restored() and not await self._knows_all_maps():
+            if self._now() > give_up:
+                raise UnreachableError(
+                    f"{volume.name} may have data that the restored metadata lacks. Run: sheepctl"
+                    " metadata adopt"
+                )
+            if not await self._see_to_replicas():
+                await trio.sleep(READER_MAP_S)
+        return await self._ask_etcd(LOOK_S)
 
     def _use(self, token: int, *, compares: bool, is_unchanged: bool = False) -> None:
         if self._volume.attached is None:
@@ -397,7 +414,7 @@ class StoredReads:
         try:
             # Its holder may have detached after the record was read.
             volume.refresh(*await self._attacher.read_record(volume.record.id))
-            if not volume.record.clean or self._may_lack_maps():
+            if not volume.record.clean or self._is_restored():
                 await volume.begin_resync()
             return True
         except (HeldElsewhereError, FencedError, VdiNotFoundError, *NO_ANSWER) as error:

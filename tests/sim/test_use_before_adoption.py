@@ -7,13 +7,14 @@ import trio
 
 from e2e.soak import slow
 from sheepfs.api.adoption import adopt, swap_contents
+from sheepfs.api.transfer.access import Access
 from sheepfs.callbacks import read_bytes
 from sheepfs.cluster import restored_maps
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.records import HolderRecord
 from sim.packed_cluster import DISK, noise, told
 from sim.stories import change
-from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of
+from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of, release_with_yes
 from sim.test_restored_metadata import exported, mounted, restore
 
 pytestmark = slow
@@ -30,7 +31,7 @@ async def create_empty(cold, *names):
 
 @told()
 async def test_a_disk_finds_the_parts_of_its_map_that_came_later(world, cold):
-    await create_empty(cold, "written.raw", "read.raw", "snapped.raw", "classed.raw")
+    await create_empty(cold, "written.raw", "read.raw", "snapped.raw", "classed.raw", "sent.raw")
     await cold.mount.change_class(await id_of(cold, "classed.raw"), "ssd")
     export = await exported(world)
     for name in cold.content:
@@ -41,6 +42,9 @@ async def test_a_disk_finds_the_parts_of_its_map_that_came_later(world, cold):
         await world.wait_whole()
         await cold.mount.snapshot(await id_of(cold, "snapped.raw"), "now")
         cold.content["snapped@now.raw"] = bytes(cold.content["snapped.raw"])
+        access = Access(cold.mount)
+        image = await access.image(await access.find("sent.raw"))
+        assert await image.read(0, 8192) == cold.content["sent.raw"]
         for name in "written.raw", "classed.raw":
             await cold.write(0, noise(1), name)
         await change(cold.mount, DISK, FAR, noise(1))
@@ -50,7 +54,7 @@ async def test_a_disk_finds_the_parts_of_its_map_that_came_later(world, cold):
 
 
 @told()
-async def test_no_write_begins_until_the_nodes_have_listed_the_map(world, cold):
+async def test_no_read_or_write_begins_until_the_nodes_have_listed_the_map(world, cold):
     await create_empty(cold, "empty.raw")
     export = await exported(world)
     await cold.write(0, noise(1, 2), "empty.raw")
@@ -60,9 +64,11 @@ async def test_no_write_begins_until_the_nodes_have_listed_the_map(world, cold):
         with (
             mock.patch.object(restored_maps, "usage_of", side_effect=UnreachableError("silence")),
             mock.patch.object(restored_maps, "PATIENCE_S", 1),
-            pytest.raises(UnreachableError, match="later data"),
         ):
-            await cold.write(0, noise(2), "empty.raw")
+            with pytest.raises(SheepError):
+                await cold.check_reads()
+            with pytest.raises(UnreachableError, match="later data"):
+                await cold.write(0, noise(2), "empty.raw")
         assert not await cold.mount.attachments.is_held(await id_of(cold, "empty.raw"))
         await cold.write(0, noise(3), "empty.raw")
         await cold.check_reads()
@@ -84,7 +90,7 @@ async def test_a_write_spares_the_new_map_of_a_disk_that_changed_its_class(world
         assert "sheepctl metadata adopt" in said.call_args.args[0]
         await change(cold.mount, "empty.raw", 0, noise(1))
         for found in (await adopt(cold.mount)).disks:
-            name = DISK if DISK in found.origins else "empty.raw"
+            (name,) = found.origins
             await swap_contents(cold.mount, name, found.name)
             await cold.mount.catalog.vdis.delete(found.name, 0)
         await assert_all_stays(world, cold)
@@ -106,4 +112,17 @@ async def test_a_write_after_a_forced_unlock_spares_a_later_snapshot(world, cold
         await trio.sleep(5)
         (found,) = (await adopt(cold.mount)).snapshots
         cold.content[found] = snapshot
+        await assert_all_stays(world, cold)
+
+
+@told()
+async def test_the_release_keeps_the_later_data_of_a_disk_that_nobody_has_used(world, cold):
+    await create_empty(cold, "empty.raw")
+    export = await exported(world)
+    await cold.write(0, noise(1, 2), "empty.raw")
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        await release_with_yes(cold)
+        await trio.sleep(2)
         await assert_all_stays(world, cold)

@@ -27,6 +27,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.cluster import Cluster
+from sheepfs.cluster.restored_maps import needs_resync
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -172,7 +173,8 @@ class Access:
             return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         compares = False
-        if not record.clean and not await self._cluster.attachments.is_kept_in_order(record.id):
+        needs_attach = needs_resync(router, record)
+        if needs_attach and not await self._cluster.attachments.is_kept_in_order(record.id):
             try:
                 await resync(self._cluster, record.id)
                 _, record, _ = await self._catalog.vdis.find(found.vdi)

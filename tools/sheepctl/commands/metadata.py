@@ -47,14 +47,13 @@ from storaged.offline.salvage import Salvage
 
 _MEANING = """\
 The cluster will go on with that. Disks and snapshots made later lose their names; their data
-stays until sheepctl metadata release. Older disks keep their data. One that was moved or rolled
-back later needs sheepctl metadata adopt. Ids, tokens and epochs continue beyond all that may have
-been used."""
+stays until sheepctl metadata release. Before that, run sheepctl metadata adopt: it also finds the
+newest data of older disks. Ids, tokens and epochs continue beyond all that may have been used."""
 _HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
 _RELEASING = """\
 A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
-after the restored metadata, and of disks that were first written or rolled back after it. The trash
-expires again. To keep that data, first give it names: sheepctl metadata adopt"""
+after the restored metadata, and of disks that were moved, copied into or rolled back after it.
+The trash expires again. To keep that data, first give it names: sheepctl metadata adopt"""
 _STILL_FULL = """\
 If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
 
