@@ -52,6 +52,12 @@ def debugfs(file, *commands, options=()):
     return subprocess.run(line, input=text, text=True, capture_output=True, check=True).stdout
 
 
+def superblock_of(host, volume):
+    """debugfs also checks the bitmaps, which may not fit their checksums before a replay."""
+    line = ["dumpe2fs", "-h", host.devices(volume)[0].path]
+    return subprocess.check_output(line, text=True)
+
+
 @gate_cases("xfs-shut_down", "ext4-meet_an_error")
 @pytest.mark.parametrize(
     ("kind", "fault"),
@@ -70,7 +76,7 @@ def test_the_next_pod_gets_a_working_file_system(a, kind, fault):
     write(path / "second", b"again")
     assert (path / "file").read_bytes() == b"synced"
     if kind == "ext4":
-        assert " clean\n" in debugfs(a.devices(volume)[0].path, "stats -h")
+        assert " clean\n" in superblock_of(a, volume)
     a.release(volume)
 
 
@@ -120,14 +126,13 @@ def test_a_volume_comes_back_once_another_host_has_let_it_go(cluster, a, b, kind
 def test_e2fsck_is_never_given_a_journal_to_replay(a, monkeypatch):
     a.create("replayed")
     write(a.use("replayed", EXT4) / "file", b"synced")
+    (a.target("replayed") / "unsynced").touch()  # This leaves a bitmap ahead of its checksum.
     shut_down(a, "replayed")
     a.release("replayed")
     dirty, run = [], filesystems._status_of
 
     def watched(claim, *line):
-        dirty.append(
-            (line[0], "needs_recovery" in debugfs(a.devices("replayed")[0].path, "features"))
-        )
+        dirty.append((line[0], "needs_recovery" in superblock_of(a, "replayed")))
         return run(claim, *line)
 
     monkeypatch.setattr(filesystems, "_status_of", watched)
