@@ -14,6 +14,7 @@ from fakes.mount_process import MountProcess
 from fakes.waiting import wait_until
 from mount.tapped import tap_with_a_disk
 from sheepfs.core.backend import Done
+from sheepfs.core.errors import FencedError
 from sheepfs.mount import protocol
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S
@@ -92,6 +93,24 @@ async def test_discards_wait_for_the_limits_and_can_be_interrupted_there(nursery
                 await tap._requests._discard(handle, 0, 1 << 30)
         await trio.sleep(1)
         assert volume.punch.await_count == 10
+
+
+async def test_a_discard_whose_file_was_fenced_while_it_waited_never_starts(
+    nursery, autojump_clock
+):
+    async def fence():
+        await trio.testing.wait_all_tasks_blocked()
+        handle.node.volume.attach = AsyncMock(side_effect=FencedError("taken over"))
+        await handles.go_on(vdi)
+
+    async with tap_with_a_disk(nursery) as (tap, handles, vdi):
+        handle = await handles.open(vdi, os.O_RDWR)
+        handle.node.volume.punch = punch = AsyncMock()
+        handle.node.lanes.discards.rest(60)
+        nursery.start_soon(fence)
+        with pytest.raises(OSError, match="Input/output error"):
+            await tap._requests._discard(handle, 0, 4096)
+        punch.assert_not_awaited()
 
 
 async def test_a_write_that_was_interrupted_while_its_disk_was_resumed_never_starts(
