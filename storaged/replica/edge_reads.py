@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import MAX_READS, READS_ROW
 from storaged.replica.block_loader import BlockLoader
-from storaged.store.fast_path import Edge, FastPath, LoadedEdges, Range
+from storaged.store.fast_path import Edge, FastPath, LoadedEdges, Missing, Range
 
 _DUMMY_GROUP = 0, 0
 """Stands in for each edge's (pool, group), so that `place_finder` accepts all of them. No client
@@ -46,10 +46,19 @@ class EdgeReads:
                 self._fast.write_misses.note()
             done()
 
-        find_places = self._fast.place_finder((_DUMMY_GROUP,))
+        self._loader.load(self._places(edges), deliver)
+
+    def lacks_pages(self, edges: Sequence[Edge]) -> bool:
+        """Return whether the cache lacks a page that leads to one of the edges."""
+        missing: Missing = {}
+        self._places(edges, missing)
+        return bool(missing)
+
+    def _places(self, edges: Sequence[Edge], missing: Missing | None = None) -> bytes:
+        find_places = self._fast.place_finder((_DUMMY_GROUP,), missing)
         rows = [READS_ROW.pack(oid, *_DUMMY_GROUP, block * BLOCK_SIZE) for oid, block in edges]
         places = [
             find_places(b"".join(rows[first : first + MAX_READS]))[0]
             for first in range(0, len(rows), MAX_READS)
         ]
-        self._loader.load(b"".join(places), deliver)
+        return b"".join(places)

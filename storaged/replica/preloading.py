@@ -53,7 +53,10 @@ class Preloader:
 
     def for_writes(self, writes: Sequence[Range]) -> Preload | None:
         """Return how to read the pages and then the edges of small writes, if they need any."""
-        missing, edges = self._pages.of_writes(writes), edges_of(writes)
+        edges = edges_of(writes)
+        # Misaligned writes mostly lack only their edges, which is far cheaper to check.
+        is_warm = len(edges) == 2 * len(writes) and not self._edge_reads.lacks_pages(edges)
+        missing = {} if is_warm else self._pages.of_writes(writes)
         if not (missing or edges):
             return None
         loaded: LoadedEdges = {}

@@ -28,7 +28,7 @@ MOST_AT_ONCE = 4
 class ViewFiller:
     """Serves FLAG_SHOW of READS. `show` is `SegmentReads.show`."""
 
-    def __init__(self, gate: Gate, show: Callable[[Sequence[Range]], None]) -> None:
+    def __init__(self, gate: Gate, show: Callable[[Sequence[Range]], list[int]]) -> None:
         self._gate = gate
         self._show = show
         self._next_at = 0.0
@@ -37,12 +37,12 @@ class ViewFiller:
         """The other nodes on this host, in that epoch."""
 
     def show_rows(self, rows: bytes) -> None:
-        """Show the objects that rows of READS name, and the neighbours of some."""
+        """Show the objects that rows of READS name, and the neighbours of some new ones."""
         offsets = {oid: at for oid, _, _, at in READS_ROW.iter_unpack(rows) if at < OBJECT_SIZE}
-        self._show([(oid, offset, BLOCK_SIZE) for oid, offset in offsets.items()])
+        new = self._show([(oid, offset, BLOCK_SIZE) for oid, offset in offsets.items()])
         now = monotonic()
         self._next_at = max(self._next_at, now - MOST_AT_ONCE * EVERY_S)
-        for first in {oid - oid % NEIGHBOURS for oid in list(offsets)[:MOST_AT_ONCE]}:
+        for first in {oid - oid % NEIGHBOURS for oid in new[:MOST_AT_ONCE]}:
             if self._next_at > now:
                 break
             self._next_at += EVERY_S

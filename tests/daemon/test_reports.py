@@ -27,7 +27,7 @@ async def test_a_write_counts_once_on_each_of_its_nodes_and_a_read_on_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # No node counts what it does not do.
-    monkeypatch.setattr("storaged.store.segments.view.View.show", lambda *_: None)
+    monkeypatch.setattr("storaged.store.segments.view.View.show", lambda *_: [])
     async with static_cluster(tmp_path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())
         volume = await mount.start()

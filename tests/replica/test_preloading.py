@@ -98,6 +98,15 @@ async def test_a_write_to_a_hole_loads_only_a_page_that_it_spills_to(tmp_path, m
         assert (cold.slot_pages, cold.lone_loads.called) == ([0, 0, 1], False)
 
 
+async def test_misaligned_writes_are_looked_up_only_while_they_lack_pages(tmp_path, monkeypatch):
+    async with cold_node(tmp_path, monkeypatch) as cold:
+        assert not any(await cold.write(512))
+        assert cold.slot_pages == [0, 0, 4]
+        cold.node.store.fast.cold_pages.of_writes = looks = Mock(return_value={})
+        assert not any(await cold.write(8 * BLOCK_SIZE + 512))
+        assert not looks.called
+
+
 async def test_writes_look_ahead_only_after_one_has_waited(tmp_path, monkeypatch):
     async with cold_node(tmp_path, monkeypatch) as cold:
         for name, pages in (NAMES[0], 0), (NAMES[1], 1):

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -222,6 +223,16 @@ async def test_a_first_read_shows_its_neighbours(tmp_path, monkeypatch, is_only_
             shown.append(view._records.among(range(OID, OID + 4)))
         assert shown[0] == ([OID, OID + 1] if is_only_copy_here else [OID])
         assert shown[-1] == [OID], "their rate is limited"
+
+
+@slow
+async def test_a_later_read_of_an_object_leaves_its_neighbours_alone(tmp_path):
+    async with holding(tmp_path) as host:
+        replica = host.node.replica
+        replica.reads.show([(OID, 0, BLOCK)])
+        show = Mock(wraps=replica.reads.show)
+        view_filler.ViewFiller(replica.gate, show).show_rows(READS_ROW.pack(OID, 0, 0, BLOCK))
+        show.assert_called_once_with([(OID, BLOCK, BLOCK)])
 
 
 async def test_cached_writes_are_not_read_past(tmp_path):

@@ -123,11 +123,14 @@ class View:
             self._pages.clear()
             self.is_showing = False
 
-    def show(self, epoch: int, ranges: Collection[tuple[int, int, int]]) -> None:
+    def show(self, epoch: int, ranges: Collection[tuple[int, int, int]]) -> list[int]:
         """Show what leads to each (oid, offset, length), as far as that is in memory.
 
         A range of (oid, 0, 0) shows only the record.
         The caller clears the view when its epoch changes.
+
+        Returns:
+            The objects that the view lacked before.
         """
         state = self._state
         if not self.is_showing or self._marks > 2 * len(state.cache.unwritten):
@@ -143,6 +146,7 @@ class View:
                     if oid not in shown:
                         self._records.put(oid, slots)
                     self._show_pages(slots, offset, length)
+        return [oid for oid, _, _ in ranges if oid not in shown]
 
     def _show_pages(self, slots: bytes, offset: int, length: int) -> None:
         has, covered = positions_in(len(slots)).unpack(slots), PAGE_SLOTS * BLOCK_SIZE
