@@ -1,6 +1,7 @@
 """The nodes' side of `cluster restore`, if the hosts have new addresses or one is lost for good."""
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import trio
@@ -17,6 +18,8 @@ from sim.test_unused_pools import session_of
 from sim.world import down
 
 pytestmark = slow
+
+NEW_PORT = 7777
 
 
 async def adopt_later_disk(cold):
@@ -36,7 +39,7 @@ async def test_nodes_return_one_by_one_at_new_addresses(world, cold):
         await update_addresses(etcd(world), world.keys)
         assert world.map().awaits_saved_maps
         for node in returned:
-            assert world.map().nodes[ids[node]].address == f"{node.name}:7777"
+            assert world.map().nodes[ids[node]].address == f"{node.name}:{NEW_PORT}"
 
     # So the second node brings a newer map than the first, with the old addresses again.
     async with cold.without(first):
@@ -44,16 +47,17 @@ async def test_nodes_return_one_by_one_at_new_addresses(world, cold):
         await restore(world, cold, export)
     await require_adoption(etcd(world), world.keys)
     for node in world.nodes:
-        address = f"{node.name}:7777"
+        address = f"{node.name}:{NEW_PORT}"
         node._options = replace(node._options, listen=address, advertise=address)
     with down(third):
         with down(second):
             await assert_reachable(first)
         await assert_reachable(first, second)
-    async with mounted(world, cold):
-        await adopt_later_disk(cold)
-        await world.wait_whole()
-        await assert_all_stays(world, cold)
+    with mock.patch("sim.world.PORT", NEW_PORT), mock.patch("sim.packing.PORT", NEW_PORT):
+        async with mounted(world, cold):
+            await adopt_later_disk(cold)
+            await world.wait_whole()
+            await assert_all_stays(world, cold)
 
 
 @told()

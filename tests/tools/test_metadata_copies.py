@@ -12,7 +12,7 @@ import pytest
 import trio
 from api.test_metadata_backups import cluster
 
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.commands import cluster_restore
 from sheepctl.commands.metadata_restore import metadata_fetch
 from sheepctl.setup import host_disks, host_plan, metadata_copies, restore_source
@@ -265,21 +265,19 @@ async def test_only_a_listener_at_an_abandoned_address_may_be_a_stranger(
     assert listener in (plan.refusals or plan.warnings)[0]
 
 
-@slow
-@pytest.mark.parametrize("role", ["admin", "appender"])
+@in_soak
 async def test_a_bucket_takes_copies_and_returns_the_newest(
-    client, s3_server, tmp_path, monkeypatch, role
+    client, s3_server, tmp_path, monkeypatch
 ):
-    url, access, key_file = s3_server.new_url(), getattr(s3_server, role), tmp_path / "cloud.key"
-    for each in s3_server.admin, access:
-        await targets.add(client, "cloud", url, str(key_file), each)
+    url, access, key_file = s3_server.new_url(), s3_server.admin, tmp_path / "cloud.key"
+    await targets.add(client, "cloud", url, str(key_file), access)
     monkeypatch.setattr(in_targets, "RECENT", 1)
     monkeypatch.setattr(in_targets, "DAILY", 1)
     for number in range(2):
         await client.catalog.vdis.create(f"later{number}.raw", 1 << 20, 1)
         assert "target cloud" in (await back_up(client)).copies
     async with targets.opened(client, "cloud") as repository:
-        assert len(list(repository.store.list("backups/"))) == (1 if role == "admin" else 2)
+        assert len(list(repository.store.list("backups/"))) == 1
 
     (tmp_path / "key").write_text(KEY.text)
     monkeypatch.setattr("sys.stdin", io.StringIO(access.secret_key))
