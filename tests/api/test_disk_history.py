@@ -68,6 +68,12 @@ CASES = {
         [],
         [("neighbour", 2), ("drive", 3)],
     ),
+    "stall": (
+        [FAST._replace(waited_us=10**7)],
+        [drive(1, worst_us=10**5)],
+        [],
+        [("stalled", None)],
+    ),
     "always busy": ([PAUSED], [BUSY, drive(3, PAUSED)], [BUSY], [("drive", 3)]),
     "shares nothing": ([SLOW], [BUSY._replace(pool=HDDS)], [], [("unknown", None)]),
     "shares the host": ([SLOW, BUSY._replace(pool=HDDS)], [], [], [("neighbour", 2)]),

@@ -20,7 +20,10 @@ BUSY_BYTES_PER_S = 1 << 20
 """The least load that is blamed for anything."""
 STANDS_OUT = 3
 """A drive stands out if it takes this many times as long as the others."""
-LEAST_HELD_US = 250_000
+LONG_US = 250_000
+"""A shorter request or delay explains no wait."""
+STALL_US = 5_000_000
+"""After this time, a mount records an event that says why a disk is stalled."""
 MOST_NEIGHBOURS = 3
 
 
@@ -30,7 +33,7 @@ class Cause:
 
     Attributes:
         kind: `limit`, `drive`, `node` (or the network to it), `neighbour`, `own-load`, `recovery`,
-            `programs` or `unknown`.
+            `programs`, `stalled` or `unknown`.
         vdi: the neighbour.
     """
 
@@ -117,6 +120,9 @@ class Causes:
             yield Cause("limit", "its own limit of requests or bandwidth held it back")
         nodes, overloaded = list(self._slow_nodes(step, disk)), self._overloaded(step, disk)
         yield from (cause for cause in nodes if cause.node not in overloaded)
+        is_unanswered = disk.waited_us and disk.worst_us < LONG_US
+        if not nodes and not disk.limited_us and (is_unanswered or disk.worst_us > STALL_US):
+            yield Cause("stalled", "it was stalled: `sheepctl events --since 7d` may say why")
         if disk.limited_us > step.seconds * 1e6 / 2:
             return  # That is reason enough, whoever else was busy.
         yield from self._busy_disks(step, calm, disk)
@@ -153,14 +159,14 @@ class Causes:
         drives = {node: step.drives[node] for node in nodes if node in step.drives}
         slow_drives = dict(_slow_drives(drives, disk))
         typical_us = median_low([held_us.get(node, 0) for node in nodes] or [0])
-        least_us = max(LEAST_HELD_US, disk.waited_us / 4, STANDS_OUT * typical_us)
+        least_us = max(LONG_US, disk.waited_us / 4, STANDS_OUT * typical_us)
         for node in sorted(nodes, key=lambda node: (-held_us.get(node, 0), node)):
             name = f"node {node}, {self._labels.get(node, 'which has been removed since')}"
             if node in slow_drives:
                 yield Cause("drive", f"{name}: {slow_drives[node]}", node)
             elif disk.waited_us and held_us.get(node, 0) >= least_us:
                 late = f"{name}: it held requests up for {format_latency(held_us[node] / 1e6)}"
-                if node in drives and drives[node].worst_us >= disk.worst_us / 2 > 0:
+                if node in drives and drives[node].worst_us >= max(LONG_US, disk.worst_us / 2):
                     yield Cause("drive", late, node)
                 else:
                     yield Cause("node", f"{late}; it was down, hung or hard to reach", node)
@@ -206,7 +212,7 @@ def _slow_drives(drives: Mapping[int, Tally], disk: Tally) -> Iterator[tuple[int
     delays = {node: _delays_us(one) for node, one in drives.items()}
     disk_mean_us = max(took_us / max(1, count) for count, took_us in disk.times)
     # One slow request explains only a disk that has had one too.
-    disk_worst_us = disk.worst_us if disk.waited_us else 0
+    disk_worst_us = max(LONG_US, disk.worst_us) if disk.waited_us else 0
     to_explain = (disk_worst_us, disk_mean_us, disk_mean_us if disk.reads else 0)
     for what, disk_us in zip(_delays_us(disk), to_explain, strict=True):
         times = {node: each[what] for node, each in delays.items() if each[what]}

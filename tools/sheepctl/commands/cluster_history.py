@@ -136,7 +136,7 @@ def _print_episodes(name: str, history: History) -> None:
         print(
             f"\n{moment(one.start)} to {end} on {printable(', '.join(one.hosts))}:"
             f" waited about {_format_wait(one.waited_s)},"
-            f" longest request {format_latency(one.worst_s)}"
+            f" longest request {format_latency(one.worst_s) if one.worst_s else 'unanswered'}"
         )
         for cause in one.causes:
             print(f"  {printable(cause.text)}")
