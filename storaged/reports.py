@@ -80,7 +80,7 @@ class MountReports:
             gone = next(iter(mount.rows))
             del mount.rows[gone], mount.work[gone]
 
-    def status(self) -> dict[str, dict[str, float]]:
+    def status(self) -> dict[str, Any]:
         """Return the keys of a STATUS from which the leader makes the cluster's curves."""
         return self.work.status(max(self._recent_worst().values(), default=0.0))
 
