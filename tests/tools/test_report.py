@@ -1,10 +1,12 @@
 """`sheepctl report`: it has what a developer needs, also without a cluster, and no secret."""
 
 import json
+import operator
 import os
 import secrets
 import stat
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -24,7 +26,7 @@ from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.targets import TargetRecord
 from sheepfs.api.console_users import UserRecord
 from sheepfs.api.ebs.records import KeyRecord, RegionRecord
-from sheepfs.api.report.document import BugReport
+from sheepfs.api.report.document import UNSEARCHED, BugReport
 from sheepfs.api.report.redaction import redact
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import EventRecord
@@ -47,6 +49,7 @@ GENERATED = (
     Key.generate().text,
     Token("test", "https://127.0.0.1:1", {"identity.key": PEM}).encode(),
     "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
+    "c0ffee12" * 8,
     PEM,
 )
 """Secrets with a shape. Those that people choose all have `hush` in them here."""
@@ -60,6 +63,10 @@ name=ann&password=hush X-Amz-Signature=hush AWS_SESSION_TOKEN=hush --password hu
 Authorization: Basic hush
 __Host-sheepfs-console=hush
 sheepfs: warning: /etc/default/sheepfs: 'export PW=hush' is not of the form NAME=VALUE
+systemd: Ignoring invalid environment assignment 'export X=hush hush': /etc/default/sheepfs
+qemu -object secret,id=s0,data=hush
+qemu -object '{"qom-type":"secret","id":"s0","data":"hush"}'
+SMTP_PASS=hush ETCDCTL_USER=root:hush
 known here: hush-of-aws hush-of-proxy hush-of-etcd hush/cached hush-of-the-shell
 """
 SETTINGS = """\
@@ -69,6 +76,7 @@ MOUNT_OPTIONS=--cache writethrough # root has hush
 AWS_SECRET_ACCESS_KEY=hush-of-aws
 https_proxy=http://ann:hush-of-proxy@127.0.0.1:1
 OTHER=hush
+WEAK_SECRET=password
 """
 STORED = {
     KEYS.authority: PEM,
@@ -136,6 +144,7 @@ def test_a_report_has_the_cluster_and_none_of_its_secrets(sheepctl):
     assert missing.keys() == host_report.COMMANDS.keys()
     for wanted in ('"verdict": "down"', "vm1.raw", "s3://b/site", "an event with", "QEMU says"):
         assert wanted in text
+    assert UNSEARCHED not in text
     assert "too old" not in text
     assert "Older entries are left out" in text
 
@@ -155,8 +164,15 @@ def test_a_report_needs_no_cluster(sheepctl, monkeypatch, setting, reason):
     monkeypatch.setattr(session, "Etcd", unreachable)
     Path("sheepfs").write_text(SETTINGS + setting)
     text, missing = checked_report(sheepctl)
+    assert UNSEARCHED in text
     assert reason in missing["the cluster"]
     assert f"Missing: the cluster: {missing['the cluster']}" in text
+
+
+def test_the_log_of_every_service_is_read():
+    units = (Path(__file__).parents[2] / "systemd").glob("*.service")
+    asked = {option.rstrip("*") for each in host_report.JOURNALS.values() for option in each}
+    assert {f"--unit={unit.stem}" for unit in units} <= asked
 
 
 def test_bad_input_is_refused_and_replaces_nothing(sheepctl):
@@ -176,7 +192,10 @@ def test_a_program_that_hangs_is_ended(sheepctl, monkeypatch):
     assert "df did not finish" in sheepctl.good("report --json").json["missing"]["file systems"]
 
 
-async def test_a_part_that_hangs_or_crashes_costs_no_other(autojump_clock):
+async def test_a_part_that_hangs_or_crashes_costs_no_other(autojump_clock, monkeypatch):
+    # The clock would jump while a thread works.
+    monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(side_effect=operator.call))
+
     async def crash():
         raise KeyError("password=" + secret)
 
@@ -193,7 +212,7 @@ async def test_a_part_that_hangs_or_crashes_costs_no_other(autojump_clock):
 def test_what_a_developer_needs_stays():
     text = f"""\
         ETCD_INITIAL_CLUSTER=a=https://10.0.0.1:2380,b=https://[fd00::2]:2380
-        node 3 at tls://10.0.0.3:7000 refused token=17 of {"ab12" * 16}, "token": 18,
+        node 3 at tls://10.0.0.3:7000 refused token=17 of {"ab12" * 8}, "token": 18,
         sheepfs-ebs --tls-key /etc/ssl/private/console.key; run `sheepctl cluster token`
         /dev/disk/by-id/ata-Samsung_SSD_870_EVO_2TB_S6PNNS0T602461X
         kubernetes/pvc-0b9e4f0c-6a3d-4c4e-9d0b-5f1f6a3d4c4e.raw"""

@@ -46,6 +46,7 @@ async def add_cluster(report: BugReport, client: Client, since: float = 0.0) -> 
     await report.add("the cluster", sources)
     with report.attempt("the search for the cluster's own secrets"):
         report.secrets |= await _secrets(session)
+        report.knows_stored_secrets = True
 
 
 async def _nodes(session: Session) -> list[object]:

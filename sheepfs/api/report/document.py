@@ -26,6 +26,10 @@ from sheepfs.tasks import first_error, for_each
 
 PATIENCE_S = 30.0
 AT_ONCE = 4
+UNSEARCHED = (
+    "The cluster's stored secrets could not be read. If a log quotes one of them, it is removed"
+    " only where it looks like a secret."
+)
 
 Source = Callable[[], Awaitable[object]]
 """Returns the content of a part: text, or records that are shown as JSON."""
@@ -36,10 +40,12 @@ class BugReport:
 
     Attributes:
         secrets: values to remove wherever they appear.
+        knows_stored_secrets: those include the secrets that the cluster keeps in etcd.
     """
 
     def __init__(self) -> None:
         self.secrets: set[str] = set()
+        self.knows_stored_secrets = False
         self._made = time.time()
         self._parts: dict[str, str] = {}
         self._missing: dict[str, str] = {}
@@ -64,7 +70,7 @@ class BugReport:
 
         async def add_one(title: str) -> None:
             with self.attempt(title):
-                self._parts[title] = _as_text(await sources[title]())
+                self._parts[title] = await trio.to_thread.run_sync(_as_text, await sources[title]())
             advance(1)
 
         self._parts |= dict.fromkeys(sources, "")  # In this order, whichever is ready first.
@@ -85,7 +91,8 @@ class BugReport:
         made = moment(self._made, "%Y-%m-%d %H:%M:%S %z")
         lines = [
             f"Report of sheepfs {__version__} on {socket.gethostname()}, {made}",
-            f"What is or may be secret is shown as {REMOVED}.",
+            f"What was recognized as a secret is shown as {REMOVED}.",
+            *([] if self.knows_stored_secrets else [UNSEARCHED]),
             *(f"Missing: {title}: {why}" for title, why in self.missing.items()),
         ]
         for title in self.titles:

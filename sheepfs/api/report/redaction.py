@@ -14,7 +14,9 @@ from urllib.parse import quote, unquote
 
 REMOVED = "[removed]"
 SECRET_NAME = re.compile(
-    r"pass(?:word|wd|phrase)|secret|token|credential|signature|(?:api|access)[_-]?key", re.I
+    r"pass(?:word|wd|phrase)|secret|token|credential|signature|(?:api|access)[_-]?key"
+    r"|(?-i:_PASS|_PW|_KEY|ETCDCTL_USER)\b",
+    re.I,
 )
 """Is found in the name of a variable or a field whose value is secret."""
 SHORTEST = 8
@@ -28,9 +30,13 @@ _SHAPES = (
     r"sheepfs-console=[\w-]+",  # The cookie of a login.
     r"(?i)(?:authorization|cookie)[\"']? ?[:=].*",
     r"Bearer \S+",
+    r"\b[0-9a-f]{64,}\b",  # The secret key of some S3 servers.
+    r"secret\b.{0,300}?\bdata\W{1,6}(.*)",  # A secret object on QEMU's command line.
+    # sheepfs and systemd quote a bad line of the settings, which may be `export PW=…`.
+    r"""(?m)^[^'"\n]*(['"].*) is not of the form NAME=VALUE""",
+    r"invalid environment assignment (.*)",
 )
-_BAD_SETTING = re.compile(r"""(?m)^([^'"\n]*)['"].*(?= is not of the form NAME=VALUE)""")
-"""Each service quotes such a line of its settings, which may be `export PASSWORD=…`."""
+"""The secret is a pattern's group, or all that it matches if it has none."""
 _NAMED = re.compile(
     rf"""(?P<name> (?:{SECRET_NAME.pattern}) [\w-]{{0,30}} \\?["']? \ ?[=:]\ ?
                  | --(?:{SECRET_NAME.pattern}) [\w-]{{0,30}} \ (?!-) )
@@ -44,23 +50,19 @@ _SCHEMES_WITH_PATH = ("s3", "file", "unix")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]{40,}")
 """As long as a secret access key. The lines of a private key are longer."""
 
+_Ranges = Iterator[tuple[int, int]]
+
 
 def redact(text: str, known: Iterable[str] = ()) -> str:
     """Return a text without what looks like a secret, and without the `known` secrets."""
-    spellings = {
-        spelling
-        for secret in known
-        if len(secret) >= SHORTEST
-        for spelling in (secret, unquote(secret), quote(secret, ""), json.dumps(secret)[1:-1])
-    }
-    for spelling in sorted(spellings, key=len, reverse=True):
-        text = text.replace(spelling, REMOVED)
-    for shape in _SHAPES:
-        text = re.sub(shape, REMOVED, text)
-    text = _BAD_SETTING.sub(rf"\1{REMOVED}", text)
-    text = _URL.sub(_public_url, text)
-    text = _NAMED.sub(_without_value, text)
-    return _BASE64.sub(_unless_random, text)
+    # All are found before any is cut out, since a cut could hide the name of the next secret.
+    ranges = [*_known(text, known), *_shaped(text), *_in_urls(text), *_named(text), *_random(text)]
+    kept, position = [], 0
+    for start, end in sorted(ranges):
+        if start >= position:
+            kept += [text[position:start], REMOVED]
+        position = max(position, end)
+    return "".join(kept) + text[position:]
 
 
 def secrets_in_url(url: str) -> Iterator[str]:
@@ -73,23 +75,46 @@ def secrets_in_url(url: str) -> Iterator[str]:
             yield word
 
 
-def _public_url(match: re.Match[str]) -> str:
-    scheme, rest = match.groups()
-    if scheme in _SCHEMES_WITH_PATH and not re.search("[@?]", rest):
-        return match[0]
-    # A chat service has its token in the place of the host, and a webhook in its path.
-    if scheme not in _SCHEMES_WITH_HOST or "@" in rest:
-        return f"{scheme}://{REMOVED}"
-    return f"{scheme}://" + re.sub(r"[/?#].+", f"/{REMOVED}", rest)
+def _known(text: str, secrets: Iterable[str]) -> _Ranges:
+    for secret in secrets:
+        if len(secret) >= SHORTEST:
+            for spelling in (
+                secret,
+                unquote(secret),
+                quote(secret, "", errors="replace"),
+                json.dumps(secret)[1:-1],
+            ):
+                yield from (match.span() for match in re.finditer(re.escape(spelling), text))
 
 
-def _without_value(match: re.Match[str]) -> str:
-    is_fencing_token = re.fullmatch(r"tokens?\W+(\d+|0x[0-9a-f]+)\W*", match[0])
-    return match[0] if is_fencing_token else match["name"] + REMOVED
+def _shaped(text: str) -> _Ranges:
+    for shape in _SHAPES:
+        yield from (match.span(match.lastindex or 0) for match in re.finditer(shape, text))
 
 
-def _unless_random(match: re.Match[str]) -> str:
-    """Keep paths, names and hexadecimal ids, which hardly mix small and capital letters."""
-    word = match[0]
-    is_mixed = min(sum(map(str.isupper, word)), sum(map(str.islower, word))) >= 5
-    return REMOVED if is_mixed and not word.startswith("/dev/") else word
+def _in_urls(text: str) -> _Ranges:
+    for match in _URL.finditer(text):
+        scheme, rest = match.groups()
+        if scheme in _SCHEMES_WITH_PATH and not re.search("[@?]", rest):
+            continue
+        # A chat service has its token in the place of the host, and a webhook in its path.
+        if scheme not in _SCHEMES_WITH_HOST or "@" in rest:
+            yield match.span(2)
+        elif path := re.search(r"[/?#](.+)", rest):
+            yield match.start(2) + path.start(1), match.end()
+
+
+def _named(text: str) -> _Ranges:
+    for match in _NAMED.finditer(text):
+        is_fencing_token = re.fullmatch(r"tokens?\W+(\d+|0x[0-9a-f]+)\W*", match[0])
+        if not is_fencing_token:
+            yield match.span("value")
+
+
+def _random(text: str) -> _Ranges:
+    """Leave out paths, names and hexadecimal ids, which hardly mix small and capital letters."""
+    for match in _BASE64.finditer(text):
+        word = match[0]
+        is_mixed = min(sum(map(str.isupper, word)), sum(map(str.islower, word))) >= 5
+        if is_mixed and not word.startswith("/dev/"):
+            yield match.span()

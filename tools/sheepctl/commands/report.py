@@ -12,7 +12,7 @@ from sheepctl.setup.etcd_states import explain_outage
 from sheepctl.setup.host_report import add_host
 from sheepfs.api.client import open_client
 from sheepfs.api.report.cluster_parts import add_cluster
-from sheepfs.api.report.document import BugReport
+from sheepfs.api.report.document import UNSEARCHED, BugReport
 from sheepfs.api.session import Address
 from sheepfs.api.transfer.files import STREAM, check_target, file_errors, write_file
 from sheepfs.core.errors import SheepError, UsageError
@@ -35,6 +35,8 @@ async def report(arguments: Namespace) -> int:
         say(f"the report lacks {title}: {why}")
     if os.geteuid() != 0:
         say("the logs may be incomplete: run this as root")
+    if not found.knows_stored_secrets:
+        say(UNSEARCHED)
     text = found.text()
     if path == STREAM:
         with file_errors("standard output"):

@@ -40,7 +40,17 @@ COMMANDS = {
     "file systems": "df --human-readable --print-type -t ext4 -t xfs -t btrfs -t zfs",
     "network": "ip -statistics address",
 }
-_OTHER_SERVICES = ("alerts", "console", "csi", "ebs", "export", "linger", "scheduler", "upkeep")
+_OTHER_SERVICES = (
+    "alerts",
+    "console",
+    "csi",
+    "ebs",
+    "export",
+    "linger",
+    "scheduler",
+    "smart",
+    "upkeep",
+)
 JOURNALS = {
     "the log of the storage daemons": ["--unit=sheepfs-storaged@*"],
     "the log of the mounts": ["--unit=sheepfs-mount@*"],
@@ -100,7 +110,8 @@ def _secrets() -> Iterator[str]:
     """Yield the secrets that this host knows without etcd."""
     for variables in (dict(os.environ), *(read_file(path).values for path in _settings_files())):
         for name, value in variables.items():
-            if SECRET_NAME.search(name):
+            # Not a key file's path, which logs may name.
+            if SECRET_NAME.search(name) and not name.endswith("_FILE"):
                 yield value
             elif "://" in value and "@" in value:
                 yield from secrets_in_url(value)
