@@ -33,6 +33,7 @@ pytestmark = [
 ]
 
 TOLD_S = 5.0
+HEALTHY = "Every disk has all of its copies"
 
 
 class Visitor:
@@ -81,9 +82,15 @@ class Visitor:
         self.waits(lambda: not self.chrome.find_element(By.XPATH, path).click(), f"{text!r}")
 
     def inspect(self, name: str) -> None:
-        """Check the page's accessibility, and leave a screenshot among the test's files."""
-        self.chrome.set_window_size(1200, 1100)
-        self.chrome.save_screenshot(self._pictures / f"{name}.png")
+        """Check the page's accessibility and width, and leave screenshots in the test's files."""
+        run, emulate = self.chrome.execute_script, "Emulation.setDeviceMetricsOverride"
+        for width, file in ((390, f"{name}-narrow.png"), (1200, f"{name}.png")):
+            screen = {"width": width, "height": 400, "deviceScaleFactor": 1, "mobile": False}
+            self.chrome.execute_cdp_cmd(emulate, screen)
+            screen["height"] = run("return document.documentElement.scrollHeight")
+            self.chrome.execute_cdp_cmd(emulate, screen)
+            self.chrome.save_screenshot(self._pictures / file)
+            assert run("return document.documentElement.scrollWidth") <= width
         assert not Axe().run(self.chrome)["violations"]
 
     def fill(self, what: str, button: str, **fields: str) -> None:
@@ -119,7 +126,7 @@ def visitor(mounted: Mounted, tmp_path: Path) -> Iterator[Visitor]:
         found.open("/")
         chrome.find_element(By.NAME, "name").send_keys("ann")
         chrome.find_element(By.NAME, "password").send_keys(user["password"], Keys.ENTER)
-        found.sees("All is well.")
+        found.sees(HEALTHY)
         yield found
     finally:
         chrome.quit()
@@ -277,6 +284,7 @@ def test_a_backup_is_restored_and_axe_finds_no_fault(
             "/backups",
             "/hosts",
             "/hosts/127.0.0.1",
+            "/drives/1",
             "/schedules/nightly",
             "/targets/offsite",
             "/alerts",
@@ -338,14 +346,14 @@ def test_the_page_tells_of_a_dead_node_and_of_a_dead_host(
     record_stall("the console shows a dead node", told_s, TOLD_S)
     assert visitor.chrome.title.startswith("⚠")
     mounted.start()
-    visitor.sees("All is well.", 60)
+    visitor.sees(HEALTHY, 60)
     console = mounted.cluster.console.pid
     assert console is not None
     os.kill(console, signal.SIGSTOP)
     try:
         told_s = visitor.sees("127.0.0.1 does not answer. What you see is from")
         record_stall("the console shows a dead host", told_s, TOLD_S)
-        assert "All is well." in visitor.text()
+        assert HEALTHY in visitor.text()
     finally:
         os.kill(console, signal.SIGCONT)
     visitor.waits(lambda: "does not answer" not in visitor.text(), "answer")
@@ -453,3 +461,74 @@ def test_a_disk_is_created_in_a_class_and_moved(visitor: Visitor, mounted: Mount
         visitor.sees("ann moved fast.raw to the drive class any")
     visitor.sees("Drive class\nany drives")
     assert disk.read_bytes()[:4] == b"kept"
+
+
+@in_soak
+def test_a_finding_is_muted_and_a_report_is_downloaded(
+    visitor: Visitor, mounted: Mounted, tmp_path: Path
+) -> None:
+    mounted.cluster.nodes[3].kill()
+    visitor.sees("Consequences")
+    visitor.click("Mute node-down 3")
+    visitor.inspect("findings")
+    visitor.fill("Mute node-down 3", "Mute", length="a week")
+    visitor.sees("node-down 3 is muted until")
+    visitor.inspect("muted")
+    visitor.click("Alerts")
+    visitor.sees("Muted findings")
+    visitor.inspect("alerts")
+    visitor.click("Unmute")
+    visitor.sees("You unmuted node-down 3.")
+    saving = {"behavior": "allow", "downloadPath": str(tmp_path)}
+    visitor.chrome.execute_cdp_cmd("Browser.setDownloadBehavior", saving)
+    visitor.click("download a report without the logs")
+    visitor.waits(
+        lambda: any('"node-down"' in file.read_text() for file in tmp_path.glob("*report*.txt")),
+        "report",
+    )
+    mounted.start()
+
+
+@in_soak
+def test_ticked_disks_get_snapshots(visitor: Visitor, mounted: Mounted) -> None:
+    sheepctl = mounted.cluster.sheepctl
+    for name in "bcd":
+        sheepctl("vdi", "create", f"many/{name}", "1G")
+    visitor.open("/disks?in=many")
+    visitor.sees("d.raw")
+    visitor.chrome.find_element(By.CSS_SELECTOR, "[data-tick-all]").click()
+    # As if d had been deleted a moment ago.
+    visitor.chrome.execute_script(
+        "const box = document.querySelector('tr:last-child [form]');"
+        " box.value = 99999; box.form.submit()"
+    )
+    visitor.sees("no disk with id 99999")
+    sheepctl("vdi", "delete", "many/d")
+    sheepctl("vdi", "create", "many/a", "1G")
+    visitor.sees("a.raw")  # The refresh neither loses ticks nor moves them to this disk.
+    visitor.waits(lambda: "d.raw" not in visitor.text(), "deletion")
+    visitor.inspect("ticked")
+    visitor.click("Start")
+    visitor.sees("ann took snapshots of many/b.raw, many/c.raw.")
+    taken = sheepctl("snapshot", "list", "--names").stdout
+    assert [f"many/{name}@" in taken for name in "abc"] == [False, True, True]
+
+
+@in_soak
+def test_a_disks_page_shows_for_which_drive_it_waited(visitor: Visitor, mounted: Mounted) -> None:
+    node = mounted.cluster.nodes[2].pid
+    with mounted.create("slow", "8M").open("r+b", buffering=0) as file:
+        file.write(b"fast")
+        os.fsync(file)
+        os.kill(node, signal.SIGSTOP)
+        try:
+            file.write(b"slow")
+            os.fsync(file)  # Waits until the node is voted out.
+        finally:
+            os.kill(node, signal.SIGCONT)
+        visitor.open("/disks?q=slow")
+        visitor.click("slow.raw")
+        visitor.sees("Show that drive", 240)
+    visitor.inspect("waited")
+    visitor.click("Show that drive")
+    visitor.sees("The drive of node 2")

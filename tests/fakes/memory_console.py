@@ -17,6 +17,7 @@ from console.web import Web
 from fakes.browser import Browser
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
+from fakes.waiting import DEADLINE_S
 from sheepfs.api.console_users import UserBook, create_user
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.transfer.access import Access
@@ -97,6 +98,17 @@ class MemoryConsole:
     def browser(self, address: str = "10.0.0.9") -> Browser:
         """Return somebody who is not logged in."""
         return Browser(self.app, address)
+
+    async def refreshed(self) -> None:
+        """Wait until the views have all that a test has changed behind the console."""
+        see = self.outlook
+        see.changed()
+        for view in (see.state, see.disks, see.last_backups, see.backups, see.hosts):
+            view.changed()  # Again, because the later views are made from the earlier ones.
+            with trio.fail_after(DEADLINE_S):
+                while not view.is_current:
+                    await view.get()
+                    await trio.lowlevel.checkpoint()
 
     async def user(self, *, is_read_only: bool = False) -> Browser:
         """Return a user who is logged in and looks at the overview."""

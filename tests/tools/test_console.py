@@ -29,7 +29,7 @@ from sheepfs.metadata.event_log import EventRecords
 GIB = 1 << 30
 HOSTILE = """<script>alert("1")</script>'"""
 VIEWS = ("/", "/disks", "/disks/2", "/backups", "/hosts", "/hosts/10.0.0.2", "/trash")
-VIEWS += ("/alerts", "/jobs")
+VIEWS += ("/alerts", "/jobs", "/drives/2")
 
 
 @pytest.fixture(autouse=True)
@@ -185,7 +185,7 @@ async def test_the_overview_says_how_the_cluster_is(console: MemoryConsole) -> N
     console.outlook.state.changed()
     page = await alice.get("/")
     assert "node 3 at 10.0.0.3:7000 does not answer" in page.text
-    assert "What to do start node 3 again" in page.text
+    assert "What to do: start node 3 again" in page.text
     assert "<title>⚠ Overview" in page.html
 
 
@@ -200,14 +200,14 @@ async def test_the_overview_draws_the_last_hour_day_and_month(console: MemoryCon
     page = await (await console.user()).get("/")
     assert "The last hour" in page.text
     assert "Requests read 0/s written 0/s" in page.text
-    assert "peak 30/s" in page.text
+    assert "peak 30/s 40/s 20/s 0" in page.text
     assert "of 4 GiB" in page.text
     assert (
         f"{time.strftime('%H:%M', time.localtime(now - 60))}: read 0/s, written 10/s" in page.text
     )
     line = re.search(r'<path class="line2" d="([^"]+)"', page.html)
     assert line
-    assert line[1] == "M56.5 4M58.5 68L59.5 100", "nothing is drawn where nothing is known"
+    assert line[1] == "M56.5 28h0M58.5 76L59.5 100", "nothing is drawn where nothing is known"
     page = await (await console.user()).get("/?last=day")
     assert "The last day" in page.text
     assert "There is no data for this period yet." in page.text

@@ -1,16 +1,19 @@
 """Starting a backup and creating a schedule in the console."""
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 import trio
 
-from console import jobs
+from console import jobs, pages
+from e2e.soak import slow
 from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users
 from sheepfs.api.backups import directory, sending, targets
 from sheepfs.api.schedules import manage, members, status
+from sheepfs.core.errors import TerminalError
 from sheepfs.feedback import progress
 
 BACK_UP = {"what": "backup", "target": "nas"}
@@ -109,3 +112,30 @@ async def test_no_schedule_takes_over_the_backups_of_a_removed_one(console):
     await members.enrol(client, [members.Member("nightly", 2, "nas")])
     assert "a removed schedule" in (await alice.send("/backups", **NIGHTLY)).text
     assert not await status.list_all(client)
+
+
+@slow
+async def test_ticked_disks_take_turns_and_a_failure_stops_no_other(console, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    asked = []
+
+    async def run(_client, _repository, vdi):
+        asked.append(vdi)
+        if vdi == 2:
+            raise TerminalError("it is damaged")
+        return SimpleNamespace(data=0)
+
+    monkeypatch.setattr(sending, "run", run)
+    alice, wall = await console.user(), await console.user(is_read_only=True)
+    full_page = {f"disk{number}": "3" for number in range(pages.PAGE - 1)}
+    form = {"what": "backup/nas", "disk": "2", **full_page}
+    assert "is a read-only user" in (await wall.send("/disks/several", **form)).text
+    assert "tick at least one" in (await alice.send("/disks/several", what="snapshot")).text
+    for wrong in ({"what": "delete"}, {"what": "backup/"}, {"disk": "77"}, {"disk": "x"}):
+        assert (await alice.send("/disks/several", **form | wrong)).status == 422
+    await alice.send("/disks/several", **form)
+    (job,) = console.jobs.shown()
+    await wait_until(lambda: job.is_failed)
+    assert job.outcome.endswith("1 of 2 disks are done. vm1.raw: it is damaged")
+    assert asked == [2, 3]
+    assert "alice backed up vm2.raw to nas" in caplog.text

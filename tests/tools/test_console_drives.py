@@ -1,21 +1,17 @@
-"""What the console shows of drives, and of a disk's copies and load."""
+"""What the console shows of drives, and of a disk's copies."""
 
 import re
 from dataclasses import replace
 from importlib.resources import files
 
 import pytest
-import trio
 
-from console import disk_history
 from e2e.soak import slow
 from fakes.memory_console import MAP, memory_console
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import console_users
 from sheepfs.api.drives import list_drives
-from sheepfs.api.traffic import Load, Rate, TrafficMonitor, TrafficRates, VdiLoad
 from sheepfs.core.clustermap import PlacementGroup
-from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import NodeRecord, NodeWish
 
 pytestmark = slow
@@ -38,6 +34,7 @@ async def console(monkeypatch):
         ({"maintenance_s": 60.0, "maintenance_of": 2}, None, "maintenance", "catches up"),
         ({}, None, "down", "systemctl restart d.service"),
         ({}, {"unreadable_blocks": 99}, "failing", "could not be read"),
+        ({}, {"smart_problems": ["no spare blocks"]}, "failing", "says: no spare blocks"),
         ({}, {"disk_hangs_s": 30}, "hanging", "not answered for 30 s"),
     ],
 )
@@ -65,28 +62,25 @@ async def test_a_disk_shows_which_copies_are_behind(console):
     assert [*map(float, found.groups())] == pytest.approx([50, 50], abs=5)
 
 
-async def test_load_is_recorded_for_an_hour_after_a_look(console, monkeypatch, autojump_clock):
-    busy = VdiLoad(2, "web.raw", (), Load(Rate(), Rate(per_s=40.0), Rate()))
-    answers, asked = iter([(busy,), (), None]), []
+async def test_hosts_show_versions_room_and_wear(console):
+    console.statuses[1]["version"] = "0.4.1"
+    console.statuses[2] |= {"version": "0.5.2", "wear_percent": 0}
+    console.statuses[2] |= {"system_total": 20 << 30, "system_free": 3 << 30}
+    alice = await console.user()
+    for path in ("/hosts", "/hosts/host2"):
+        text = (await alice.get(path)).text
+        assert "Version: 0.5.2 System drive: 3 GiB free of 20 GiB" in text
+        assert "Wear: 0 % of its rated life is used" in text
+        assert text.count("Wear") == text.count("System drive") == 1
+    assert "run different versions" in (await alice.get("/hosts")).text
 
-    async def rates(_):
-        asked.append(None)
-        if (vdis := next(answers, (busy,))) is None:
-            raise UnreachableError("etcd is away")
-        return TrafficRates({1: busy.load}, vdis, {})
 
-    monkeypatch.setattr(TrafficMonitor, "begin", lambda _: trio.sleep(0))
-    monkeypatch.setattr(TrafficMonitor, "rates", rates)
-    history = console.outlook.disk_history
-    history.want()
-    await trio.sleep(310)
-    points = [(point.at, point.writes) for point in history.of_disk(2, 360)]
-    assert points == [(60, 40), (120, 0), (300, 40)], "a gap where nothing is known"
-    await trio.sleep(disk_history.WANTED_S)
-    asked.clear()
-    await trio.sleep(300)
-    assert not asked
-    assert not history.of_disk(2, 0)
+async def test_a_worn_drive_and_a_full_system_drive_are_told(console):
+    console.statuses[2] |= {"wear_percent": 97}
+    console.statuses[1] |= {"system_total": 20 << 30, "system_free": 0}
+    text = (await (await console.user()).get("/hosts/host2")).text
+    assert "the end of its rated life. What to do: replace" in text
+    assert "Do not switch this host off now" in text
 
 
 async def test_names_keep_their_case(console):

@@ -52,11 +52,13 @@ class BackupPages:
             **more,
         )
 
-    async def alerts(self, request: Request, login: Login) -> Response:
+    async def alerts(self, request: Request, login: Login, **more: Any) -> Response:
         """Show the open alerts, and who receives them."""
         view = self._outlook.backups
         backups = await view.get()
-        return await self._page(request, "alerts.html", login, views=(view,), backups=backups)
+        return await self._page(
+            request, "alerts.html", login, views=(view,), backups=backups, **more
+        )
 
     async def schedule(self, request: Request, login: Login, **more: Any) -> Response:
         """Show one schedule."""

@@ -43,6 +43,7 @@ class CachedView(Generic[Seen]):
         every_s: the poll interval.
         is_calm: whether a result allows the longer interval `CALM_S`.
         patience_s: how long one poll may take.
+        rest_s: the least pause between two polls, however urgently a page asks.
 
     Attributes:
         problem: why the last poll failed; empty if it succeeded.
@@ -54,9 +55,11 @@ class CachedView(Generic[Seen]):
         every_s: float,
         is_calm: Callable[[Seen], bool] = lambda _: False,
         patience_s: float = PATIENCE_S,
+        rest_s: float = 0.0,
     ) -> None:
         self._fetch = fetch
         self._patience_s = patience_s
+        self._rest_s = rest_s
         self._usual_s = self._every_s = every_s
         self._is_calm = is_calm
         self._news_count = 0
@@ -79,6 +82,7 @@ class CachedView(Generic[Seen]):
             self._news.set()
             self._news = trio.Event()
             with trio.move_on_after(self._every_s):
+                await trio.sleep(self._rest_s)
                 await self._hurry.wait()
 
     async def _poll(self, began_at: float) -> None:

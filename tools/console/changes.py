@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import trio
 
 from console.schedule_form import schedule_in
-from sheepfs.api import nodes, snapshots, trash, vdis
+from sheepfs.api import mutes, nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.backups import restoring, sending, targets
 from sheepfs.api.backups.store import DeniedError
@@ -29,7 +29,7 @@ from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_po
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.schedules import manage, members, status, taking
 from sheepfs.api.session import Session
-from sheepfs.api.text import message
+from sheepfs.api.text import message, moment
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import (
     SheepError,
@@ -430,6 +430,28 @@ async def remove_node(desk: Desk, node: int) -> Done:
     return Done(f"removed node {node}")
 
 
+async def mute(desk: Desk, form: Form) -> Done:
+    """Send no alerts about a finding for a time."""
+    code, subject = form.get("code", ""), form.get("subject", "")
+    for_s = parse_duration(form.get("length", ""), "time")
+    made = await mutes.mute(desk.session, code, subject, for_s=for_s)
+    name = f"{code} {subject}".rstrip()
+    return Done(f"muted {name} until {moment(made.until)}")
+
+
+async def unmute(desk: Desk, form: Form) -> Done:
+    """End a mute."""
+    code, subject = form.get("code", ""), form.get("subject", "")
+    ended = await mutes.unmute(desk.session, code, subject)
+    if not ended:
+        raise UsageError("that mute has already ended")
+    return Done("unmuted " + ", ".join(f"{code} {one.subject}".rstrip() for one in ended))
+
+
+OF_FINDINGS: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
+    "mute": mute,
+    "unmute": unmute,
+}
 OF_NODES: Mapping[str, Callable[[Desk, int], Awaitable[Done]]] = {
     "drain": drain,
     "keep": keep,

@@ -1,23 +1,28 @@
-"""Turns the cluster's history into SVG charts. Pure."""
+"""Turns histories into SVG charts. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from sheepfs.api.analysis.history import FIGURES, Figure, columns
+from sheepfs.api.analysis.history import FIGURES, LOAD_FIGURES, Figure, columns
 from sheepfs.api.text import moment
-from sheepfs.core.curves import HOUR, MONTH, CurvePoint, Curves, Span
+from sheepfs.core.curves import DAY, HOUR, MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100
 HEADROOM = 4
 """Margin above the highest point, so that the line is not clipped."""
 STRIPES = 32
 """Number of tooltip areas in a chart."""
+MOST_POINTS = 130
+"""Of a line. With more, its zigzag would become a band that covers the other lines."""
+_ROUND = (1, 2, 4, 6, 8, 10)
+"""The first digits of a scale's top. Their halves are round too."""
 
 
 class Drawn(NamedTuple):
-    """A curve's line and filled area, as SVG paths."""
+    """A curve's line and filled area, as SVG paths. `last` is its figure in the legend."""
 
     name: str
     last: str
@@ -39,6 +44,8 @@ class Chart(NamedTuple):
     Attributes:
         summary: a description for screen readers.
         top: the label of the maximum; empty if all values are 0.
+        scale: the labels of the top, the middle and the bottom.
+        shaded: the times in which a disk waited.
     """
 
     name: str
@@ -48,32 +55,61 @@ class Chart(NamedTuple):
     summary: str
     begin: str
     top: str
+    scale: Sequence[str] = ()
+    middle: str = ""
+    end: str = ""
+    shaded: Sequence[Stripe] = ()
 
 
 def draw(curves: Curves, span: Span) -> list[Chart]:
     """Return the charts of a span; empty if it has no data."""
     points = curves[span.name]
-    return [_chart(figure, points, span) for figure in FIGURES] if points else []
+    return [_chart(each, points, span, points[-1].at, _last) for each in FIGURES] if points else []
 
 
-def draw_load(points: Sequence[CurvePoint]) -> list[Chart]:
-    """Return the charts of one disk's last hour; empty without data."""
-    figures = [figure for figure in FIGURES if figure.name in ("Requests", "Traffic", "Latency")]
-    return [_chart(figure, points, HOUR) for figure in figures] if points else []
+def draw_load(
+    points: Sequence[CurvePoint],
+    span: Span = HOUR,
+    until: float | None = None,
+    waits: Sequence[tuple[float, float]] = (),
+) -> list[Chart]:
+    """Return the charts of one disk or drive; empty without data.
+
+    Args:
+        until: where they end; by default at the last point.
+        waits: the start and end of each time to shade.
+    """
+    if not points:
+        return []
+    end = until or points[-1].at
+    shaded = [_shade(*wait, span, end) for wait in waits]
+    return [_chart(each, points, span, end, _peak)._replace(shaded=shaded) for each in LOAD_FIGURES]
 
 
-def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
-    end = points[-1].at
+def _shade(start: float, end: float, span: Span, until: float) -> Stripe:
+    first = max(0, math.floor(span.steps - (until - start) / span.step_s))
+    last = min(span.steps, math.ceil(span.steps - (until - end) / span.step_s))
+    return Stripe(first, max(1, last - first), "")
+
+
+def _chart(
+    figure: Figure,
+    points: Sequence[CurvePoint],
+    span: Span,
+    end: float,
+    legend: Callable[[Figure, Sequence[float | None]], str],
+) -> Chart:
     found = [(line.name, columns(points, span, end, line.value)) for line in figure.lines]
+    peak = max((value or 0.0 for _, values in found for value in values), default=0.0)
     if figure.limit:
-        highest = figure.limit(points[-1])
-        top = f"of {figure.say(highest)}"
+        # Before a drive was removed, more may have been used than there is room for now.
+        highest = max(figure.limit(points[-1]), peak)
+        top = f"of {figure.say(figure.limit(points[-1]))}"
     else:
-        known = [value for _, values in found for value in values if value is not None]
-        highest = max(known, default=0.0)
-        top = f"peak {figure.say(highest)}" if highest else ""
+        highest = _round_up(peak, is_bytes="KiB" in figure.say(1024))
+        top = f"peak {figure.say(peak)}" if peak and legend is _last else ""
     lines = [
-        Drawn(name, _last(figure, values), *_paths(values, highest or 1.0))
+        Drawn(name, legend(figure, values), *_paths(values, highest or 1.0))
         for name, values in found
     ]
     each = -(-span.steps // STRIPES)
@@ -82,13 +118,29 @@ def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
         for first in range(0, span.steps, each)
         if (text := _tooltip(figure, found, first, first + each, end, span))
     ]
-    summary = ", ".join(f"{line.name} {line.last} now" for line in lines)
+    summary = ", ".join(f"{line.name} {line.last}" for line in lines)
     if top:
         summary += f", {top}"
-    return Chart(
-        *(figure.name, span.steps, lines, stripes, summary),
-        *(_moment(end - (span.steps - 1) * span.step_s, span), top),
-    )
+    scale = [figure.say(value) if value else "" for value in (highest, highest / 2)] + ["0"]
+    begin, middle, last = (_moment(end - part * span.length_s, span) for part in (1, 0.5, 0))
+    return Chart(figure.name, span.steps, lines, stripes, summary, begin, top, scale, middle, last)
+
+
+def _round_up(value: float, *, is_bytes: bool) -> float:
+    """Return the next round number; for bytes, round in the unit in which they are shown."""
+    if value <= 0:
+        return 0.0
+    unit = 1024.0 ** math.floor(math.log(value, 1024)) if is_bytes and value >= 1 else 1.0
+    if is_bytes and value > 800 * unit:
+        return 1024 * unit
+    unit *= 10.0 ** math.floor(math.log10(value / unit))
+    return next((first * unit for first in _ROUND if first * unit >= value), value)
+
+
+def _peak(figure: Figure, values: Sequence[float | None]) -> str:
+    """Format the highest value."""
+    peak = max(filter(None, values), default=0.0)
+    return f"up to {figure.say(peak)}" if peak else "none"
 
 
 def _last(figure: Figure, values: Sequence[float | None]) -> str:
@@ -98,16 +150,22 @@ def _last(figure: Figure, values: Sequence[float | None]) -> str:
 
 def _paths(values: Sequence[float | None], highest: float) -> tuple[str, str]:
     """Return the line and the area below it; they have gaps where nothing is known."""
-    line, area, begin = "", "", -1
-    for x, value in enumerate([*values, None]):
-        if value is not None:
-            y = HEIGHT - round((HEIGHT - HEADROOM) * value / highest, 1)
-            line += f"{'M' if begin < 0 else 'L'}{x + 0.5:g} {y:g}"
-            area += f"{f'M{x + 0.5:g} {HEIGHT}' if begin < 0 else ''}L{x + 0.5:g} {y:g}"
-            begin = x if begin < 0 else begin
-        elif begin >= 0:
-            area += f"L{x - 0.5:g} {HEIGHT}Z"
-            begin = -1
+    each = -(-len(values) // MOST_POINTS)
+    runs: list[list[tuple[float, float]]] = [[]]
+    for first in range(0, len(values), each):
+        steps = values[first : first + each]
+        # The highest of them, so that a short wait still shows in a long chart.
+        if known := [value for value in steps if value is not None]:
+            y = HEIGHT - round((HEIGHT - HEADROOM) * max(known) / highest, 1)
+            runs[-1].append((first + len(steps) / 2, y))
+        else:
+            runs.append([])
+    line = area = ""
+    for run in filter(None, runs):
+        corners = "L".join(f"{x:g} {y:g}" for x, y in run)
+        # A lone point shows as a dot only if a line starts there.
+        line += f"M{corners}" if len(run) > 1 else f"M{corners}h0"
+        area += f"M{run[0][0]:g} {HEIGHT}L{corners}V{HEIGHT}Z"
     return line, area
 
 
@@ -130,5 +188,7 @@ def _tooltip(
 
 
 def _moment(at: float, span: Span) -> str:
-    """Format a time of day or, for the month chart, a date."""
-    return moment(at, "%d %b" if span == MONTH else "%H:%M")
+    """Format a time as exactly as a chart of this length needs it."""
+    if span == MONTH:
+        return moment(at, "%d %b")
+    return moment(at, "%d %b %H:%M" if span.length_s >= DAY.length_s else "%H:%M")

@@ -15,6 +15,7 @@ from sheepfs.core.errors import UsageError
 
 MOST_BYTES = 16 << 10
 """Of a form."""
+MOST_FIELDS = 20
 FORM_S = 10.0
 
 
@@ -43,7 +44,7 @@ def demand_own_site(request: Request) -> None:
         raise UsageError("this form came from another site, so nothing was changed")
 
 
-async def read_form(request: Request) -> Mapping[str, str]:
+async def read_form(request: Request, most_fields: int = MOST_FIELDS) -> Mapping[str, str]:
     """Read a form (UsageError)."""
     demand_own_site(request)
     body = bytearray()
@@ -56,7 +57,7 @@ async def read_form(request: Request) -> Mapping[str, str]:
     if limit.cancelled_caught:
         raise UsageError("the form took too long to arrive: try again")
     try:
-        found = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=20)
+        found = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=most_fields)
     except ValueError as error:
         raise UsageError("the form cannot be read") from error
     return dict(found)

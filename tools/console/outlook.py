@@ -15,21 +15,21 @@ from console.cached_views import CALM_S, CachedView
 from console.cold_views import ColdViews
 from console.disk_history import DiskHistory
 from console.target_views import TargetViews
+from sheepfs.api import mutes
 from sheepfs.api.alerts import status as alerts
 from sheepfs.api.alerts.ledger import Alert
 from sheepfs.api.alerts.receivers import Receiver
-from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
 from sheepfs.api.drives import Drive, drives_with
 from sheepfs.api.events import Event, list_events
-from sheepfs.api.health import with_losses
+from sheepfs.api.health import Health, health_with
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
+from sheepfs.api.mutes import Mute
 from sheepfs.api.nodes import all_wishes, rows_of
 from sheepfs.api.schedules import status as schedules
 from sheepfs.api.scrub import scrub_state
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 SAMPLE_S = 1.0
 ALL_THE_SAME_S = 300.0
 """Disks are relisted at this interval even if no watch reported a change."""
+IN_USE_S = 30.0
+"""The same while a page shows how much data the disks in use have, which no watch reports."""
 MEMBERS_S = 30.0
 """Poll interval for etcd's members; they are also polled when a node comes or goes."""
 GATHER_S = 2.0
@@ -66,11 +68,12 @@ class ClusterState(NamedTuple):
 
 
 class Disks(NamedTuple):
-    """All disks and snapshots, and what is in the trash."""
+    """All disks and snapshots, and what is in the trash, at the time `listed`."""
 
     vdis: Sequence[Mapping[str, Any]]
     snapshots: Sequence[Snapshot]
     trash: Sequence[Mapping[str, Any]]
+    listed: float = 0.0
 
 
 class Scrubbing(NamedTuple):
@@ -108,6 +111,8 @@ class Backups(NamedTuple):
         schedules: as `sheepctl schedule list --json` has them.
         has_scheduler, has_sender: whether those services run on any host.
         ages: how old the disks' last good backups are, in a sentence; empty without any.
+        lacking: how many disks have no backup at all; None if that is unknown.
+        awaited: how many of those a schedule should back up.
     """
 
     targets: Sequence[targets.Target]
@@ -119,6 +124,9 @@ class Backups(NamedTuple):
     ages: str = ""
     problems: Sequence[schedules.Problem] = ()
     receivers: Sequence[Receiver] = ()
+    lacking: int | None = None
+    awaited: int = 0
+    mutes: Sequence[Mute] = ()
 
 
 class Outlook:
@@ -167,6 +175,7 @@ class Outlook:
         self._is_hurried = False
         """Whether this console made the change, so that a user is waiting to see it."""
         self._list_again_at = float("-inf")
+        self._recount_at = float("inf")
         self._last_event = b""
         self._events: Sequence[Event] = ()
 
@@ -202,6 +211,13 @@ class Outlook:
             self._cold_settings.changed()
             self.cold.disks.changed()
 
+    def want_sizes(self) -> None:
+        """Have the disks listed again if their amounts of data may be out of date."""
+        if trio.current_time() >= self._recount_at:
+            self._recount_at = float("inf")
+            self._is_changed = True
+            self.disks.hurry()
+
     def _hear(self) -> None:
         """A node came or went."""
         self._heard_at = trio.current_time()
@@ -225,9 +241,7 @@ class Outlook:
         members = await self._members.get()
         cold = await self._cold_settings.get() if cluster_map.cold else None
         drives = await drives_with(self.session, *self.told)
-        lost = await find_lost_mounts(self.session, *self.told)
-        health = assess(*self.told, members or (), cold, drives, lost)
-        health = await with_losses(self.session, cluster_map, health)
+        health = await health_with(self.session, *self.told, members or (), drives, cold)
         return ClusterState(rows_of(*self.told, drives), health, drives)
 
     async def _measure(self) -> Mapping[str, Any]:
@@ -262,7 +276,9 @@ class Outlook:
         except BaseException:
             self._is_changed = True
             raise
-        self._listed = Disks(vdis, snapshots, trash)
+        self._listed = Disks(vdis, snapshots, trash, time.time())
+        is_in_use = any(vdi["held_by"] for vdi in vdis)
+        self._recount_at = began_at + IN_USE_S if is_in_use else float("inf")
         self._list_again_at = began_at + REST * (time.thread_time() - began_s)
         return self._listed
 
@@ -292,6 +308,7 @@ class Outlook:
         client, now = self._client, time.time()
         report = await schedules.report(client, now)
         receivers = await alerts.list_receivers(client) or ()
+        lacking = await self._without_backup(report)
         return Backups(
             await targets.list_all(client),
             [status.content(now) for status in await schedules.list_all(client)],
@@ -302,7 +319,20 @@ class Outlook:
             receivers=receivers,
             ages=str(report) if report.ages else "",
             problems=report.problems,
+            mutes=await mutes.list_all(client),
+            lacking=None if lacking is None else len(lacking),
+            awaited=len({age.vdi for age in report.ages}.intersection(lacking or ())),
         )
+
+    async def _without_backup(self, report: schedules.Report) -> set[int] | None:
+        """Return the disks that have no good backup in any target; None if that is unknown."""
+        disks, last = await self.disks.get(), await self.last_backups.get()
+        if disks is None or last is None:
+            return None
+        known = {vdi["id"] for vdi in disks.vdis} | {age.vdi for age in report.ages}
+        saved = {vdi for vdi, backups in last.items() if any(one.point for one in backups)}
+        # A standby's disks have their backups from the other site.
+        return known - saved - {age.vdi for age in report.ages if age.taken}
 
     async def _look_at_hosts(self) -> Hosts:
         disks = await self.disks.get()

@@ -7,13 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from console.outlook import ClusterState, Disks, Hosts, LastBackups
+from console.outlook import Backups, ClusterState, Disks, Hosts, LastBackups
 from console.target_views import Backup
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
 from sheepfs.api.backups.targets import Target
+from sheepfs.api.checks.codes import ADVICE
+from sheepfs.api.checks.finding import Finding
 from sheepfs.api.hosts import what_needs
 from sheepfs.api.nodes import without_now
 from sheepfs.api.session import Answers
@@ -32,6 +34,37 @@ SENTENCES = {
 }
 PAGE = 100
 """Disks or backups on one page."""
+
+
+def headline(verdict: str, backups: Backups | None) -> tuple[str, str]:
+    """Return the verdict that colours the overview, and its first sentence."""
+    if verdict != "ok":
+        return verdict, SENTENCES[verdict]
+    if backups and backups.problems:
+        return "degraded", "Disks work, but backups need attention."
+    if backups and backups.awaited:
+        some = "one has" if backups.awaited == 1 else f"{backups.awaited} have"
+        return "degraded", f"Disks work, but {some} no backup yet."
+    if backups is None or backups.lacking != 0:
+        # No warning, since the site may back these disks up with other tools.
+        return "ok", "All disks work."
+    return "ok", SENTENCES["ok"]
+
+
+def finding_groups(findings: Sequence[Finding]) -> dict[str, list[Finding]]:
+    """Return the findings by their headings, in the same order. Causes have no heading."""
+    groups: dict[str, list[Finding]] = {}
+    for each in findings:
+        groups.setdefault(_heading(each), []).append(each)
+    return groups
+
+
+def _heading(finding: Finding) -> str:
+    if finding.muted_until:
+        return "Muted"
+    if finding.severity == ADVICE:
+        return "Advice"
+    return "Consequences" if finding.follows else ""
 
 
 class Load(NamedTuple):
@@ -341,7 +374,7 @@ def host_care(
         for node in here
         if node in rows
     ]
-    return HostCare(host, what_needs(host, after, hosts.members), after.single, nodes)
+    return HostCare(host, what_needs(host, after, hosts.members, statuses), after.single, nodes)
 
 
 def _last(item: tuple[str, Any]) -> tuple[bool, str]:

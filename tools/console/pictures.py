@@ -11,7 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from console.pages import address_of, host_of
-from sheepfs.api.analysis.history import format_count
+from sheepfs.api.analysis.history import format_count, format_latency
 from sheepfs.api.text import moment, printable, time_of_day
 from sheepfs.core.names import folder_of
 from sheepfs.units import format_duration, format_size
@@ -49,6 +49,7 @@ class Pictures:
         self._templates.filters.update(
             size=format_size,
             duration=format_duration,
+            latency=format_latency,
             moment=moment,
             time_of_day=time_of_day,
             name=printable,

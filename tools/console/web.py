@@ -15,10 +15,11 @@ import logging
 import re
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 import trio
 from starlette.applications import Starlette
@@ -28,13 +29,14 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
-from console import charts, pages
+from console import charts, disk_history, pages
 from console.backup_pages import BackupPages
-from console.cached_views import CachedView
+from console.cached_views import WAIT_S, CachedView
 from console.changes import (
     ASKED_FIRST,
     OF_ALL,
     OF_DISKS,
+    OF_FINDINGS,
     OF_HOSTS,
     OF_NODES,
     Desk,
@@ -49,17 +51,20 @@ from console.changes import (
     tell,
 )
 from console.disk_copies import shares_of
-from console.forms import demand_right, demand_writer, is_own, read_form
+from console.forms import MOST_FIELDS, demand_right, demand_writer, is_own, read_form
 from console.jobs import Jobs
 from console.logins import Login, Logins, RefusedError
 from console.outlook import Outlook
 from console.pictures import Pictures
+from console.several_disks import change_several
 from console.transfers import Transfers
 from console.uploads import Uploads
 from sheepfs.api import audit
 from sheepfs.api.analysis.history import pace
 from sheepfs.api.disks import say_cold_policy
-from sheepfs.core.curves import HOUR, SPANS, CurvePoint, Span
+from sheepfs.api.report.cluster_parts import add_cluster
+from sheepfs.api.report.document import BugReport
+from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.feedback import SHOW_NOTE
 
@@ -111,20 +116,26 @@ class Web:
         self._is_secure = is_secure
         self._pictures = Pictures()
         self._started_at = time.time()
+        self._reporting = trio.Lock()
         self._slots = trio.CapacityLimiter(MOST_REQUESTS)
 
     def application(self) -> ASGIApp:
         """Return the console as an ASGI application."""
+        missing = {404: self._nothing, 405: self._nothing}
+        return self._guarded(Starlette(routes=self._routes(), exception_handlers=missing))
+
+    def _routes(self) -> list[Route]:
         known, news, see = self._for_users, self._if_news, self._outlook
         overview = news(self._overview, see.state, see.traffic, see.events, see.curves, see.backups)
         of_disk = (see.state, see.traffic, see.disks, see.backups, see.last_backups)
         disk = self._measuring(news(self._disk, *of_disk, see.cold.disks, see.cold.names))
-        disks = news(self._disks, see.traffic, see.disks, see.last_backups)
+        of_list = (see.traffic, see.disks, see.last_backups, see.backups)
+        disks = self._measuring(news(self._disks, *of_list))
         backups = news(self._backups.summary, see.backups, see.disks, see.last_backups)
         schedule = news(self._backups.schedule, see.backups)
         hosts = news(self._hosts, see.state, see.hosts, see.cold.pools)
         host = news(self._host, see.state, see.hosts)
-        routes = [
+        return [
             Route("/static/{name}", self._static),
             Route("/login", self._show_login, methods=["GET"]),
             Route("/login", self._log_in, methods=["POST"]),
@@ -132,6 +143,8 @@ class Web:
             Route("/", known(overview), methods=["GET"]),
             Route("/disks", known(disks), methods=["GET"]),
             Route("/disks", known(partial(self._change_all, "create")), methods=["POST"]),
+            Route("/disks/several", known(disks), methods=["GET"]),
+            Route("/disks/several", known(self._change_several), methods=["POST"]),
             Route("/disks/{vdi:int}", known(disk), methods=["GET"]),
             Route("/disks/{vdi:int}", known(self._change_disk), methods=["POST"]),
             Route("/disks/{vdi:int}/confirm", known(self._confirm), methods=["GET"]),
@@ -148,14 +161,15 @@ class Web:
             Route("/targets/{name}", known(self._backups.target), methods=["GET"]),
             Route("/targets/{name}", known(self._backups.restore), methods=["POST"]),
             Route("/alerts", known(news(self._backups.alerts, see.backups)), methods=["GET"]),
+            Route("/alerts", known(self._change_mute), methods=["POST"]),
             Route("/hosts", known(hosts), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
+            Route("/drives/{node:int}", known(news(self._drive, see.state)), methods=["GET"]),
+            Route("/report", known(self._report), methods=["GET"]),
             Route("/trash", known(news(self._trash, see.disks)), methods=["GET"]),
             Route("/trash", known(partial(self._change_all, "restore")), methods=["POST"]),
         ]
-        missing = {404: self._nothing, 405: self._nothing}
-        return self._guarded(Starlette(routes=routes, exception_handlers=missing))
 
     def _guarded(self, app: ASGIApp) -> ASGIApp:
         """Add the security headers to every response."""
@@ -209,14 +223,16 @@ class Web:
 
         async def answer_if_news(request: Request, login: Login) -> Response:
             state = self._outlook.state.peek()
-            for view in views:
+            in_use = list(views)
+            if request.path_params.keys() & {"vdi", "node"}:
+                in_use += self._outlook.disk_history.started(_subject(request))
+            for view in in_use:
                 view.peek()
             is_well = state and state.health.verdict == "ok"
             waiting = tuple(self._uploads.waiting(login.name))
             marks = (
                 *(is_well, self._outlook.state.problem, self._jobs.mark, waiting),
-                *(view.mark for view in views),
-                "vdi" in request.path_params and self._outlook.disk_history.mark,
+                *(view.mark for view in in_use),
             )
             shown = (str(request.url), login.token, self._started_at, marks)
             tag = f'"{hashlib.sha256(repr(shown).encode()).hexdigest()[:24]}"'
@@ -229,11 +245,12 @@ class Web:
         return answer_if_news
 
     def _measuring(self, answer: Answer) -> Answer:
-        """Keep a disk's figures fresh, also while its page is answered with 304."""
+        """Keep the figures of disks fresh, also while their page is answered with 304."""
 
         async def measuring(request: Request, login: Login) -> Response:
-            self._outlook.disk_history.want()
-            self._outlook.cold.want(request.path_params["vdi"])
+            self._outlook.want_sizes()
+            if "vdi" in request.path_params:
+                self._outlook.cold.want(request.path_params["vdi"])
             return await answer(request, login)
 
         return measuring
@@ -315,14 +332,16 @@ class Web:
         rows = traffic["vdis"] if traffic else []
         span = _span(request)
         curves = await self._outlook.curves.get()
+        backups = await self._outlook.backups.get()
         busy = [(row, load) for row in rows if (load := pages.load_of(row)).requests >= 0.5]
         return await self._page(
             request,
             "overview.html",
             login,
             views=(self._outlook.events, self._outlook.backups),
-            backups=await self._outlook.backups.get(),
-            sentences=pages.SENTENCES,
+            backups=backups,
+            headline=pages.headline(state.health.verdict, backups) if state else None,
+            findings=pages.finding_groups(state.health.findings) if state else {},
             recovery=pages.recovery_of(state) if state else None,
             load=pages.whole_load([pages.load_of(row) for row in rows]) if traffic else None,
             busy=busy[:5],
@@ -339,11 +358,14 @@ class Web:
         query = request.query_params
         folder, search = query.get("in", "").strip("/"), query.get("q", "")[:200]
         page = pages.page_number(query)
+        offsite = self._outlook.backups.peek()
         return await self._page(
             request,
             "disks.html",
             login,
             views=(self._outlook.disks,),
+            listed=disks.listed if disks else 0,
+            targets=offsite.targets if offsite else (),
             folder=folder,
             search=search,
             listing=pages.listing(disks, folder, search, page) if disks else None,
@@ -380,17 +402,52 @@ class Web:
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
             family=pages.family(disks, vdi) if disks and disk else (),
             load=pages.loads(self._outlook.traffic.peek()).get(vdi),
-            charts=self._charts_of(vdi),
+            listed=disks.listed if disks else 0,
+            past=await self._past(request) if disk else None,
             shares=shares_of(disk["layer"], disk["size"], cluster_map, drives) if disk else (),
         )
 
-    def _charts_of(self, vdi: int) -> list[charts.Chart]:
-        """Draw a disk's last hour, which ends with its present load."""
-        now = int(time.time())
-        points = self._outlook.disk_history.of_disk(vdi, now)
-        if traffic := self._outlook.traffic.peek():
-            points.append(CurvePoint(now, *pages.loads(traffic).get(vdi, pages.Load())))
-        return charts.draw_load(points)
+    async def _drive(self, request: Request, login: Login) -> Response:
+        state = await self._outlook.state.get()
+        rows = {row["node"]: row for row in state.nodes} if state else {}
+        node = rows.get(request.path_params["node"])
+        past = await self._past(request) if node else None
+        status = 404 if state and not node else 200
+        return await self._page(request, "drive.html", login, status, node=node, past=past)
+
+    async def _past(self, request: Request) -> dict[str, Any]:
+        """Return what history_parts.html shows. A history that is slow comes with a refresh."""
+        subject, history, drawn = _subject(request), None, []
+        view = self._outlook.disk_history.of(subject)
+        with trio.move_on_after(WAIT_S):
+            history = await view.get()
+        if history:
+            waits = [(episode.start, episode.end) for episode in history.episodes]
+            drawn = charts.draw_load(history.points, history.span, history.until, waits)
+        return {
+            "spans": disk_history.SPANS,
+            "span": subject.span,
+            "history": history,
+            "charts": drawn,
+            "problem": view.problem,
+        }
+
+    async def _report(self, request: Request, login: Login) -> Response:
+        """Send the cluster's part of a bug report. A host's logs are only for its root."""
+        try:
+            demand_writer(login)
+        except UsageError as error:
+            return Response(_sentence(str(error)), 403, media_type="text/plain")
+        if self._reporting.locked():
+            busy = "A report is being gathered, which can take two minutes. Try again afterwards."
+            return Response(busy, 429, media_type="text/plain")
+        async with self._reporting:
+            report = BugReport()
+            await add_cluster(report, self._desk.client)
+            text = await trio.to_thread.run_sync(report.text)
+        tell(login.name, Done("downloaded a report"))
+        saved = {"Content-Disposition": f'attachment; filename="{quote(report.file_name)}"'}
+        return Response(text, 200, saved, "text/plain")
 
     async def _confirm(self, request: Request, login: Login) -> Response:
         """Say what a change of a snapshot loses. Only the page's form makes the change."""
@@ -463,6 +520,12 @@ class Web:
 
         return await self._change(request, login, change, self._disk)
 
+    async def _change_several(self, request: Request, login: Login) -> Response:
+        change = partial(change_several, self._desk, login.name)
+        then = f"/disks?{request.url.query}"
+        most_fields = MOST_FIELDS + pages.PAGE
+        return await self._change(request, login, change, self._disks, then, most_fields)
+
     async def _change_host(self, request: Request, login: Login) -> Response:
         async def change(form: Form) -> Done:
             if of_host := OF_HOSTS.get(form.get("what", "")):
@@ -470,6 +533,13 @@ class Web:
             return await chosen_change(OF_NODES, form)(self._desk, number_in(form, "node"))
 
         return await self._change(request, login, change, self._host)
+
+    async def _change_mute(self, request: Request, login: Login) -> Response:
+        async def change(form: Form) -> Done:
+            return await chosen_change(OF_FINDINGS, form)(self._desk, form)
+
+        then = _page_before(request)
+        return await self._change(request, login, change, self._backups.alerts, then)
 
     async def _download(self, request: Request, login: Login) -> Response:
         try:
@@ -500,6 +570,7 @@ class Web:
         change: Callable[[Form], Awaitable[Done | Later | None]],
         again: Callable[..., Awaitable[Response]],
         then: str = "",
+        most_fields: int = MOST_FIELDS,
     ) -> Response:
         """Apply a form's change; on failure, show the form `again` with the error.
 
@@ -510,7 +581,7 @@ class Web:
         notes: list[str] = []
         outer = SHOW_NOTE.set(notes.append)
         try:
-            form = await read_form(request)
+            form = await read_form(request, most_fields)
             demand_right(form.get("token", ""), login)
             # `tell` records every change of the console, in its own words.
             with trio.fail_after(CHANGE_S), audit.acting_for(None):
@@ -542,13 +613,20 @@ def _page_before(request: Request) -> str:
     """Return the console's page that sent a form; the overview if that is unknown."""
     found = re.fullmatch(
         r"https?://[^/]+"
-        r"((?:/(?:disks|backups|schedules|targets|hosts|alerts|trash)[^?]*|/jobs|/)(?:\?.*)?)",
+        r"((?:/(?:disks|backups|schedules|targets|hosts|drives|alerts|trash)[^?]*|/jobs|/)(?:\?.*)?)",
         request.headers.get("referer", ""),
     )
     return found[1] if found else "/"
 
 
-def _span(request: Request) -> Span:
+def _subject(request: Request) -> disk_history.Subject:
+    """Return the history that the page of a disk or a drive asks for."""
+    is_drive = "node" in request.path_params
+    number = request.path_params["node" if is_drive else "vdi"]
+    return disk_history.Subject(number, is_drive, _span(request, disk_history.SPANS))
+
+
+def _span(request: Request, offered: Sequence[Span] = SPANS) -> Span:
     """Return the time span requested for the charts."""
     wanted = request.query_params.get("last")
-    return next((span for span in SPANS if span.name == wanted), HOUR)
+    return next((span for span in offered if span.name == wanted), HOUR)

@@ -82,6 +82,8 @@ function follow(old, fresh) {
     old.data = fresh.data;
     return;
   }
+  if (old.form?.id === "several") // What was ticked and chosen before an error stays.
+    for (const name of ["checked", "selected"]) fresh.toggleAttribute(name, old.hasAttribute(name));
   for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of fresh.attributes)
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
@@ -125,6 +127,12 @@ for (const form of document.querySelectorAll("form[data-search]")) {
     }, 150);
   });
 }
+
+// The box above a list ticks all of its rows.
+document.addEventListener("change", ({ target }) => {
+  if (!("tickAll" in target.dataset)) return;
+  for (const box of target.closest("table").querySelectorAll("tbody [type=checkbox]")) box.checked = target.checked;
+});
 
 // Images are sent in pieces, each to its place: what gets lost on the way is sent again.
 const PIECE_BYTES = 8 << 20;

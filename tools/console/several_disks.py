@@ -1,0 +1,89 @@
+"""One change for all the disks that a user has ticked in the list.
+
+Always holds:
+- Only changes that lose nothing are offered, so a wrong tick does no harm.
+- The disks take turns, and the failure of one does not stop the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from console.changes import (
+    Desk,
+    Done,
+    Form,
+    Later,
+    NamedDisk,
+    back_up,
+    explain,
+    find_disk,
+    number_in,
+    snapshot,
+    tell,
+)
+from sheepfs.api import snapshots
+from sheepfs.api.backups import targets
+from sheepfs.api.schedules.status import summary
+from sheepfs.api.text import some_of
+from sheepfs.core.errors import TerminalError, UsageError
+
+if TYPE_CHECKING:
+    from sheepfs.cluster.holder_requests import OnProgress
+
+
+async def change_several(desk: Desk, user: str, form: Form) -> Later:
+    """Snapshot or back up disks. The form's `what` is `snapshot`, or `backup/TARGET`."""
+    what, _, target = form.get("what", "").partition("/")
+    if what == "backup":
+        await targets.get(desk.client, target)
+    elif what != "snapshot" or target:
+        raise UsageError("the console does not know how to do that")
+    ticked = {number_in(form, field) for field in form if field.startswith("disk")}
+    if not ticked:
+        raise UsageError("tick at least one disk")
+    disks = [await find_disk(desk.session, vdi) for vdi in sorted(ticked)]
+    names = some_of([disk.name for disk in disks])
+
+    async def do(on_progress: OnProgress) -> Done:
+        await _in_turn(desk, user, disks, target, on_progress)
+        return Done(f"backed up {names} to {target}" if target else f"took snapshots of {names}")
+
+    doing = f"backing up {names} to {target}" if target else f"taking snapshots of {names}"
+    return Later(doing, do, is_backup=bool(target))
+
+
+async def _in_turn(
+    desk: Desk, user: str, disks: Sequence[NamedDisk], target: str, on_progress: OnProgress
+) -> None:
+    """Back up each disk or, without a target, snapshot it. Raises TerminalError: some failed."""
+
+    def advance(finished: int, done: int, total: int) -> None:
+        on_progress(100 * finished + 100 * done // max(total, 1), 100 * len(disks))
+
+    form = {"target": target, "tag": snapshots.default_tag()}
+    failures: dict[str, str] = {}
+    changed: list[Done] = []
+    try:
+        for finished, disk in enumerate(disks):
+            advance(finished, 0, 0)
+            try:
+                changed.append(await _change(desk, disk, form, partial(advance, finished)))
+            except Exception as raised:
+                failures[disk.name] = explain(raised)
+    finally:
+        # The job itself records only a complete success.
+        if 0 < len(changed) < len(disks):
+            tell(user, Done(some_of([each.text for each in changed])))
+    if failures:
+        done = f"{len(changed)} of {len(disks)} disks are done"
+        raise TerminalError(f"{done}. {summary(failures, most=10)}")
+
+
+async def _change(desk: Desk, disk: NamedDisk, form: Form, on_progress: OnProgress) -> Done:
+    if not form["target"]:
+        return await snapshot(desk, disk, form)
+    backup = await back_up(desk, disk, form)
+    return await backup.do(on_progress)
