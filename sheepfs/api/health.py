@@ -13,7 +13,6 @@ from sheepfs.api import mutes
 from sheepfs.api.analysis.health import PoolHealth
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
-from sheepfs.api.checks.damage import check_losses
 from sheepfs.api.checks.facts import ColdSettings, Facts
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
@@ -221,10 +220,3 @@ async def check_consistency(
         findings = await check.run()
     damaged = () if findings.unanswered else (await list_damage(cluster, with_accepted=False)).files
     return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()), damaged)
-
-
-@with_session
-async def with_losses(session: Session, cluster_map: ClusterMap, health: Health) -> Health:
-    """Add what to do about accepted losses."""
-    found = check_losses(Facts(cluster_map, losses=await session.catalog.losses.all()))
-    return replace(health, advice=(*health.advice, *(each.line for each in found)))
