@@ -19,6 +19,7 @@ _PUBLIC = {
     "sheepfs.api.classes": ("HotClass",),
     "sheepfs.api.cold_pools": ("ColdPoolInfo", "ColdStatus", "Packing"),
     "sheepfs.api.nodes": ("NodeStatus",),
+    "sheepfs.api.quotas": ("Quota",),
     "sheepfs.api.records": (
         *("VdiInfo", "SnapshotInfo", "TrashItem"),
         *("Deleted", "SpaceUsed", "Unlocked"),

@@ -13,6 +13,7 @@ from sheepfs.api.damage import DamageReport as DamageReport
 from sheepfs.api.drives import Drive as Drive
 from sheepfs.api.health import Health as Health
 from sheepfs.api.nodes import NodeStatus as NodeStatus
+from sheepfs.api.quotas import Quota as Quota
 from sheepfs.api.records import ColdSpace as ColdSpace
 from sheepfs.api.records import Deleted as Deleted
 from sheepfs.api.records import Protection as Protection

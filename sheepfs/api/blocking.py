@@ -24,6 +24,7 @@ from sheepfs.api.disk_classes import get_default_class, set_default_class
 from sheepfs.api.drives import Drive, list_drives
 from sheepfs.api.lazy_steps import at_target, find_damage, restore_point, transfer
 from sheepfs.api.loop_thread import Entered, LoopThread
+from sheepfs.api.quotas import Quota, list_quotas, remove_quota, set_quota
 from sheepfs.api.records import (
     Deleted,
     SnapshotInfo,
@@ -307,6 +308,20 @@ class Connection:
     def set_default_class(self, folder: str, device_class: str) -> str:
         """Set it to `ssd`, `hdd`, `any` or `inherit`. Existing disks keep their class."""
         return self._run(set_default_class, folder, device_class)
+
+    def quotas(self) -> list[Quota]:
+        """Return the folders that have a quota, with their limits and usage."""
+        return self._run(list_quotas)
+
+    def set_quota(
+        self, folder: str, *, size: Size | None = None, snapshots: int | str | None = None
+    ) -> Quota:
+        """Limit a folder's disks and snapshots. None keeps a limit, and `unlimited` removes it."""
+        return self._run(set_quota, folder, size=size, snapshots=snapshots)
+
+    def remove_quota(self, folder: str) -> Quota:
+        """Remove both limits of a folder."""
+        return self._run(remove_quota, folder)
 
     def hot_class(self) -> classes.HotClass:
         """Return the device class of the disks that have chosen none."""

@@ -40,7 +40,7 @@ def parse_class(text: str, none: str = ANY) -> str:
 
 async def get_default_class(client: Client, folder: str = "") -> str:
     """Return the class of new disks in a folder: `ssd`, `hdd` or `any`."""
-    return await client.catalog.entries.default_class(_folder_name(folder)) or ANY
+    return await client.catalog.entries.default_class(folder_name(folder)) or ANY
 
 
 async def set_default_class(client: Client, folder: str, device_class: str) -> str:
@@ -51,7 +51,7 @@ async def set_default_class(client: Client, folder: str, device_class: str) -> s
 
     Raises: as `prepare`.
     """
-    folder, entries = _folder_name(folder), client.catalog.entries
+    folder, entries = folder_name(folder), client.catalog.entries
     if device_class != INHERIT:
         # A disk may ask for fewer copies than the default, so one drive is enough here.
         pool = make_pool(await client.catalog.vdis.default_copies(), parse_class(device_class))
@@ -72,7 +72,8 @@ async def set_default_class(client: Client, folder: str, device_class: str) -> s
     return await get_default_class(client, folder)
 
 
-def _folder_name(text: str) -> str:
+def folder_name(text: str) -> str:
+    """Return a folder as its key has it: empty for the root. Raises UsageError."""
     if not isinstance(text, str):
         raise UsageError(f"folder: give a string, not a {type(text).__name__}")
     if folder := text.strip("/"):

@@ -28,6 +28,7 @@ from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
     NoSpaceError,
+    QuotaExceededError,
     ReadOnlyError,
     SheepError,
     UsageError,
@@ -256,5 +257,7 @@ class OpenVdi:
             yield
         except OperationError as error:
             self._check_held()
+            if error.errno == QuotaExceededError.errno:
+                raise QuotaExceededError.of_write(self.name) from error
             kind = NoSpaceError if error.errno == NoSpaceError.errno else DiskError
             raise kind(f"{self.name} cannot be {what}: {os.strerror(error.errno)}") from error

@@ -21,6 +21,7 @@ from sheepfs.core.errors import (
     ErrorCode,
     HeldElsewhereError,
     ProtocolError,
+    QuotaExceededError,
     RetryableError,
     SheepError,
     UnreachableError,
@@ -75,6 +76,13 @@ class RefusedByHolderError(SheepError):
         self.owner = owner
         with suppress(ValueError):
             self.code = ErrorCode(code)
+
+
+def _refusal(message: str, code: str, owner: str) -> SheepError:
+    """Return a holder's error. That of a quota is the same wherever the disk is held."""
+    if code == ErrorCode.QUOTA_EXCEEDED:
+        return QuotaExceededError(message)
+    return RefusedByHolderError(message, code, owner)
 
 
 def ignore_progress(done: int, total: int) -> None:
@@ -151,7 +159,7 @@ async def ask(
                         return
                     if request.outcome:
                         code, owner = (request.arguments.get(key, "") for key in _ABOUT_ERROR)
-                        raise RefusedByHolderError(request.outcome.removeprefix(ERROR), code, owner)
+                        raise _refusal(request.outcome.removeprefix(ERROR), code, owner)
                     if await is_free():
                         raise RetryableError("it was detached before the holder answered")
             raise NoAnswerError(f"its host did not answer within {ANSWER_TIMEOUT_S:g} s")

@@ -19,7 +19,7 @@ from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, att
 from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import copies_of, pool_of_layer
-from sheepfs.core.names import check_tag, check_vdi_name
+from sheepfs.core.names import OWN_TAG, check_tag, check_vdi_name
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import FencingRecord, SnapshotRecord, VdiRecord
 from sheepfs.metadata.attach import RecordChange
@@ -66,6 +66,7 @@ class Snapshots:
                 raise SnapshotExistsError(f"{volume.name} has a snapshot {tag!r} already")
 
         await check_free(Draft(self._catalog.store))
+        is_charged = await self._check_quota_early(volume, birth)
 
         async def publish(captured: Captured) -> None:
             async with together.turn:
@@ -76,6 +77,8 @@ class Snapshots:
 
             async def more(draft: Draft) -> None:
                 await check_free(draft)
+                if is_charged and await self._catalog.quotas.exist(draft):
+                    draft.charge(await self._catalog.names.shown(record.vdi), adds_size=False)
                 if birth.reserved:
                     await self._catalog.vdis.use_reserved(birth.reserved, draft)
                 await self._catalog.layers.finish(captured.map, draft)
@@ -93,6 +96,15 @@ class Snapshots:
             await together.commit(RecordChange(attachment_of(volume), change, more))
 
         await self._transactions.capture(volume, publish, together=together)
+
+    async def _check_quota_early(self, volume: Volume, birth: Birth) -> bool:
+        """Refuse a snapshot before it costs the VM a new layer; return whether quotas apply."""
+        if OWN_TAG in (birth.attributes or {}):
+            return False  # A user's snapshots must not prevent a backup, or the end of a restore.
+        if self._catalog.quotas.were_seen:
+            name = await self._catalog.names.shown(volume.record.id)
+            await self._catalog.quotas.check_early(name, snapshots=1)
+        return True
 
     async def freeze(self, volume: Volume) -> None:
         """Make everything the VDI's map names belong to frozen layers, so that it can be shared.
@@ -116,6 +128,7 @@ class Snapshots:
         """
         check_vdi_name(name)
         await self._catalog.names.check_free(name)
+        await self._catalog.quotas.check_early(name, max(volume.size, birth.size))
 
         async def publish(captured: Captured) -> None:
             # The map was written under this attach, so the clone's versions must be higher.
@@ -162,6 +175,8 @@ class Snapshots:
 
             async def more(draft: Draft) -> None:
                 await catalog.claims.check_not_open(volume.name, vdi)
+                if await catalog.quotas.exist(draft):
+                    draft.charge(await catalog.names.shown(vdi), adds_snapshots=False)
                 await catalog.layers.finish(target, draft)
                 await catalog.layers.finish(layer, draft)
                 # If it was purged during the copy, reclaim may have freed its objects.
@@ -181,7 +196,7 @@ class Snapshots:
                 return dataclasses.replace(
                     old, layer=layer, next=0, map=target, maps=snapshot.maps, size=snapshot.size,
                     copies=snapshot.copies, allocated=snapshot.allocated, family=family,
-                    parent=snapshot.parent if is_undo else snapshot.id,
+                    parent=snapshot.parent if is_undo else snapshot.id, reserved_size=0,
                     modified=next_time(old.modified, time.time()), is_moving=snapshot.is_moving,
                 )  # fmt: skip
 

@@ -97,6 +97,8 @@ class OpenVolume(Protocol):
 
     traffic: Traffic
     """I/O statistics of this mount, updated by the code that serves requests."""
+    is_written_by_qemu: Callable[[], bool]
+    """Set by the code that serves locks. No quota refuses a write while this returns True."""
 
     @property
     def throttle(self) -> Throttle | None:
@@ -148,8 +150,12 @@ class OpenVolume(Protocol):
     async def punch(self, offset: int, length: int) -> None:
         """Free the space of a range; it reads as zeros. The size stays."""
 
-    async def resize(self, size: int) -> None:
-        """Shrink or grow; truncated data is gone, and reads as zeros after growing again."""
+    async def resize(self, size: int, *, is_write: bool = False) -> None:
+        """Shrink or grow; truncated data is gone, and reads as zeros after growing again.
+
+        Args:
+            is_write: the growth stands for a write of zeros, and quotas treat it as one.
+        """
 
     async def seek_data(self, offset: int) -> int | None:
         """Return the first offset >= `offset` that may hold data; None if none before the end."""

@@ -58,6 +58,7 @@ class ErrorCode(StrEnum):
     OUTCOME_UNKNOWN = "outcome_unknown"
     FENCED = "fenced"
     NO_SPACE = "no_space"
+    QUOTA_EXCEEDED = "quota_exceeded"
     CORRUPT = "corrupt"
     DATA_LOST = "data_lost"
     IO_ERROR = "io_error"
@@ -213,6 +214,18 @@ class ShortageError(TerminalError):
 
 class NoSpaceError(ShortageError):
     """Only the reserve is left on the disk."""
+
+
+class QuotaExceededError(TerminalError):
+    """A folder's quota does not allow the change."""
+
+    code = ErrorCode.QUOTA_EXCEEDED
+    errno = errno.EDQUOT
+
+    @classmethod
+    def of_write(cls, name: str) -> QuotaExceededError:
+        """Explain a refused write, of which the data path reports only the errno."""
+        return cls(f"quota exceeded: {name} cannot grow in its folder. See `sheepctl quota list`")
 
 
 class DiskError(TerminalError):

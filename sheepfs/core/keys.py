@@ -29,6 +29,7 @@ class Keys:
         self.vdi_names = self.root + "vdi-names/"
         self.entries = self.root + "entries/"
         self.moving = self.root + "moving"
+        self.quotas = self.root + "quotas"
         self.locks = self.root + "locks/"
         self.holders = self.root + "holders/"
         self.layers = self.root + "layers/"

@@ -30,6 +30,8 @@ _INTERNAL_BYTES = 4 << 10
 """Room for internal attributes that users cannot use up: backups and restores need it."""
 DIGEST = INTERNAL + "digest"
 """Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
+OWN_TAG = INTERNAL + "own-tag"
+"""Attribute of a snapshot that a backup or a restore took: the tag that it got then."""
 LOSS = INTERNAL + "loss"
 """Attribute of a snapshot: new with each accepted loss that may change its contents."""
 

@@ -244,6 +244,13 @@ class VdiRecord(Record):
     """A move to `device_class` has begun and not finished, so some data may be elsewhere."""
     touched_after: float = field(default=0.0, metadata=LATER)
     """A user has set `modified` after the holder's change of this time; later changes count."""
+    reserved_size: int = field(default=0, metadata=LATER)
+    """Quotas allow its holder to grow it to this size (sheepfs.volume.quota_reservation)."""
+
+    @property
+    def charged_size(self) -> int:
+        """The size with which it counts towards a quota."""
+        return max(self.size, self.reserved_size)
 
     @property
     def device_class(self) -> str:
@@ -424,6 +431,10 @@ class NameRecord(Record):
         return self.former or self.name
 
 
+UNLIMITED = -1
+"""In place of a quota's limit, since 0 is a limit too."""
+
+
 @dataclass(frozen=True, slots=True)
 class EntryRecord(Record):
     """`entries/<name>`: a folder, or a symbolic link. Its id comes from the VDIs' counter."""
@@ -441,6 +452,15 @@ class EntryRecord(Record):
     attributes: dict[str, str] = field(default_factory=dict)
     device_class: str = field(default="", metadata=LATER)
     """The class of new disks in a folder: `ssd`, `hdd` or `any`. Empty: as in its parent."""
+    max_size: int = field(default=UNLIMITED, metadata=LATER)
+    """The quota on the summed size of the disks in a folder and below it, in bytes."""
+    max_snapshots: int = field(default=UNLIMITED, metadata=LATER)
+    """The quota on the number of their snapshots."""
+
+    @property
+    def has_quota(self) -> bool:
+        """Whether it has either limit."""
+        return (self.max_size, self.max_snapshots) != (UNLIMITED, UNLIMITED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,6 +41,7 @@ from sheepfs.core.metadata_export import least_layer_gap
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.quotas import Quotas
 from sheepfs.metadata.store import NO_ANSWER, PATIENCE_S, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Backoff, Draft
 from sheepfs.metadata.vdi_records import VdiChange
@@ -87,6 +88,8 @@ class Attachment:
     """No holder has checked the record since a restore of metadata, so it may be outdated."""
     stamp: float = field(default=0.0, kw_only=True)
     """The time of this holder's last change, or 0 (sheepfs.volume.stamping)."""
+    quotas: Quotas | None = field(default=None, repr=False, kw_only=True)
+    """Limit the VDI's growth; None: nothing does."""
 
     @property
     def vdi(self) -> int:
@@ -179,7 +182,11 @@ class Attachment:
             overruled = 0.0 if clean else max(self.stamp, record.touched_after)
             modified = shown_time(record, self.stamp)
             return dataclasses.replace(
-                change(record), clean=clean, modified=modified, touched_after=overruled
+                change(record),
+                clean=clean,
+                modified=modified,
+                touched_after=overruled,
+                reserved_size=0,
             )
 
         self._is_released = True
@@ -365,7 +372,9 @@ async def attach(
     while True:
         if lease.lost.is_set() or not lease.lease:
             raise LeaseGoneError("attaching needs a lease in etcd; it has ended")
-        draft = Draft(catalog.store)
+        draft = Draft(catalog.store, is_retry=backoff.has_waited)
+        # Writes beyond the end must know this. A restart reads it, as a retry would delay all VMs.
+        await catalog.quotas.exist(None if goes_on else draft)
         held, fencing = await _take(draft, catalog, which, owner, lease, purpose, goes_on)
         held.journal = journal or held.journal
         held.put_holder(catalog.claims.client, draft)
@@ -444,7 +453,9 @@ async def _take(
     is_restored = bool(fencing.generation) and spans_gap
     # Restored metadata does not know how the last holder ended.
     was_clean = record.clean and not is_restored
-    held = Attachment(mine, 0, was_clean, owner, purpose, catalog, is_restored=is_restored)
+    held = Attachment(
+        mine, 0, was_clean, owner, purpose, catalog, is_restored=is_restored, quotas=catalog.quotas
+    )
     draft.put(keys.vdi(name), mine)
     held.put_lock(lease.lease, draft)
     return held, fencing

@@ -17,6 +17,7 @@ from sheepfs.metadata.holders import Holders
 from sheepfs.metadata.layer_records import LayerRecords
 from sheepfs.metadata.loss_records import LossRecords
 from sheepfs.metadata.node_places import Places
+from sheepfs.metadata.quotas import Quotas
 from sheepfs.metadata.reclaim_requests import ReclaimRequests
 from sheepfs.metadata.roots import RootReader
 from sheepfs.metadata.secret_records import Secrets
@@ -70,6 +71,8 @@ class Catalog:
         self.moves = FolderMoves(self.records)
         self.names = VdiNames(self.records, self.moves)
         self.entries = EntryRecords(self.records, self.names, self.moves)
+        self.quotas = Quotas(self.records, self.entries, self.moves)
+        self.records.admit = self.quotas.admit
         self.layers = LayerRecords(self.records)
         self.trash = TrashRecords(self.records, self.names)
         self.vdis = VdiRecords(self.records, self.names, self.claims, self.layers, self.trash)

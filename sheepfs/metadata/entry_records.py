@@ -117,13 +117,14 @@ class EntryRecords:
         """
 
         async def decide(draft: Draft) -> EntryRecord:
-            changed = edit(await self._read(name, draft))
+            changed = edit(await self.read(name, draft))
             draft.put(self._keys.entry(name), changed)
             return changed
 
         return await self._records.commit(decide)
 
-    async def _read(self, name: str, draft: Draft) -> EntryRecord:
+    async def read(self, name: str, draft: Draft) -> EntryRecord:
+        """Read a folder or link for a transaction. Raises VdiNotFoundError."""
         record = await draft.get(self._keys.entry(name), EntryRecord)
         if record is None and not name:
             return EntryRecord(ROOT, 0o755, 0, 0)
@@ -150,7 +151,7 @@ class EntryRecords:
 
         async def decide(draft: Draft) -> None:
             await self._moves.settle(draft)
-            record = await self._read(old, draft)
+            record = await self.read(old, draft)
             if old == new:
                 return
             replaced = await draft.get(keys.entry(new), EntryRecord) if replace else None
@@ -163,10 +164,13 @@ class EntryRecords:
             names = await self._moves.below(old)
             if len(names) > AT_ONCE:
                 # An unreadable record must fail the rename now, not halfway through.
-                await self._moves.draft(names, move, Draft(self._records.store))
+                batches = Draft(self._records.store)
+                await self._moves.draft(names, move, batches)
+                draft.later = batches.transaction
                 draft.put(keys.moving, move)
             else:
                 await self._moves.draft(names, move, draft)
+            draft.charge(new)
             draft.delete(keys.entry(old))
             now = self._records.clock()
             draft.put(keys.entry(new), dataclasses.replace(record, changed=now))
@@ -193,7 +197,7 @@ class EntryRecords:
 
         async def decide(draft: Draft) -> None:
             await self._moves.settle(draft)
-            await self._read(name, draft)
+            await self.read(name, draft)
             await self._check_empty(name)
             draft.delete(self._keys.entry(name))
 

@@ -315,6 +315,7 @@ class SnapshotRecords:
             raise SnapshotNotFoundError("the last snapshot of the disk was deleted meanwhile")
         if await draft.read(keys.snapshot(record.vdi, tag)) is not None:
             raise SnapshotExistsError(f"{named.shown} has a snapshot {tag!r} already")
+        draft.charge(named.shown, adds_size=False)
         draft.put(keys.vdi_name(record.vdi), named)
         draft.put(keys.snapshot(record.vdi, tag), record)
 

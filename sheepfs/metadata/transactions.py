@@ -11,7 +11,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -40,10 +40,27 @@ _R = TypeVar("_R", bound=Record)
 _T = TypeVar("_T")
 
 
-class Draft:
-    """A transaction being built: the reads that it depends on, and its changes."""
+class Charge(NamedTuple):
+    """What a transaction may add to the folders above a name."""
 
-    def __init__(self, store: Store) -> None:
+    name: str
+    adds_size: bool
+    adds_snapshots: bool
+
+
+class Draft:
+    """A transaction being built: the reads that it depends on, and its changes.
+
+    Attributes:
+        is_retry: an earlier draft of the same change has lost a race.
+        charges: tell `Records.commit` which quotas to check.
+        later: what further transactions are bound to do after this one. Quotas count it now.
+    """
+
+    def __init__(self, store: Store, *, is_retry: bool = False) -> None:
+        self.is_retry = is_retry
+        self.charges: list[Charge] = []
+        self.later = Transaction((), ())
         self._store = store
         self._conditions: list[Unchanged] = []
         self._changes: list[Put | Delete] = []
@@ -56,7 +73,7 @@ class Draft:
     @property
     def transaction(self) -> Transaction:
         """What was drafted so far."""
-        return Transaction(self._conditions, self._changes)
+        return Transaction(list(dict.fromkeys(self._conditions)), self._changes)
 
     async def read(self, key: str) -> KeyValue | None:
         """Read a key; the transaction happens only if it is still the same then."""
@@ -68,6 +85,20 @@ class Draft:
         """Read a record as `read` does. Raises ProtocolError."""
         found = await self.read(key)
         return None if found is None else kind.decode(found.value)
+
+    async def peek(self, keys: Sequence[str]) -> dict[str, KeyValue]:
+        """Read those of some keys that exist, at one revision, without depending on them."""
+        return {kv.key: kv for kv in (await self._store.read(keys, (), 0)).found}
+
+    async def is_outdated(self) -> bool:
+        """Return whether a key that it depends on has changed, so that it would not commit."""
+        found = await self.peek([each.key for each in self._conditions])
+        revisions = {key: kv.mod_revision for key, kv in found.items()}
+        return any(revisions.get(each.key, 0) != each.mod_revision for each in self._conditions)
+
+    def charge(self, name: str, *, adds_size: bool = True, adds_snapshots: bool = True) -> None:
+        """Have the transaction checked against the quotas of the folders above a name."""
+        self.charges.append(Charge(name, adds_size, adds_snapshots))
 
     def unchanged(self, key: str, mod_revision: int) -> None:
         """Demand that a key is as it was read elsewhere; 0: that it does not exist."""
@@ -125,12 +156,16 @@ class Records:
 
     Args:
         clock: returns Unix time in seconds, for timestamps.
+
+    Attributes:
+        admit: checks each draft that has charges; see `Quotas.admit`.
     """
 
     def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
         self.store = store
         self.keys = keys
         self.clock = clock
+        self.admit: Decide[bool] | None = None
         self._complained: set[str] = set()
         self._repeatable = MergedCalls(self._commit_one, self._commit_many, _MOST_MERGED)
 
@@ -180,12 +215,18 @@ class Records:
 
         Args:
             patience_s: see `Store.commit`.
+
+        Raises:
+            QuotaExceededError: the transaction would exceed a folder's quota.
         """
         backoff = Backoff()
         while True:
-            draft = Draft(self.store)
+            draft = Draft(self.store, is_retry=backoff.has_waited)
             result = await decide(draft)
-            if draft.is_empty or await self.store.commit(draft.transaction, patience_s) is not None:
+            if draft.is_empty:
+                return result
+            is_admitted = not draft.charges or self.admit is None or await self.admit(draft)
+            if is_admitted and await self.store.commit(draft.transaction, patience_s) is not None:
                 return result
             await backoff.wait()
 
@@ -211,6 +252,11 @@ class Backoff:
 
     def __init__(self) -> None:
         self._limit_s = FIRST_BACKOFF_S
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether the first attempt is over."""
+        return self._limit_s > FIRST_BACKOFF_S
 
     async def wait(self) -> None:
         """Wait a random while, on average longer each time."""

@@ -22,6 +22,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import (
     DELETED,
+    PARTIAL,
     check_tag,
     check_vdi_name,
     full_name,
@@ -245,6 +246,7 @@ class TrashRecords:
             record = record.restricted(disk.mode, disk.uid, disk.gid)
         draft.put(keys.vdi_name(record.vdi), NameRecord(wanted_name))
         draft.put(key, record)
+        draft.charge(wanted_name, adds_size=False)
         return snapshot_file(wanted_name, tag)
 
     async def revive(self, vdi: int) -> bool:
@@ -260,6 +262,8 @@ class TrashRecords:
             if trashed is None or trashed.tag:
                 return False
             record = VdiRecord.decode(trashed.record.encode())
+            if PARTIAL in record.attributes:  # A restore resumes. Any other program may be a VM.
+                draft.charge(trashed.name)
             await draft.read(keys.vdi_name(vdi))
             draft.delete(keys.trashed(vdi))
             draft.put(

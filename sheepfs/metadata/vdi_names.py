@@ -48,6 +48,11 @@ class VdiNames:
         """Return the name of a VDI that lives or has snapshots. Raises ProtocolError."""
         return await self._records.get(self._keys.vdi_name(vdi), NameRecord)
 
+    async def shown(self, vdi: int) -> str:
+        """Return a VDI's name, or its former one if it is deleted; empty if nothing is left."""
+        named = await self.name_of(vdi)
+        return "" if named is None else named.shown
+
     async def all(self) -> dict[int, str]:
         """Return id -> name of all VDIs that live or have snapshots."""
         return dict(await self._followed.all())
@@ -69,6 +74,7 @@ class VdiNames:
             VdiNotFoundError, NotAFolderError: its parent is missing or not a folder.
         """
         await self._join(folder_of(name), draft)
+        draft.charge(name)
         if await draft.read(self._keys.vdi(name)) is not None:
             raise VdiExistsError(f"a disk {name!r} exists")
         entry = await draft.get(self._keys.entry(name), EntryRecord)

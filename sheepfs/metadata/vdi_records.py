@@ -323,6 +323,7 @@ class VdiRecords:
                     f"disk {new!r} has snapshots, which keep its name: delete them or rename it"
                     " before it is replaced"
                 )
+            draft.charge(new)
             draft.unchanged(keys.vdi(old), revision)
             draft.delete(keys.vdi(old))
             draft.put(keys.vdi(new), dataclasses.replace(record, changed=self._records.clock()))

@@ -94,6 +94,7 @@ class Node:
         self.held_elsewhere = False
         """The last try to attach failed since another mount holds the VDI."""
         self.locks = LockTable(on_locks)
+        volume.is_written_by_qemu = self.locks.has_qemu_writer
         self.unlocked = trio.Event()
         """Set, and replaced by a fresh one, whenever a lock is dropped."""
         self.askers: Askers

@@ -53,6 +53,10 @@ class LockTable:
     def __bool__(self) -> bool:
         return bool(self.held)
 
+    def has_qemu_writer(self) -> bool:
+        """Return whether QEMU, or one of its tools, has locked the file for writing."""
+        return any(map(is_qemu_writer, self.held))
+
     def conflict(self, wanted: Lock) -> Lock | None:
         """Return the held lock with the lowest start that `wanted` must wait for, if any."""
         blockers = [
@@ -128,6 +132,11 @@ def means_writing(lock: Lock, *, writable: bool) -> bool:
     if _is_in_qemu_ranges(lock) and not lock.exclusive:
         return lock.overlaps(101, 103)
     return writable and (lock.start, lock.end) != _LIBVIRT_RANGE
+
+
+def is_qemu_writer(lock: Lock) -> bool:
+    """Return whether a lock covers the byte by which QEMU says that it writes."""
+    return _is_in_qemu_ranges(lock) and lock.overlaps(101, 101)
 
 
 def denies_writers(lock: Lock) -> bool:

@@ -40,6 +40,7 @@ class FrozenVolume:
         self.handles = 0
         self.traffic = Traffic()
         self.on_idle: Callable[[FrozenVolume], None] = lambda volume: None
+        self.is_written_by_qemu: Callable[[], bool] = lambda: False
         self._router = router
         objects = ObjectReader(router, record.vdi, reads_files=True)
         vdi_map = VdiMap(record.map, record.maps, objects)
@@ -116,7 +117,7 @@ class FrozenVolume:
         """Refuse. Raises ReadOnlyError."""
         await self.attach()
 
-    async def resize(self, size: int) -> None:
+    async def resize(self, size: int, *, is_write: bool = False) -> None:
         """Refuse. Raises ReadOnlyError."""
         await self.attach()
 

@@ -238,6 +238,7 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
     Durability: with the next flush.
     """
     vdi_map, live = held.map, held.live
+    await held.quota.reserve(size)
     await held.make_room(size)
     async with held.whole_map(after=held.crash_resync.end_is_clear):
         if size > held.capacity:

@@ -28,6 +28,7 @@ CODES = {
     "outcome_unknown": "OutcomeUnknownError",
     "fenced": "FencedError",
     "no_space": "ShortageError NoSpaceError",
+    "quota_exceeded": "QuotaExceededError",
     "corrupt": "CorruptError",
     "data_lost": "ObjectNotFoundError LostWritesError",
     "io_error": "DiskError",

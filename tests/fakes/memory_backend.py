@@ -294,7 +294,7 @@ class MemoryVolume:
         self.vdi.zero(offset, min(length, max(self.size - offset, 0)))
         self._journal(f"punch {self.name} {offset} {length}")
 
-    async def resize(self, size: int) -> None:
+    async def resize(self, size: int, *, is_write: bool = False) -> None:
         check_vdi_size(size)
         await self.attach()
         await self._stall()

@@ -12,6 +12,7 @@ from sheepfs.core.errors import (
     HeldElsewhereError,
     NoSpaceError,
     OutcomeUnknownError,
+    QuotaExceededError,
     RetryableError,
     SheepError,
     UsageError,
@@ -46,6 +47,7 @@ _IN_JSON = {
         402,
         "DEPENDENCY_SERVICE_QUOTA_EXCEEDED",
     ),
+    "ResourceLimitExceeded": ("ServiceQuotaExceededException", 402, ""),
     "RequestLimitExceeded": ("RequestThrottledException", 400, "ACCOUNT_THROTTLED"),
     "InternalError": ("InternalServerException", 500, ""),
     "Unavailable": ("InternalServerException", 503, ""),
@@ -100,6 +102,8 @@ def from_sheepfs(error: SheepError) -> ApiError:
         return ApiError("Unavailable", text)
     if isinstance(error, NoSpaceError):
         return ApiError("InsufficientVolumeCapacity", text)
+    if isinstance(error, QuotaExceededError):
+        return ApiError("ResourceLimitExceeded", text)
     if isinstance(error, ConflictError):
         return ApiError("IdempotentParameterMismatch", text)
     if isinstance(error, UsageError):

@@ -25,6 +25,7 @@ _CODES = {
     ErrorCode.PROTECTED: StatusCode.FAILED_PRECONDITION,
     ErrorCode.DENIED: StatusCode.PERMISSION_DENIED,
     ErrorCode.NO_SPACE: StatusCode.RESOURCE_EXHAUSTED,
+    ErrorCode.QUOTA_EXCEEDED: StatusCode.RESOURCE_EXHAUSTED,
     # After these the sidecars assume that the change may have happened, and repeat the call.
     ErrorCode.UNAVAILABLE: StatusCode.UNAVAILABLE,
     ErrorCode.OUTCOME_UNKNOWN: StatusCode.UNAVAILABLE,

@@ -32,6 +32,7 @@ from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     HeldElsewhereError,
     NoSpaceError,
+    QuotaExceededError,
     SheepError,
     SnapshotNotFoundError,
     SnapshotProtectedError,
@@ -51,6 +52,7 @@ from sheepfs.core.names import (
     split_name,
     user_attributes,
 )
+from sheepfs.core.names import OWN_TAG as OWN_TAG
 from sheepfs.core.records import RetiredRecord, SnapshotRecord, VdiRecord
 from sheepfs.feedback import note
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
@@ -67,8 +69,6 @@ On a VDI the same key is `sheepfs.cluster.birth.ORIGIN`, which its snapshots do 
 """
 _RESTORED = "sheepfs.restored"
 """The id of that snapshot's VDI. In 0.1.0, clones and their snapshots inherit all attributes."""
-OWN_TAG = "sheepfs.own-tag"
-"""Attribute of a snapshot that a backup or a restore took: the tag that it got then."""
 _MIN_HOLE = 64 << 10
 """Shorter runs of zeros between data are written, to save a request."""
 _ZEROS = bytes(CHUNK)
@@ -525,6 +525,8 @@ class VolumeWriter:
         await completion(self._volume.flush)
 
     def _check(self) -> None:
+        if self._code == QuotaExceededError.errno:
+            raise QuotaExceededError.of_write(self._name)
         if self._code:
             error = NoSpaceError if self._code == NoSpaceError.errno else SheepError
             raise error(f"{self._name} cannot be written: {os.strerror(self._code)}")

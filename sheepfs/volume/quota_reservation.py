@@ -1,0 +1,107 @@
+"""Reserving room in a folder's quota before an attached disk grows.
+
+A holder changes the size in memory, and a flush saves it later. That is too late for a refusal, so
+the holder first raises the record's `reserved_size`, in a transaction that quotas check.
+
+Always holds:
+- No flush or detach is checked, and no write within the disk's size.
+- Neither are QEMU's writes beyond the end: a guest causes them by writing to a qcow2 disk.
+- A reservation ends with the next detach, by whichever holder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import trio
+
+from sheepfs.core.errors import QuotaExceededError, SheepError
+from sheepfs.core.records import VdiRecord
+from sheepfs.metadata.attach import Attachment
+from sheepfs.metadata.transactions import Draft
+from sheepfs.volume.recording import LiveRecord
+from sheepfs.volume.write_gate import WriteGate
+
+MOST_AHEAD_BYTES = 64 << 20
+"""How far a file that is appended to reserves ahead, so that few writes wait for etcd."""
+
+
+class QuotaReservation:
+    """The reservation of one attach.
+
+    Attributes:
+        is_written_by_qemu: returns whether QEMU has locked the disk for writing.
+    """
+
+    def __init__(self, attachment: Attachment, live: LiveRecord, gate: WriteGate) -> None:
+        self._attachment = attachment
+        self._quotas = attachment.quotas
+        self._live = live
+        self._gate = gate
+        self._is_unlimited = False
+        """The first write beyond the end has found no quota, so later ones do not ask."""
+        self._turn = trio.Lock()
+        self.is_written_by_qemu: Callable[[], bool] = lambda: False
+
+    def admits_write(self, end: int) -> bool:
+        """Return whether a write may grow the disk to `end` bytes without `reserve_for_write`."""
+        if self._quotas is None or not self._quotas.were_seen or self._is_unlimited:
+            return True
+        return end <= self._attachment.record.reserved_size or self.is_written_by_qemu()
+
+    async def reserve_for_write(self, end: int) -> None:
+        """Reserve `end` bytes, and some more if there is room. Raises like `reserve`."""
+        if self._quotas is None or self.admits_write(end):
+            return
+        async with self._turn:
+            if self.admits_write(end):
+                return
+            room_bytes = await self._quotas.room_bytes(await self._name())
+            if room_bytes is None:
+                self._is_unlimited = True
+                return
+            # Leave half of what remains to the folder's other writers.
+            spare_bytes = (self._attachment.record.charged_size + room_bytes - end) // 2
+            if spare_bytes > 0:
+                with suppress(QuotaExceededError):
+                    return await self._raise_to(end + min(end, spare_bytes, MOST_AHEAD_BYTES))
+            await self._raise_to(end)
+
+    async def reserve(self, size: int) -> None:
+        """Reserve room for the disk to have `size` bytes.
+
+        Raises:
+            QuotaExceededError: there is none.
+            LetGoError: the disk was released meanwhile.
+            SheepError: see `Attachment.save`.
+        """
+        is_covered = size <= max(self._live.size, self._attachment.record.reserved_size)
+        if not is_covered and self._quotas is not None and await self._quotas.exist():
+            await self._raise_to(size)
+
+    async def release(self) -> None:
+        """Give back what is reserved beyond the disk's size, or else leave that to the detach."""
+        if self._attachment.record.reserved_size > self._live.size:
+            with suppress(SheepError):
+                await self._attachment.save(
+                    lambda record: replace(record, reserved_size=self._live.size)
+                )
+
+    async def _raise_to(self, size: int) -> None:
+        def raised(record: VdiRecord) -> VdiRecord:
+            return replace(record, reserved_size=max(size, record.reserved_size))
+
+        async def charge(draft: Draft) -> None:
+            draft.charge(await self._name(), adds_snapshots=False)
+
+        self._gate.check()
+        try:
+            await self._attachment.save(raised, charge)
+        except SheepError:
+            self._gate.check()  # After a detach, the caller attaches the disk again and repeats.
+            raise
+
+    async def _name(self) -> str:
+        return await self._attachment.catalog.names.shown(self._attachment.vdi)

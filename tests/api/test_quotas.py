@@ -1,0 +1,107 @@
+"""Quotas limit what holders and transfers do, and never a VM's writes."""
+
+import pytest
+import trio
+
+from api.simulated import MIB, code_of, read, simulated
+from e2e.soak import slow
+from sheepfs.api import snapshots, trash, vdis
+from sheepfs.api.open_vdi import open_vdi
+from sheepfs.api.quotas import list_quotas, set_quota
+from sheepfs.api.transfer.access import Access
+from sheepfs.api.transfer.images import import_pieces
+from sheepfs.core.errors import QuotaExceededError
+
+pytestmark = slow
+
+
+async def used(client):
+    (quota,) = await list_quotas(client)
+    return quota.size, quota.snapshots
+
+
+async def refused(call):
+    with pytest.raises(QuotaExceededError):
+        await call
+
+
+@simulated
+async def test_a_running_vm_is_limited_in_all_but_its_writes(client, two):
+    await set_quota(client, "q", size="20M", snapshots=1)
+    await vdis.rename(client, "v1.raw", "q/v1.raw")
+    await refused(snapshots.clone(client, two.vdi, "q/clone"))
+    await refused(vdis.resize(client, two.vdi, 21 * MIB))
+    assert two.volume.size == 16 * MIB
+    await vdis.resize(client, two.vdi, 20 * MIB)
+    await vdis.create(client, "q/empty", 0)
+    await refused(snapshots.create_group(client, [two.vdi, "q/empty"], "both"))
+    await snapshots.create(client, two.vdi, "one")
+    layer = two.volume.open_layer
+    await refused(snapshots.create(client, two.vdi, "two"))
+    assert two.volume.open_layer == layer
+    assert await code_of(snapshots.create(client, two.vdi, "one")) == "exists"
+    await refused(snapshots.clone(client, "q/v1@one.raw", "q/clone"))
+    await two.volume.resize(8 * MIB)
+    assert await used(client) == (8 * MIB, 1)
+
+    await set_quota(client, "q", size=0)
+    two.lose_etcd()
+    await two.write(b"b")
+    two.heal()
+    two.volume.is_written_by_qemu = lambda: True
+    await two.write(b"c", 30 * MIB)
+    await two.volume.resize(32 * MIB, is_write=True)
+    await refused(two.volume.resize(33 * MIB))
+    assert await used(client) == (32 * MIB, 1)
+
+
+@simulated
+async def test_appends_copies_and_rollbacks_need_room(client, two):
+    await set_quota(client, "q", size="8M")
+    await vdis.create(client, "q/a", 0)
+    other = await vdis.create(client, "q/b", 0)
+    async with open_vdi(client, "q/a", writable=True) as file:
+        await file.write(5 * MIB, b"a")
+        await refused(vdis.resize(client, "q/b", 3 * MIB))  # No flush has saved the size yet.
+        await refused(file.write(8 * MIB, b"b"))
+        await file.write(6 * MIB - 1, b"c")
+    assert await used(client) == (6 * MIB, 0)
+    async with two.one.opened(other.id) as target:
+        await refused(two.one.copy_range(two.volume, 0, target, 0, 16 * MIB))
+
+    await snapshots.create(client, "q/a", "large")
+    await vdis.resize(client, "q/a", MIB, shrink=True)
+    await vdis.resize(client, "q/b", 3 * MIB)
+    await refused(snapshots.rollback(client, "q/a", "large"))
+    assert not await trash.list_all(client)
+    await vdis.delete(client, "q/b")
+    await snapshots.rollback(client, "q/a", "large")
+    assert await read(client, "q/a", 5 * MIB, 1) == b"a"
+
+    # A growth that is overtaken while it reserves room must not cut the disk back.
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(two.one.grow, two.vdi, 17 * MIB)
+        two.volume.is_written_by_qemu = lambda: True
+        reserve = two.volume.attached.quota.reserve
+
+        async def overtaken(size):
+            await reserve(size)
+            await two.write(b"d", 18 * MIB)
+
+        two.volume.attached.quota.reserve = overtaken
+    assert two.volume.size > 18 * MIB
+
+
+@simulated
+async def test_a_transfer_keeps_its_room_and_gets_its_snapshot(client, two):
+    async def pieces(offset):
+        await refused(vdis.create(client, "q/rival", 5 * MIB))
+        yield offset, b"x"
+
+    await set_quota(client, "q", size="8M", snapshots=0)
+    access = Access(two.other, exact_names=True)
+    await refused(import_pieces(access, pieces(9 * MIB), "q/a", 4 * MIB, 3, lambda _: None))
+    assert await used(client) == (0, 0)
+    await import_pieces(access, pieces(0), "q/a", 8 * MIB, 3, lambda _: None)
+    await access.snapshot_restored("q/a", "point", "identity")
+    assert await used(client) == (8 * MIB, 1)
