@@ -21,6 +21,7 @@ from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disk_classes import say_move
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
+from sheepfs.api.quotas import schedules_over_quota
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -137,6 +138,7 @@ async def health_with(
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
+        schedules_over_quota=await schedules_over_quota(session.catalog),
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
     )

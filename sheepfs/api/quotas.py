@@ -10,7 +10,7 @@ from sheepfs.api.disk_classes import folder_name
 from sheepfs.core.errors import UsageError
 from sheepfs.core.features import CLAIMS
 from sheepfs.core.quoting import excerpt
-from sheepfs.core.records import UNLIMITED, EntryRecord
+from sheepfs.core.records import UNLIMITED, EntryRecord, Record
 from sheepfs.feedback import note
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.folder_usage import FolderUsage, count_snapshots
@@ -89,6 +89,37 @@ async def set_quota(
 async def remove_quota(client: Client, folder: str) -> Quota:
     """Remove both limits of a folder. Raises VdiNotFoundError: there is no such folder."""
     return await set_quota(client, folder, size="unlimited", snapshots="unlimited")
+
+
+@dataclass(frozen=True, slots=True)
+class _RunFields(Record):
+    """What health needs of a `RunRecord`. It cannot import schedules, which are a higher layer."""
+
+    over_quota: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _ScheduleFields(Record):
+    """Likewise of a `ScheduleRecord`."""
+
+    paused: bool = False
+
+
+async def schedules_over_quota(catalog: Catalog) -> dict[str, str]:
+    """Return the active schedules whose last run has met a quota, each with a disk that it hit."""
+    if not await catalog.quotas.exist():
+        return {}
+    keys, found = catalog.keys, {}
+    runs = await catalog.records.read_all(
+        keys.last_runs,
+        lambda kv: (kv.key.removeprefix(keys.last_runs), _RunFields.decode(kv.value)),
+    )
+    for name, run in runs:
+        if run.over_quota:
+            schedule = await catalog.records.get(keys.schedules + name, _ScheduleFields)
+            if schedule is not None and not schedule.paused:
+                found[name] = run.over_quota
+    return found
 
 
 def _parse_limit(limit: int | str | None, what: str) -> int | None:

@@ -63,6 +63,7 @@ class Keys:
         self.backups = self.root + "backups/"
         self.schedules = self.root + "schedules/"
         self.schedule_runs = self.root + "schedule-runs/"
+        self.last_runs = self.schedule_runs + "last/"
         self.freezers = self.schedule_runs + "freezers/"
         self.freeze_requests = self.schedule_runs + "requests/"
         self.frozen = self.schedule_runs + "frozen/"

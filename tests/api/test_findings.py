@@ -151,6 +151,7 @@ CASES = {
     "authority-expires": facts(says={"authority_until": NOW}),
     "authority-rotating": facts(says={"rotation": "trust"}),
     "export-stale": facts(says=ExportsRecord(1).status(NOW)),
+    "schedule-over-quota": facts(schedules_over_quota={"hourly": "team/vm1.raw"}),
     "export-failed": facts(export_failures={"host2": "no room"}),
 }
 

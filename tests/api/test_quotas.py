@@ -3,11 +3,14 @@
 import pytest
 import trio
 
+from api.scheduling import add, keys_of_problems, tags
 from api.simulated import MIB, code_of, read, simulated
 from e2e.soak import slow
 from sheepfs.api import snapshots, trash, vdis
+from sheepfs.api.health import get_health
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.api.quotas import list_quotas, set_quota
+from sheepfs.api.schedules import running
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import import_pieces
 from sheepfs.core.errors import QuotaExceededError
@@ -105,3 +108,22 @@ async def test_a_transfer_keeps_its_room_and_gets_its_snapshot(client, two):
     await import_pieces(access, pieces(0), "q/a", 8 * MIB, 3, lambda _: None)
     await access.snapshot_restored("q/a", "point", "identity")
     assert await used(client) == (8 * MIB, 1)
+
+
+@simulated
+async def test_a_schedule_that_meets_a_quota_raises_a_finding(client, two):
+    async def findings():
+        found = (await get_health(client)).findings
+        return [each.subject for each in found if each.code == "schedule-over-quota"]
+
+    await set_quota(client, "q", snapshots=0)
+    await vdis.rename(client, "v1.raw", "q/v1.raw")
+    await vdis.create(client, "free.raw", MIB)
+    await add(client, patterns=("*", "q/*"))
+    run = await running.run_now(client, "s")
+    assert await tags(client, "free.raw") == [run.tag]
+    assert await findings() == ["s"]
+    assert "schedule:s:failed" in await keys_of_problems(client)
+    await set_quota(client, "q", snapshots=1)
+    await running.run_now(client, "s")
+    assert await findings() == []

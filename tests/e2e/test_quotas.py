@@ -27,7 +27,7 @@ def shared_cluster(new_cluster):
 @pytest.fixture
 def admin(mounted):
     cluster = mounted.cluster
-    with sheepfs.connect(cluster.etcd_address, cluster.name, identity=cluster.identity) as found:
+    with sheepfs.connect(cluster.etcd_address, cluster.cluster, identity=cluster.identity) as found:
         yield found
 
 
@@ -65,7 +65,6 @@ def test_programs_get_edquot_but_a_guest_does_not(mounted, admin):
 def test_only_an_admin_sets_a_quota_and_exports_have_it(mounted, admin):
     limited(mounted, admin, "kept", 12345)
     cluster = mounted.cluster
-    cluster.sheepctl("cluster", "security", "--etcd-users")
     as_mount = ("--json", "--identity", str(cluster.mount_identity))
     for words, code in (
         ("quota remove kept", "denied"),

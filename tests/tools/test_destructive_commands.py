@@ -100,6 +100,7 @@ HARMLESS = {
     "object": "locate",
     "snapshot": "create list tree info rename protect unprotect",
     "trash": "list restore",
+    "quota": "set list remove",
     "cold": "create list default pause resume",
     "backup": "run list restore verify",
     "backup target": "add list remove",

@@ -122,6 +122,7 @@ CODES: dict[str, Code] = {
     "restore-unfinished": Code(ADVICE),
     "loss-accepted": Code(ADVICE),
     "lost-node-back": Code(ADVICE),
+    "schedule-over-quota": Code(ADVICE),
     "copies-not-rebuilt": Code(ADVICE),
     "cold-pool-too-small": Code(ADVICE, "add nodes"),
     "class-stands-in": Code(ADVICE, "add drives of the hot class"),

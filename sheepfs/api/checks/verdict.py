@@ -22,6 +22,7 @@ from sheepfs.api.checks import (
     metadata,
     nodes,
     placement,
+    quotas,
     resources,
     sentences,
 )
@@ -62,6 +63,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     placement.check_classes,
     placement.check_spread,
     placement.check_zones,
+    quotas.check_schedules,
     resources.check_limits,
     resources.check_space,
 )

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.api.schedules.turns import Turns
-from sheepfs.core.errors import ConflictError, SheepError
+from sheepfs.core.errors import ConflictError, QuotaExceededError, SheepError
 from sheepfs.tasks import first_error, notes_of
 
 log = logging.getLogger(__name__)
@@ -53,6 +53,8 @@ class Outcome:
     """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
     has_skipped: bool = False
     """The latest run has left out work that an earlier one was still doing."""
+    over_quota: set[str] = field(default_factory=set)
+    """The steps that a folder's quota has refused."""
 
     def may_start(self, work: Hashable) -> bool:
         """Return whether no run has reserved this; otherwise it is made up for later."""
@@ -88,6 +90,8 @@ class Outcome:
             if not isinstance(first, SheepError | OSError):
                 log.exception("%s", what)
             self.has_conflict |= isinstance(first, ConflictError)
+            if isinstance(first, QuotaExceededError):
+                self.over_quota.add(what)
             self.errors.setdefault(what, reason(error))
 
     def ending(self, run: RunRecord, now: float) -> RunRecord:
@@ -105,6 +109,7 @@ class Outcome:
             errors=_first(errors),
             warnings=_first(self.warnings),
             failed=len(errors),
+            over_quota=min(self.over_quota & errors.keys(), default=""),
             note="; ".join(dict.fromkeys(self.notes)),
             has_conflict=self.has_conflict,
             as_of=self.as_of or run.as_of,

@@ -27,7 +27,7 @@ class ScheduleKeys:
 
     def __init__(self, keys: Keys) -> None:
         self.schedules = keys.schedules
-        self.runs = keys.schedule_runs + "last/"
+        self.runs = keys.last_runs
         self.claims = keys.schedule_runs + "claims/"
         self.services = keys.schedule_runs + "services/"
         self.freezers = keys.freezers
@@ -129,6 +129,8 @@ class RunRecord(Record):
     """Which of its points are known to be damaged."""
     failed: int = field(default=0, metadata=LATER)
     """The number of errors, with those beyond the limit."""
+    over_quota: str = field(default="", metadata=LATER)
+    """The first disk whose error is a folder's quota."""
 
     @property
     def retry_at(self) -> float | None:

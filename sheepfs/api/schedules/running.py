@@ -166,6 +166,7 @@ class _Runs:
         self._retry_s = FIRST_RETRY_S if is_due else min(2 * self._retry_s, LAST_RETRY_S)
         outcome.errors, outcome.notes, outcome.verified_to = {}, [], None
         outcome.has_skipped = outcome.has_conflict = False
+        outcome.over_quota.clear()
         return True
 
     def _so_far(self, *, is_whole: bool) -> RunRecord:
@@ -243,7 +244,7 @@ async def _take_missing(
     taken = await taker.taken(held.schedule)
     disks = [d for d in disks if d.id not in taken and outcome.may_start(("snapshot", d.id))]
     # Apart, because the errors of backups have the same names.
-    own = Outcome(busy=outcome.busy)
+    own = Outcome(busy=outcome.busy, over_quota=outcome.over_quota)
     with outcome.reserve(*(("snapshot", disk.id) for disk in disks)) as release:
         await _snapshot(taker, held, disks, own, lambda disk: release(("snapshot", disk.id)))
     taken = await taker.taken(held.schedule)

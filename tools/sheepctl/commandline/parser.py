@@ -25,6 +25,7 @@ from sheepctl.commandline import (
     node,
     object,
     quickstart,
+    quota,
     report,
     rescue,
     schedule,
@@ -41,7 +42,7 @@ from sheepfs.service import Parser, add_version
 
 AREAS = (
     *(quickstart, status, cluster, join, leave, host, drive, node, scrub, top, events),
-    *(vdi, object, snapshot, trash, cold, backup, schedule, alert),
+    *(vdi, object, snapshot, trash, quota, cold, backup, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, report, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."
