@@ -184,6 +184,10 @@ class Quotas:
             _check_size(limits, usage.size_bytes, size_bytes)
             await self._check_snapshots(limits, usage, snapshots)
 
+    async def limits_size(self, name: str) -> bool:
+        """Return whether a folder above a name has a limit on size."""
+        return bool(await self._limits([Charge(name, True, False)], Draft(self._store)))
+
     async def room_bytes(self, name: str) -> int | None:
         """Return by how much the disk of a name could grow now; None if no quota limits it."""
         rooms = []

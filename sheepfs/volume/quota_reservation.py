@@ -26,6 +26,8 @@ from sheepfs.volume.write_gate import WriteGate
 
 MOST_AHEAD_BYTES = 64 << 20
 """How far a file that is appended to reserves ahead, so that few writes wait for etcd."""
+ASK_AGAIN_S = 0.5
+"""How long a write waits to learn whether its file has come under a quota."""
 
 
 class QuotaReservation:
@@ -40,14 +42,15 @@ class QuotaReservation:
         self._quotas = attachment.quotas
         self._live = live
         self._gate = gate
-        self._is_unlimited = False
-        """The first write beyond the end has found no quota, so later ones do not ask."""
+        may_be_limited = self._quotas is not None and self._quotas.were_seen
+        self._free_until = 0 if may_be_limited else live.size + MOST_AHEAD_BYTES
+        """No quota applied when last asked, so writes may grow it to this size without asking."""
         self._turn = trio.Lock()
         self.is_written_by_qemu: Callable[[], bool] = lambda: False
 
     def admits_write(self, end: int) -> bool:
         """Return whether a write may grow the disk to `end` bytes without `reserve_for_write`."""
-        if self._quotas is None or not self._quotas.were_seen or self._is_unlimited:
+        if self._quotas is None or end <= self._free_until:
             return True
         return end <= self._attachment.record.reserved_size or self.is_written_by_qemu()
 
@@ -58,10 +61,13 @@ class QuotaReservation:
         async with self._turn:
             if self.admits_write(end):
                 return
-            room_bytes = await self._quotas.room_bytes(await self._name())
+            room_bytes = None
+            if not self._free_until or await self._has_become_limited():
+                room_bytes = await self._quotas.room_bytes(await self._name())
             if room_bytes is None:
-                self._is_unlimited = True
+                self._free_until = end + MOST_AHEAD_BYTES
                 return
+            self._free_until = 0
             # Leave half of what remains to the folder's other writers.
             spare_bytes = (self._attachment.record.charged_size + room_bytes - end) // 2
             if spare_bytes > 0:
@@ -78,8 +84,20 @@ class QuotaReservation:
             SheepError: see `Attachment.save`.
         """
         is_covered = size <= max(self._live.size, self._attachment.record.reserved_size)
-        if not is_covered and self._quotas is not None and await self._quotas.exist():
+        if not is_covered and await self._is_limited():
+            self._free_until = 0
             await self._raise_to(size)
+
+    async def _is_limited(self) -> bool:
+        if self._quotas is None or not await self._quotas.exist():
+            return False
+        return await self._quotas.limits_size(await self._name())
+
+    async def _has_become_limited(self) -> bool:
+        """Without an answer, assume that it has not: writes go on while etcd is away (I10)."""
+        with trio.move_on_after(ASK_AGAIN_S), suppress(SheepError):
+            return await self._is_limited()
+        return False
 
     async def release(self) -> None:
         """Give back what is reserved beyond the disk's size, or else leave that to the detach."""

@@ -1,5 +1,7 @@
 """Quotas limit what holders and transfers do, and never a VM's writes."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -13,6 +15,7 @@ from sheepfs.api.quotas import list_quotas, set_quota
 from sheepfs.api.schedules import running
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import import_pieces
+from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import QuotaExceededError
 
 pytestmark = slow
@@ -127,3 +130,16 @@ async def test_a_schedule_that_meets_a_quota_raises_a_finding(client, two):
     await set_quota(client, "q", snapshots=1)
     await running.run_now(client, "s")
     assert await findings() == []
+
+
+@simulated
+async def test_an_open_file_notices_a_new_quota_and_needs_no_etcd_before(client, two):
+    two.lose_etcd()
+    await completion(partial(two.volume.write, 100 * MIB, b"b"))
+    two.heal()
+    await set_quota(client, "q", size="150M")
+    await two.volume.resize(110 * MIB)
+    assert not two.volume.record.reserved_size
+    await vdis.rename(client, "v1.raw", "q/v1.raw")
+    with pytest.raises(OperationError, match="EDQUOT"):
+        await two.write(b"c", 170 * MIB)
