@@ -392,6 +392,7 @@ async def _commit(cluster: Cluster, decide: Decide[None]) -> None:
         if not (found and found.map.restore):
             raise UsageError("this works only between a restore of the metadata and its release")
         await decide(draft)
+        draft.charges.clear()  # No quota may refuse data that the release would then free.
 
     give_up = trio.current_time() + BRIEF_HOLD_S
     while True:

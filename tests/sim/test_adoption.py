@@ -89,6 +89,7 @@ async def test_later_writes_snapshots_clones_and_disks_come_back(world, cold):
     async with mounted(world, cold):
         await world.wait_whole()
         planned = await adopt(cold.mount, dry_run=True)
+        await cold.mount.catalog.quotas.set("", 0, 0)  # It must not hold anything back.
         done = await adopt(cold.mount)
         assert done == planned
         assert await adopt(cold.mount) == Adoption()
