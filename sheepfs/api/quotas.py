@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 
 from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.disk_classes import folder_name
@@ -42,6 +43,11 @@ class Quota:
         if room == 0:
             return "full"
         return "ok" if room > 0 else "over"
+
+    def concerns(self, folder: str) -> bool:
+        """Return whether it limits a folder, or something within that."""
+        own, other = PurePosixPath("/", self.folder), PurePosixPath("/", folder)
+        return own.is_relative_to(other) or other.is_relative_to(own)
 
 
 @with_catalog

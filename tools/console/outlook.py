@@ -31,6 +31,7 @@ from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
 from sheepfs.api.mutes import Mute
 from sheepfs.api.nodes import all_wishes, rows_of
+from sheepfs.api.quotas import Quota, list_quotas
 from sheepfs.api.schedules import status as schedules
 from sheepfs.api.scrub import scrub_state
 from sheepfs.api.session import Answers, Session
@@ -74,6 +75,7 @@ class Disks(NamedTuple):
     snapshots: Sequence[Snapshot]
     trash: Sequence[Mapping[str, Any]]
     listed: float = 0.0
+    quotas: Sequence[Quota] = ()
 
 
 class Scrubbing(NamedTuple):
@@ -254,7 +256,7 @@ class Outlook:
 
     async def _watch_disks(self) -> None:
         keys = self.session.keys
-        prefixes = (keys.vdis, keys.locks, keys.snapshots, keys.trash)
+        prefixes = (keys.vdis, keys.locks, keys.snapshots, keys.trash, keys.entries)
         async with self.session.store.watch(*prefixes, poll_s=ALL_THE_SAME_S) as hints:
             async for _ in hints:
                 self._is_changed = True
@@ -273,10 +275,11 @@ class Outlook:
         try:
             trash = [trash_facts(*each) for each in await trash_items(catalog)]
             vdis, snapshots = await all_vdis(catalog), await catalog.snapshots.all()
+            quotas = await list_quotas(catalog)
         except BaseException:
             self._is_changed = True
             raise
-        self._listed = Disks(vdis, snapshots, trash, time.time())
+        self._listed = Disks(vdis, snapshots, trash, time.time(), quotas)
         is_in_use = any(vdi["held_by"] for vdi in vdis)
         self._recount_at = began_at + IN_USE_S if is_in_use else float("inf")
         self._list_again_at = began_at + REST * (time.thread_time() - began_s)

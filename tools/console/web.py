@@ -368,6 +368,7 @@ class Web:
             targets=offsite.targets if offsite else (),
             folder=folder,
             search=search,
+            quotas=[each for each in disks.quotas if each.concerns(folder)] if disks else (),
             listing=pages.listing(disks, folder, search, page) if disks else None,
             loads=pages.loads(self._outlook.traffic.peek()),
             snapshots=pages.snapshot_counts(disks) if disks else {},
