@@ -35,12 +35,11 @@ def test_a_quota_is_set_met_and_removed(sheepctl):
 
 @slow
 def test_bad_input_changes_nothing(sheepctl):
-    revision = sheepctl.server.revision
     for line in ("team", "team --size lots", "team --snapshots=-1", "a@b --size 1G"):
         sheepctl.bad(2, f"quota set {line}")
     sheepctl.bad(2, "quota set --size 1G", "")
     assert "no folder" in sheepctl.bad(1, "quota remove team")
-    assert sheepctl.server.revision == revision
+    assert [key for key in sheepctl.server.keys if key.startswith(KEYS.root)] == [KEYS.config]
 
 
 def test_platforms_do_not_take_a_refusal_for_a_fault():
