@@ -27,6 +27,7 @@ from sheepfs.core.errors import (
     CorruptError,
     HeldElsewhereError,
     ObjectNotFoundError,
+    TerminalError,
     UsageError,
     VdiExistsError,
 )
@@ -41,8 +42,10 @@ from sheepfs.core.records import (
     LayerRecord,
     Purpose,
     SnapshotRecord,
+    TrashRecord,
     VdiRecord,
 )
+from sheepfs.core.restore import is_restored
 from sheepfs.feedback import progress
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.stored_map import read_map
@@ -110,7 +113,10 @@ async def adopt(
 
 
 async def complete_known_disks(cluster: Cluster) -> None:
-    """Adopt only the later parts of known disks' maps. Raises as `adopt`."""
+    """Adopt only the later parts of known disks' maps, before a release.
+
+    Raises as `adopt`, and TerminalError: a disk still lacks data.
+    """
     await _Adopter(cluster, False, Adoption()).complete_known()
 
 
@@ -192,12 +198,64 @@ class _Adopter:
                 moved(len(maps))
 
     async def complete_known(self) -> None:
-        """Extend the records that lack map objects. A disk in use has done that at its attach."""
+        """Extend the records that no attach has completed, also those in the trash."""
+        trashed = [item for item, _ in await self._catalog.trash.all() if not item.tag]
         await self._take_stock()
-        for layer, (_, disk) in list(self._disks.items()):
-            if self._survey.stored.get(layer, 0) & ~disk.maps:
-                with suppress(*_OBSTACLES):
-                    await self._extend(layer)
+        with progress("reading maps", len(trashed) + len(self._disks), things=True) as moved:
+            for item in trashed:
+                await self._complete_trashed(item)
+                moved(1)
+            for _, disk in list(self._disks.values()):
+                if self._is_restored(disk) or self._lacks_maps(disk):
+                    await self._complete(disk)
+                moved(1)
+
+    def _is_restored(self, disk: VdiRecord) -> bool:
+        return is_restored(self._cluster.router.map.restore, disk.layer)
+
+    def _lacks_maps(self, disk: VdiRecord) -> bool:
+        return bool(self._survey.stored.get(disk.map, 0) & ~disk.maps)
+
+    async def _complete(self, disk: VdiRecord) -> None:
+        try:
+            await self._extend(disk.map)
+        except _OBSTACLES as error:
+            # An attach may have completed the record, but a disk can be in use without one.
+            name, current, _ = await self._catalog.vdis.find(disk.id)
+            is_in_use = isinstance(error, HeldElsewhereError)
+            if self._lacks_maps(current) or (is_in_use and self._is_restored(current)):
+                remedy = "Stop what uses it" if is_in_use else "Repair or delete it"
+                raise TerminalError(
+                    f"nothing was released, because {name} would lose its later data: {error}."
+                    f" {remedy}, and run the command again"
+                ) from error
+
+    async def _complete_trashed(self, item: TrashRecord) -> None:
+        """Extend a deleted disk, which may have left the trash after the export.
+
+        It needs no new open layer yet: its first attach gives it one.
+        """
+        survey, key = self._survey, self._catalog.keys.trashed(item.id)
+        disk = VdiRecord.decode(item.record.encode())
+        if not self._is_restored(disk) or disk.map not in survey.stored:
+            return
+        size = disk.size
+        # Deleting a damaged disk must clear the way for the release.
+        with suppress(CorruptError, ObjectNotFoundError):
+            size = await survey.size_for(await survey.read(disk.map, disk.maps), size)
+        changed = replace(disk, maps=disk.maps | survey.stored[disk.map], size=size)
+
+        async def decide(draft: Draft) -> None:
+            current = await draft.get(key, TrashRecord)
+            if current is None or current.record != item.record:
+                raise TerminalError(
+                    f"{item.name} changed meanwhile, and nothing was released: run the command"
+                    " again"
+                )
+            draft.put(key, replace(current, record=changed.encode().decode()))
+
+        if changed != disk:
+            await _commit(self._cluster, decide)
 
     async def _take_stock(self) -> None:
         """Read the records before the nodes' lists, so that no new map seems to be gone."""
@@ -244,8 +302,7 @@ class _Adopter:
         restore = self._cluster.router.map.restore
         if restore is None or not summary.layers:
             return False
-        last = max(restore.known.layer, restore.seen.layer)
-        return serial_of(summary.id) <= last < min(map(serial_of, summary.layers))
+        return restore.covers(summary.id) and not any(map(restore.covers, summary.layers))
 
     async def _adopt_maps(self, later: Iterable[int], known: Known) -> None:
         summaries = [await self._survey.read(each) for each in later if each not in known.families]

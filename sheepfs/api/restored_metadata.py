@@ -58,7 +58,8 @@ async def resume(session: Session) -> None:
 async def release(client: Client, hold: Hold) -> None:
     """Let the nodes free what the metadata does not name.
 
-    Raises TerminalError: `hold` has an obstacle, or there are more reasons by now.
+    Raises TerminalError: `hold` has an obstacle, there are more reasons by now, or a known disk
+    would lose data.
     """
     if hold.obstacle:
         raise TerminalError(f"nothing was released: {hold.obstacle}")

@@ -16,7 +16,6 @@ import random
 import trio
 
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.restored_maps import needs_resync
 from sheepfs.core.errors import CorruptError, HeldElsewhereError, SheepError, VdiNotFoundError
 from sheepfs.core.names import DELETED
 from sheepfs.volume.volume import Volume
@@ -105,6 +104,6 @@ async def resync(cluster: Cluster, vdi: int) -> None:
         SheepError: etcd does not answer.
     """
     async with cluster.opened(vdi, again=True) as volume:
-        if isinstance(volume, Volume) and needs_resync(cluster.router, volume.record):
+        if isinstance(volume, Volume) and not volume.record.clean:
             await volume.resync()
     await cluster.catalog.vdis.bury(vdi)

@@ -107,7 +107,7 @@ class Cluster:
         catalog.claims.ask = asking(router)
         catalog.claims.is_used_here = self.volumes.holds
         self._remote = RemoteActivity(catalog, asking(router), nursery)
-        self._attributes = FileAttributes(catalog, self.volumes, self._remote)
+        self._attributes = FileAttributes(catalog, router, self.volumes, self._remote)
         transactions = LayerTransactions(catalog, router)
         self._snapshots = Snapshots(catalog, router, transactions)
         self._operations = HolderOperations(

@@ -13,7 +13,9 @@ from sheepfs.cluster.remote_activity import RemoteActivity
 from sheepfs.core.backend import Attributes
 from sheepfs.core.errors import ReadOnlyError
 from sheepfs.core.records import EntryRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.restore import is_restored
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.net.router import Router
 from sheepfs.volume.attributes import vdi_attributes
 from sheepfs.volume.frozen import snapshot_attributes
 from sheepfs.volume.volume import Volume
@@ -22,8 +24,11 @@ from sheepfs.volume.volume import Volume
 class FileAttributes:
     """A VDI's holder knows more than its record in etcd, and is asked first."""
 
-    def __init__(self, catalog: Catalog, volumes: OpenVolumes, remote: RemoteActivity) -> None:
+    def __init__(
+        self, catalog: Catalog, router: Router, volumes: OpenVolumes, remote: RemoteActivity
+    ) -> None:
         self._catalog = catalog
+        self._router = router
         self._volumes = volumes
         self._remote = remote
 
@@ -36,7 +41,8 @@ class FileAttributes:
             return volume.attributes()
         if isinstance(record, SnapshotRecord):
             return snapshot_attributes(item.name, record)
-        return vdi_attributes(item.name, self._remote.current(record), is_written=not record.clean)
+        is_written = not record.clean or is_restored(self._router.map.restore, record.layer)
+        return vdi_attributes(item.name, self._remote.current(record), is_written=is_written)
 
     async def of_all(self, items: Sequence[Item]) -> list[Attributes]:
         """Return the attributes of items, with what their holders have reported."""

@@ -16,16 +16,7 @@ from dataclasses import replace
 import trio
 
 from sheepfs.core.errors import RetryableError, UnreachableError
-from sheepfs.core.geometry import (
-    MAP_ENTRIES_PER_OBJECT,
-    OBJECT_SIZE,
-    index_of,
-    is_map_object,
-    map_object,
-    pool_of_layer,
-    serial_of,
-)
-from sheepfs.core.records import VdiRecord
+from sheepfs.core.geometry import index_of, is_map_object, map_object, pool_of_layer
 from sheepfs.core.wire import FLAG_UNCHARGED, USAGE
 from sheepfs.metadata.attach import Attachment
 from sheepfs.net.router import Router
@@ -38,23 +29,12 @@ PATIENCE_S = 30.0
 RETRY_S = 0.5
 
 
-def needs_resync(router: Router, record: VdiRecord) -> bool:
-    """Return whether a disk is unclean, or has a restored record that may lack map objects."""
-    if not record.clean:
-        return True
-    restore = router.map.restore
-    if restore is None or serial_of(record.layer) > restore.seen.layer:
-        return False
-    last = record.size // (MAP_ENTRIES_PER_OBJECT * OBJECT_SIZE)
-    return not all(record.maps >> index & 1 for index in range(last + 1))
-
-
 async def complete_record(router: Router, held: Attachment) -> None:
     """Have a restored record name all of its map. Raises SheepError: the attach must fail."""
     # After the release, the data that such a map object names may have been freed.
     if not router.map.restore:
         return
-    stored = await _stored_objects(router, held.record.map)
+    stored = await stored_objects(router, held.record.map)
     if stored & ~held.record.maps:
         await held.save(lambda record: replace(record, maps=record.maps | stored))
         log.info("disk %d gets the data that was written after the restored metadata", held.vdi)
@@ -67,8 +47,8 @@ async def complete_record(router: Router, held: Attachment) -> None:
         )
 
 
-async def _stored_objects(router: Router, layer: int) -> int:
-    """Return a bit for each object of a map that the nodes have."""
+async def stored_objects(router: Router, layer: int) -> int:
+    """Return a bit for each object of a map that the nodes have. Raises SheepError."""
     problem = "a node does not answer"
     with trio.move_on_after(PATIENCE_S):
         while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from sheepfs.core.geometry import serial_of
 from sheepfs.core.seen import HighestSeen
 
 RELEASE = "sheepctl metadata release"
@@ -34,6 +35,10 @@ class Restore(NamedTuple):
         known, seen = map(HighestSeen.parse, row[2:4])
         return cls(int(row[0]), int(row[1]), known, seen, bool(row[4]))
 
+    def covers(self, layer: int) -> bool:
+        """Return whether a layer is older than the restore, also before any node has started."""
+        return serial_of(layer) <= max(self.known.layer, self.seen.layer)
+
     def doubts(self) -> list[str]:
         """Say what the metadata may lack."""
         found = []
@@ -44,3 +49,8 @@ class Restore(NamedTuple):
         if self.was_in_use or self.seen.token > self.known.token:
             found.append("disks may have been written, have grown or have left the trash since")
         return found
+
+
+def is_restored(restore: Restore | None, open_layer: int) -> bool:
+    """Return whether a disk's record may lack later data. Completing it renews its open layer."""
+    return restore is not None and restore.covers(open_layer)

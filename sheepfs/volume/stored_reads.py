@@ -25,8 +25,9 @@ import trio
 from sheepfs.callbacks import in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
-from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object, serial_of
+from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
 from sheepfs.core.records import VdiRecord
+from sheepfs.core.restore import is_restored
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.mount_lane import MapLease, ObjectLease
 from sheepfs.metadata.store import NO_ANSWER
@@ -42,7 +43,8 @@ from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
 
-LATER_MAPS_S = 10.0
+LATER_MAPS_S = 60.0
+"""Outlasts another host's first attach after a restore (`restored_maps.PATIENCE_S`)."""
 READER_MAP_S = 1.0
 """The record and the map are refreshed after this long, even if no node refuses the token."""
 LOOK_S = 2.0
@@ -348,7 +350,9 @@ class StoredReads:
             compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
-        is_free = is_free and not self._retries
+        # A token would vouch for holes where nobody has looked for later map objects.
+        may_lack_maps = is_in_order is None and self._is_restored()
+        is_free = is_free and not self._retries and not may_lack_maps
         is_unchanged = is_free and is_in_order is not None
         self._use(token if is_free else 0, compares=compares, is_unchanged=is_unchanged)
         if is_unchanged:
@@ -358,8 +362,7 @@ class StoredReads:
 
     def _is_restored(self) -> bool:
         """Return whether the record is older than a restore, and no holder has checked it."""
-        restore = self._router.map.restore
-        return restore is not None and serial_of(self._volume.record.layer) <= restore.seen.layer
+        return is_restored(self._router.map.restore, self._volume.record.layer)
 
     async def _find_later_maps(self) -> bool | None:
         """Wait until a restored record shows no later data as a hole (I3). Any attach mends it.

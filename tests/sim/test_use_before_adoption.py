@@ -12,6 +12,7 @@ from sheepfs.callbacks import read_bytes
 from sheepfs.cluster import restored_maps
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.records import HolderRecord
+from sheepfs.volume import stored_reads
 from sim.packed_cluster import DISK, noise, told
 from sim.stories import change
 from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of, release_with_yes
@@ -64,6 +65,7 @@ async def test_no_read_or_write_begins_until_the_nodes_have_listed_the_map(world
         with (
             mock.patch.object(restored_maps, "usage_of", side_effect=UnreachableError("silence")),
             mock.patch.object(restored_maps, "PATIENCE_S", 1),
+            mock.patch.object(stored_reads, "LATER_MAPS_S", 10),
         ):
             with pytest.raises(SheepError):
                 await cold.check_reads()

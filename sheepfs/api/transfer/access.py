@@ -17,6 +17,7 @@ from typing import TypeAlias
 import trio
 
 from sheepfs.api import audit, snapshots, vdis
+from sheepfs.api.analysis.map_survey import MapSurvey
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
@@ -27,7 +28,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.restored_maps import needs_resync
+from sheepfs.cluster.restored_maps import stored_objects
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -54,6 +55,7 @@ from sheepfs.core.names import (
 )
 from sheepfs.core.names import OWN_TAG as OWN_TAG
 from sheepfs.core.records import RetiredRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.restore import is_restored
 from sheepfs.feedback import note
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.replication.object_reader import ObjectReader
@@ -173,16 +175,25 @@ class Access:
             return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         compares = False
-        needs_attach = needs_resync(router, record)
-        if needs_attach and not await self._cluster.attachments.is_kept_in_order(record.id):
+        if not record.clean and not await self._cluster.attachments.is_kept_in_order(record.id):
             try:
                 await resync(self._cluster, record.id)
                 _, record, _ = await self._catalog.vdis.find(found.vdi)
             except HeldElsewhereError:
                 compares = True
+        if is_restored(router.map.restore, record.layer):
+            record, compares = await self._with_later_data(record), True
         reader = ObjectReader(router, record.id)
         reader.compares = compares
         return Image(reader, record.size, record.map, record.maps)
+
+    async def _with_later_data(self, record: VdiRecord) -> VdiRecord:
+        """Return a restored record with the map objects and the size that an attach would find."""
+        router = self._cluster.router
+        maps = record.maps | await stored_objects(router, record.map)
+        survey = MapSurvey(router)
+        size = await survey.size_for(await survey.read(record.map, maps), record.size)
+        return replace(record, maps=maps, size=size)
 
     def flushed(self, volume: Volume) -> Image:
         """Open what the nodes have of a VDI that is attached here, and was just flushed."""
