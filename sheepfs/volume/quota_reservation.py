@@ -20,6 +20,7 @@ import trio
 from sheepfs.core.errors import QuotaExceededError, SheepError
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment
+from sheepfs.metadata.store import PATIENCE_S
 from sheepfs.metadata.transactions import Draft
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.write_gate import WriteGate
@@ -47,6 +48,17 @@ class QuotaReservation:
         """No quota applied when last asked, so writes may grow it to this size without asking."""
         self._turn = trio.Lock()
         self.is_written_by_qemu: Callable[[], bool] = lambda: False
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Ask now whether a quota applies, so that other files can grow without etcd (I10)."""
+        if not self._free_until:
+            nursery.start_soon(self._ask_early)
+
+    async def _ask_early(self) -> None:
+        with trio.move_on_after(PATIENCE_S), suppress(SheepError):
+            async with self._turn:
+                if not await self._is_limited():
+                    self._free_until = self._live.size + MOST_AHEAD_BYTES
 
     def admits_write(self, end: int) -> bool:
         """Return whether a write may grow the disk to `end` bytes without `reserve_for_write`."""
@@ -101,6 +113,7 @@ class QuotaReservation:
 
     async def release(self) -> None:
         """Give back what is reserved beyond the disk's size, or else leave that to the detach."""
+        self._free_until = min(self._free_until, self._live.size + MOST_AHEAD_BYTES)
         if self._attachment.record.reserved_size > self._live.size:
             with suppress(SheepError):
                 await self._attachment.save(

@@ -8,6 +8,7 @@ import trio
 from api.scheduling import add, keys_of_problems, tags
 from api.simulated import MIB, code_of, read, simulated
 from e2e.soak import slow
+from fakes.waiting import wait_until
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.health import get_health
 from sheepfs.api.open_vdi import open_vdi
@@ -84,17 +85,17 @@ async def test_appends_copies_and_rollbacks_need_room(client, two):
     await snapshots.rollback(client, "q/a", "large")
     assert await read(client, "q/a", 5 * MIB, 1) == b"a"
 
-    # A growth that is overtaken while it reserves room must not cut the disk back.
+    # A growth that is overtaken while it makes room must not cut the disk back.
     async with trio.open_nursery() as nursery:
         nursery.start_soon(two.one.grow, two.vdi, 17 * MIB)
         two.volume.is_written_by_qemu = lambda: True
-        reserve = two.volume.attached.quota.reserve
+        make_room = two.volume.attached.make_room
 
         async def overtaken(size):
-            await reserve(size)
+            await make_room(size)
             await two.write(b"d", 18 * MIB)
 
-        two.volume.attached.quota.reserve = overtaken
+        two.volume.attached.make_room = overtaken
     assert two.volume.size > 18 * MIB
 
 
@@ -143,3 +144,23 @@ async def test_an_open_file_notices_a_new_quota_and_needs_no_etcd_before(client,
     await vdis.rename(client, "v1.raw", "q/v1.raw")
     with pytest.raises(OperationError, match="EDQUOT"):
         await two.write(b"c", 170 * MIB)
+
+
+@simulated
+async def test_a_file_that_was_cut_cannot_grow_back_past_a_new_quota(client, two):
+    await two.write(b"a", 500 * MIB)
+    await two.volume.resize(0)
+    await set_quota(client, "/", size="100M")
+    with pytest.raises(OperationError, match="EDQUOT"):
+        await two.write(b"b", 400 * MIB)
+
+
+@simulated
+async def test_a_file_beside_a_quota_grows_without_etcd(client, two):
+    await set_quota(client, "q", size=0)
+    async with two.one.opened((await vdis.create(client, "free", 0)).id) as volume:
+        await volume.attach()
+        await wait_until(lambda: volume.attached.quota.admits_write(1))
+        two.lose_etcd()
+        await completion(partial(volume.write, 0, b"a"))
+        two.heal()
