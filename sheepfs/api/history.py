@@ -23,6 +23,7 @@ from sheepfs.core.tallies import (
     MINUTES,
     QUARTERS,
     TALLY_EVERY_S,
+    Report,
     Tally,
     by_importance,
     totals,
@@ -34,6 +35,7 @@ KEPT_S = 7.5 * 86400
 RANKED_BY_THE_MINUTE_S = 2 * 3600
 """A ranking reads all tallies, so a longer one takes them by the quarter hour."""
 RANKED_STEPS_AT_ONCE = 48
+STEPS_AT_ONCE = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +238,13 @@ class _Period:
 
     async def steps(self, ends: list[int], subjects: Subjects = ()) -> dict[int, Step]:
         """Fetch those of the steps that have reports."""
-        found = await self.reader.read(self.ring, ends, subjects)
+        wanted = sorted(set(ends))
+        found: dict[int, list[Report]] = {}
+        with progress("reading the history", len(wanted), things=True) as advance:
+            for first in range(0, len(wanted), STEPS_AT_ONCE):
+                some = wanted[first : first + STEPS_AT_ONCE]
+                found |= await self.reader.read(self.ring, some, subjects)
+                advance(len(some))
         return {at: Step(reports, self.seconds(at)) for at, reports in found.items()}
 
     async def samples_of_week(self, subjects: Subjects) -> list[Tally]:
