@@ -7,6 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import trio
+
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import Room, Usage, portions, room_of, usage_of
@@ -14,7 +16,7 @@ from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
 from storaged.leader.pause_watch import PauseWatch
-from storaged.leader.statuses import ask_others
+from storaged.leader.statuses import ask_nodes, ask_others
 from storaged.membership.log_positions import LogPositions
 
 log = logging.getLogger(__name__)
@@ -52,10 +54,17 @@ class Rooms:
 
     async def run(self) -> None:
         """Poll the nodes while this daemon leads."""
+        async with trio.open_nursery() as nursery:
+            await self._poll(nursery)
+
+    async def _poll(self, nursery: trio.Nursery) -> None:
         complaint = Complaint()
         while True:
             await sleep_about(ASK_EVERY_S)
             statuses = await self._ask_all() if self._is_leader() else {}
+            if statuses:
+                # In a task of its own: a sick node must not delay the record of log positions.
+                nursery.start_soon(self._judge_pauses, statuses)
             self.seen = {node: room_of(status) for node, status in statuses.items()}
             self.portions = portions(statuses)
             self.usage = {node: usage_of(status) for node, status in statuses.items()}
@@ -67,19 +76,22 @@ class Rooms:
                 if complaint.due():
                     log.warning("cannot record the nodes' log positions: %s", error)
 
+    async def _judge_pauses(self, statuses: dict[int, dict[str, Any]]) -> None:
+        """Also ask the sick nodes that are out, to learn whether they still pause."""
+        nodes, sick = self._router.map.nodes, self._router.map.sick
+        out = [n for n in sick if n in nodes and nodes[n].state is NodeState.DOWN]
+        of_sick = await ask_nodes(self._router, out)
+        with suppress(*MALFORMED):
+            self.pauses.take(self._router.map, statuses | of_sick)
+
     async def _ask_all(self) -> dict[int, dict[str, Any]]:
         found: dict[int, dict[str, Any]] = {}
         if self._node in self._router.map.nodes:
             with suppress(SheepError):  # A failed disk ends the daemon by itself.
                 found[self._node] = self._own()
-        # A sick node that is out is asked only to learn whether it still pauses.
-        nodes, sick = self._router.map.nodes, self._router.map.sick
-        out = {n for n in sick if n in nodes and nodes[n].state is NodeState.DOWN}
-        statuses = await ask_others(self._router, self._node, also=out)
-        with suppress(*MALFORMED):
-            self.pauses.take(self._router.map, found | statuses)
+        statuses = await ask_others(self._router, self._node)
         for node, status in statuses.items():
             with suppress(*MALFORMED):
-                if node not in out and usage_of(status).room.total:
+                if usage_of(status).room.total:
                     found[node] = status
         return found

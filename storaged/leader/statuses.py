@@ -18,10 +18,15 @@ log = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 5.0
 
 
-async def ask_others(
-    router: Router, me: int, also: Collection[int] = ()
-) -> dict[int, dict[str, Any]]:
-    """Return the STATUS of each other node that answers, and is up or among `also`."""
+async def ask_others(router: Router, me: int) -> dict[int, dict[str, Any]]:
+    """Return the STATUS of each other node that is up and answers."""
+    nodes = router.map.nodes.values()
+    others = [node.id for node in nodes if node.id != me and node.state is not NodeState.DOWN]
+    return await ask_nodes(router, others)
+
+
+async def ask_nodes(router: Router, nodes: Collection[int]) -> dict[int, dict[str, Any]]:
+    """Return the STATUS of each of these nodes that answers."""
     found: dict[int, dict[str, Any]] = {}
 
     async def ask(node: int) -> None:
@@ -34,7 +39,6 @@ async def ask_others(
             log.debug("node %d did not report its status: %s", node, error)
 
     async with trio.open_nursery() as nursery:
-        for node in router.map.nodes.values():
-            if node.id != me and (node.state is not NodeState.DOWN or node.id in also):
-                nursery.start_soon(ask, node.id)
+        for node in nodes:
+            nursery.start_soon(ask, node)
     return found

@@ -282,7 +282,8 @@ def test_a_node_that_is_slow_for_one_mount_only_is_named():
         (complaint,) = await vm.complaints()
         assert "is slow for the mount vm" in complaint
         (found,) = (await health_of(vm.cluster)).findings
-        assert (found.code, found.text) == ("node-slow", complaint)
+        # The times after the colon change between the two questions.
+        assert (found.code, found.text.split(":")[0]) == ("node-slow", complaint.split(":")[0])
         heal(world)
         await trio.sleep(10)
         assert not await vm.complaints()

@@ -60,7 +60,7 @@ def stop_obstacles(
     usable = [member for member in members if member.is_usable]
     left = [member for member in usable if not (host and is_at(member, host))]
     spare = len(left) - (len(members) // 2 + 1)
-    weak = {}
+    weak: dict[str, str] = {}
     # If etcd is slow with this host too, the stop makes nothing worse. A refusal would never end.
     if 2 * sum(not _slowness(member, reports) for member in usable) > len(members):
         weak |= {m.name: "a slow drive" for m in left if _slowness(m, reports)}
