@@ -102,7 +102,7 @@ HARMLESS = {
     "trash": "list restore",
     "quota": "set list remove",
     "cold": "create list default pause resume",
-    "backup": "run list restore verify",
+    "backup": "run list restore mount verify",
     "backup target": "add list remove",
     "schedule": "list pause resume",
     "alert": "add list remove test mute unmute serve",

@@ -33,7 +33,7 @@ from sheepfs.api.client import Client
 from sheepfs.core.errors import MALFORMED, UsageError, VdiNotFoundError
 from sheepfs.core.names import check_vdi_name
 from sheepfs.core.records import FencingRecord
-from sheepfs.feedback import note
+from sheepfs.feedback import note, progress
 from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
 
@@ -43,6 +43,7 @@ TOMBSTONES = f"{BACKUPS}deleted."
 """Followed by the id of a deleted disk's last point. The object's age dates the deletion."""
 _NAME = re.compile(rf"{re.escape(CATALOGUES)}([0-9a-f]{{16}})\.{ID}")
 _ROLLED_BACK = -1
+_MANIFESTS_AT_ONCE = 64
 
 _DiskId = tuple[str, int, float]
 """A point's `cluster`, `vdi` and `born`."""
@@ -110,6 +111,20 @@ async def read(repository: Repository) -> Catalogue:
         index = await _Index.load(repository, listing)
         _OF_LISTING[listing] = Catalogue.of(await index.disks())
     return _OF_LISTING[listing]
+
+
+async def disk_names(repository: Repository, listing: Listing) -> dict[str, str]:
+    """Return the latest name of each listed point's disk, by the point's id."""
+    index = await _BriefIndex.load(repository, listing)
+    newest = [disk.point for disk in await index.disks()]
+    names = {(point.cluster, point.vdi, point.born): point.name for point in newest}
+    # Points of earlier versions have no `born`, so a disk's points may be in two groups.
+    by_id = {(point.cluster, point.vdi): point.name for point in newest}
+    found: dict[str, str] = {}
+    for (cluster, vdi, born), points in index.points.items():
+        if name := names.get((cluster, vdi, born)) or by_id.get((cluster, vdi)):
+            found |= dict.fromkeys(points.keys() & listing.finished.keys(), name)
+    return found
 
 
 async def choose_all(repository: Repository, skip_deleted: bool = False) -> list[Point]:
@@ -363,6 +378,21 @@ class _Index:
             for point in ordered
             if point.id in newest
         ]
+
+
+class _BriefIndex(_Index):
+    """Keeps manifests without their tables, which would take gigabytes for thousands of points."""
+
+    async def _read(self, backups: Collection[str]) -> None:
+        wanted = list(backups)
+        with progress(f"listing {self._repository.name}", len(wanted), things=True) as moved:
+            for start in range(0, len(wanted), _MANIFESTS_AT_ONCE):
+                batch = wanted[start : start + _MANIFESTS_AT_ONCE]
+                await super()._read(batch)
+                for backup in batch:
+                    if point := self._manifests.get(backup):
+                        self._manifests[backup] = replace(point, pages={}, digests=None)
+                moved(len(batch))
 
 
 def _entry(raw: dict[str, Any]) -> Entry:

@@ -61,7 +61,8 @@ async def pinned(
 
     async def release() -> None:
         with trio.move_on_after(_RELEASE_S), suppress(SheepError):
-            listed = (await repository.recent_listing()).others if has_pins else []
+            # Only a named reader can have pins from earlier attempts.
+            listed = (await repository.recent_listing()).others if has_pins and reader else []
             known = repository.pins.union(each.name for each in listed)
             names = {name for name in known if name.startswith(PINS) and f".{ours}." in name}
             repository.pins -= names

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from backups.mounted_target import mount_command
 
 from e2e import partition
 from e2e.committing import BOOT_S, Commits
@@ -35,7 +36,7 @@ DOMAIN = """
     <controller type="usb" model="none"/>
     <memballoon model="none"/>
     <disk type="file" device="disk">
-      <driver name="qemu" type="{disk_format}" cache="none" io="threads" discard="unmap"/>
+      <driver name="qemu" type="{disk_format}" cache="none" io="threads" discard="unmap" {driver}/>
       <source file="{disks}/{disk}"/>
       <target dev="vda" bus="virtio"/>
     </disk>
@@ -102,7 +103,6 @@ class Domain:
     def __init__(self, name: str, hosts: tuple[Hypervisor, Hypervisor], disk_format: str) -> None:
         self.name = name
         self.here, self.there = hosts
-        self._format = disk_format
         self.disk = f"images/{name}/disk.{disk_format}"
         self._commits = Commits()
         self._boots = 0
@@ -113,7 +113,7 @@ class Domain:
     def _console(self) -> str:
         return f"{self.name}-{self._boots}"
 
-    def boot(self) -> None:
+    def boot(self, driver: str = "") -> None:
         """Define it anew, start it, and wait until it has read what it had committed."""
         self._boots += 1
         definition = self.here.files / f"{self.name}.xml"
@@ -125,7 +125,8 @@ class Domain:
                 options=OPTIONS,
                 memory_kib=MEMORY_KIB,
                 task="commit" if self._boots > 1 else "commit new",
-                disk_format=self._format,
+                disk_format=self.disk.rpartition(".")[2],
+                driver=driver,
                 disk=self.disk,
                 console=self._console,
             )
@@ -216,4 +217,43 @@ def test_disks_are_plugged_grown_and_copied(
         )
         vm.assert_owned(copy)
         vm.commits()
+    vm.stop()
+
+
+@in_soak
+def test_a_vm_starts_from_its_backup_and_moves_into_the_cluster(hosts, mounted) -> None:
+    """The steps of docs/operation/runbooks/open-backup.md."""
+    vm = Domain("returns", hosts, "raw")
+    host, sheepctl = vm.here, mounted.cluster.sheepctl
+    vm.boot()
+    vm.commits()
+    vm.stop()
+    location = (f"{host.files}/target", "--key-file", f"{host.files}/key")
+    sheepctl("backup", "target", "add", "offsite", *location)
+    sheepctl("backup", "run", "offsite", vm.disk)
+    point = sheepctl("backup", "list", "offsite", "--ids").stdout.strip()
+
+    run(*host.enter(), "mkdir", "/mnt/points")
+    words = (FILES / "target", "/mnt/points", "--key-file", FILES / "key", "--owner=libvirt-qemu")
+    with mount_command(*words, enter=host.enter()) as command:
+        vm.disk = "overlay.qcow2"
+        backing = ("-F", "raw", "-b", f"/mnt/points/{point}.raw")
+        run(*host.enter(), "qemu-img", "create", "-f", "qcow2", *backing, DISKS / vm.disk)
+        vm.boot(driver="detect_zeroes='unmap' rerror_policy='stop'")
+        vm.commits()
+        assert "busy" in run(*host.enter(), "umount", "/mnt/points", check=False)
+        vm.disk = "returned.raw"
+        host.virsh(
+            *("blockcopy", vm.name, "vda", "--dest", DISKS / vm.disk, "--format", "raw"),
+            *("--transient-job", "--wait", "--verbose", "--pivot"),
+        )
+        assert vm.disk in host.virsh("domblklist", vm.name, "--inactive")
+        run(*host.enter(), "umount", "/mnt/points")
+        assert command.wait(BOOT_S) == 0
+    (host.mount / "overlay.qcow2").unlink()
+    vm.commits()
+    vm.stop()
+    moved = (host.mount / vm.disk).stat()
+    assert moved.st_blocks * 512 < moved.st_size / 2
+    vm.boot()
     vm.stop()

@@ -13,6 +13,7 @@ from sheepctl.commandline.command import (
     existing,
     files,
     flag,
+    seconds,
 )
 
 TARGETS = existing("backup target list --names")
@@ -169,6 +170,38 @@ AREA = Area(
         Argument("--file", metavar="FILE", completer=files, help="write a raw file, not a disk"),
         flag("--force", "replace that file"),
         flag("--skip-damaged", "go on past damage, name its ranges, and exit with 1 if any"),
+    ),
+    Command(
+        "mount",
+        """
+        Show each point as a read-only raw file, without restoring it.
+
+          sheepctl backup mount offsite /mnt/points
+          sheepctl backup mount s3://bucket/site1 /mnt/points --key-file KEY
+
+        The second form needs no cluster. Each disk gets a folder, and DIR/POINT.raw
+        opens a point by its id. Only what is read is fetched, and what is damaged
+        reads as an error. The command runs until Ctrl-C or umount, then exits with 0.
+        To copy a file out, or start a VM: docs/operation/runbooks/open-backup.md
+        """,
+        *_TARGET,
+        _AS_OF,
+        Argument("directory", metavar="DIR", help="an empty directory", completer=files),
+        Argument(
+            "--owner",
+            metavar="USER",
+            help="who may read the files beside root, such as libvirt-qemu",
+        ),
+        Argument(
+            "--cache", metavar="SIZE", default="256M", help="memory for fetched data (default 256M)"
+        ),
+        Argument(
+            "--timeout",
+            metavar="TIME",
+            type=seconds(1),
+            default=60.0,
+            help="fail a read if a request to the target takes longer (default 60s)",
+        ),
     ),
     Command(
         "verify",

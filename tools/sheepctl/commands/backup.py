@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from sheepctl.commandline.backup import KEEP_RULES
+from sheepctl.commands.backup_mount import mount_and_wait
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
 from sheepfs.api import snapshots, vdis
@@ -235,6 +236,19 @@ async def _restore(
         )  # fmt: skip
     except VdiExistsError as error:
         raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
+
+
+async def backup_mount(arguments: Namespace) -> int:
+    _tune_malloc()
+    async with AsyncExitStack() as stack:
+        if targets.is_url(arguments.target) or arguments.key_file:
+            repository = await stack.enter_async_context(_opened(arguments))
+        else:
+            # Only the target stays open: the mount must outlive the cluster.
+            async with open_client(arguments) as client:
+                repository = await stack.enter_async_context(_opened(arguments, client))
+        await mount_and_wait(arguments, repository)
+    return 0
 
 
 async def _review(arguments: Namespace, repository: Repository, damaged: Sequence[str]) -> None:

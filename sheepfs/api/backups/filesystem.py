@@ -1,0 +1,160 @@
+"""The FUSE operations of a mounted target. The kernel itself refuses all changes.
+
+Always holds:
+- What cannot be read is an error for that one request, and a note says why.
+- A point is pinned while its file is open, if the target can be written.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from typing import NamedTuple, cast
+
+import pyfuse3
+import trio
+from pyfuse3 import EntryAttributes, FUSEError, RequestContext
+
+from sheepfs.api.backups import pins
+from sheepfs.api.backups.point_tree import File, Folder, PointTree
+from sheepfs.api.backups.random_access import PointReader
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.core.errors import SheepError, VdiNotFoundError
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.feedback import note
+
+_UNPIN_S = 5.0
+"""How long the end of the mount waits for the target. A pin that stays expires by its age."""
+_PREFERRED_READ_BYTES = 128 << 10
+
+
+class _OpenFile(NamedTuple):
+    name: str
+    reader: PointReader
+    closed: trio.Event
+
+
+class PointFiles(pyfuse3.Operations):
+    """Shows a tree of points, which only their owner and root can read.
+
+    Args:
+        pinning: runs the tasks that hold the pins.
+        owner: the ids of the user and the group.
+    """
+
+    supports_dot_lookup = False
+
+    def __init__(
+        self, repository: Repository, tree: PointTree, pinning: trio.Nursery, owner: tuple[int, int]
+    ) -> None:
+        self._repository = repository
+        self._tree = tree
+        self._pinning = pinning
+        self._owner = owner
+        self._mounted_ns = time.time_ns()
+        self._entries: dict[int, Folder | File] = {pyfuse3.ROOT_INODE: tree.root}
+        self._inodes: dict[Folder | File, int] = {tree.root: pyfuse3.ROOT_INODE}
+        self._open: dict[int, _OpenFile] = {}
+        self._handles = count(1)
+
+    def close(self) -> None:
+        """Let the tasks in `pinning` remove the remaining pins, and end."""
+        for file in self._open.values():
+            file.closed.set()
+        self._pinning.cancel_scope.deadline = trio.current_time() + _UNPIN_S
+
+    def _attributes(self, entry: Folder | File) -> EntryAttributes:
+        found = EntryAttributes()
+        found.st_ino = self._inodes.setdefault(entry, pyfuse3.ROOT_INODE + len(self._inodes))
+        self._entries[found.st_ino] = entry
+        found.st_uid, found.st_gid = self._owner
+        found.st_blksize = _PREFERRED_READ_BYTES
+        if isinstance(entry, Folder):
+            found.st_mode = stat.S_IFDIR | 0o500
+            found.st_mtime_ns = self._mounted_ns
+        else:
+            found.st_mode = stat.S_IFREG | 0o400
+            found.st_mtime_ns = int(entry.created * 1e9)
+            found.st_size = entry.size_bytes
+            found.st_blocks = -(-entry.allocated_bytes // 512)
+        found.st_atime_ns = found.st_ctime_ns = found.st_mtime_ns
+        return found
+
+    async def getattr(self, inode: int, ctx: RequestContext) -> EntryAttributes:
+        return self._attributes(self._entries[inode])
+
+    async def lookup(self, parent_inode: int, name: bytes, ctx: RequestContext) -> EntryAttributes:
+        folder, text = cast(Folder, self._entries[parent_inode]), os.fsdecode(name)
+        with _as_errno(text):
+            entry = await self._tree.find(folder, text)
+        if entry is None:
+            raise FUSEError(errno.ENOENT)
+        return self._attributes(entry)
+
+    async def opendir(self, inode: int, ctx: RequestContext) -> int:
+        return inode
+
+    async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
+        folder, position = cast(Folder, self._entries[fh]), start_id
+        while position < folder.count():
+            with _as_errno(folder.name):
+                entries = await self._tree.entries(folder, position)
+            for entry in entries:
+                position += 1
+                if entry is None:
+                    continue
+                name = os.fsencode(entry.name)
+                if not pyfuse3.readdir_reply(token, name, self._attributes(entry), position):
+                    return
+
+    async def releasedir(self, fh: int) -> None:
+        """Do nothing: an open folder has no state."""
+
+    async def open(self, inode: int, flags: int, ctx: RequestContext) -> pyfuse3.FileInfo:
+        file = cast(File, self._entries[inode])
+        with _as_errno(file.name):
+            reader = await self._tree.open(file)
+        handle, closed = next(self._handles), trio.Event()
+        self._open[handle] = _OpenFile(file.name, reader, closed)
+        # In the background: a full target may take a minute to refuse the pin, and can be read.
+        self._pinning.start_soon(self._pin_until, file.point_id, closed)
+        return pyfuse3.FileInfo(fh=handle, keep_cache=True)
+
+    async def _pin_until(self, point_id: str, closed: trio.Event) -> None:
+        async with pins.pinned(self._repository, [point_id]):
+            await closed.wait()
+
+    async def read(self, fh: int, off: int, size: int) -> bytes:
+        file = self._open[fh]
+        with _as_errno(file.name):
+            # pyfuse3 takes any buffer, which saves a copy.
+            return cast(bytes, await file.reader.read(off, size))
+
+    async def release(self, fh: int) -> None:
+        self._open.pop(fh).closed.set()
+
+    async def statfs(self, ctx: RequestContext) -> pyfuse3.StatvfsData:
+        found = pyfuse3.StatvfsData()
+        found.f_bsize = found.f_frsize = BLOCK_SIZE
+        found.f_namemax = 255
+        return found
+
+
+@contextmanager
+def _as_errno(name: str) -> Iterator[None]:
+    """Fail the request for an error in the block. Its program gets only a number, so note why."""
+    try:
+        yield
+    except SheepError as error:
+        advice = ""
+        if isinstance(error, DamagedError):
+            advice = ". The point is pruned or damaged: run sheepctl backup verify"
+        note(f"cannot read {name}: {error}{advice}")
+        is_gone = isinstance(error, VdiNotFoundError)
+        raise FUSEError(errno.ENOENT if is_gone else errno.EIO) from None

@@ -1,0 +1,140 @@
+"""The points of a target as files, in a folder for each disk: `images/vm1/<id>@<tag>.raw`.
+
+Always holds:
+- A file's name has the id of its point. So a path never leads to other data after a new mount,
+  which would corrupt an overlay that has it as its backing file.
+- The folders come from the catalogue. A point's manifest is read only when its file is asked for,
+  and only a few facts of it are kept, since a manifest grows with its disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from sheepfs.api.backups.fetch_cache import FetchCache
+from sheepfs.api.backups.index import PAGE_BYTES
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.random_access import PointReader
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.core.errors import UsageError, VdiNotFoundError
+from sheepfs.core.geometry import MAX_VDI_SIZE
+from sheepfs.core.names import check_tag, check_vdi_name
+from sheepfs.feedback import note
+from sheepfs.tasks import gather
+
+_UNNAMED = "unnamed"
+"""Stands for a disk's name or a tag that cannot be part of a path."""
+_LISTED_AT_ONCE = 32
+
+
+@dataclass(slots=True, eq=False)
+class Folder:
+    """A folder of the cluster, or a disk, or both if they have the same name."""
+
+    name: str
+    folders: dict[str, Folder] = field(default_factory=dict)
+    points: list[str] = field(default_factory=list)
+
+    def count(self) -> int:
+        """Return the number of its entries."""
+        return len(self.folders) + len(self.points)
+
+
+class File(NamedTuple):
+    """What a listing shows of a point."""
+
+    name: str
+    point_id: str
+    size_bytes: int
+    allocated_bytes: int
+    created: float
+
+
+class PointTree:
+    """The points that a target had at one time. The methods raise like `FetchCache.wait`.
+
+    Args:
+        manifests: the name of each point's manifest, by the point's id.
+        disks: the name of each point's disk, likewise.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        cache: FetchCache,
+        manifests: Mapping[str, str],
+        disks: Mapping[str, str],
+    ) -> None:
+        self.root = Folder("")
+        self._repository = repository
+        self._cache = cache
+        self._manifests = manifests
+        self._files: dict[str, File] = {}
+        for point_id, disk in sorted(disks.items()):
+            folder = self.root
+            for name in _folder_path(disk).split("/"):
+                folder = folder.folders.setdefault(name, Folder(name))
+            folder.points.append(point_id)
+
+    async def find(self, folder: Folder, name: str) -> Folder | File | None:
+        """Look up a name. The root also has each point as `<id>.raw`, without listing it."""
+        if name in folder.folders:
+            return folder.folders[name]
+        point_id = name.removesuffix(".raw").partition("@")[0]
+        if folder is self.root and name == f"{point_id}.raw" and point_id in self._manifests:
+            return await self._file(point_id)
+        file = await self._file(point_id) if point_id in folder.points else None
+        return file if file and file.name == name else None
+
+    async def entries(self, folder: Folder, start: int) -> list[Folder | File | None]:
+        """Return a folder's next few entries from a position; None for a point that is left out."""
+        if start < len(folder.folders):
+            return [*folder.folders.values()][start : start + _LISTED_AT_ONCE]
+        start -= len(folder.folders)
+        found = await gather(self._file, folder.points[start : start + _LISTED_AT_ONCE])
+        return [file for _, file in found]
+
+    async def open(self, file: File) -> PointReader:
+        """Open a point. Raises VdiNotFoundError if it was forgotten since the listing."""
+        # Its data may still be there, but no pin would keep the next prune from deleting that.
+        if not await self._cache.uncached(partial(self._repository.is_listed, file.point_id)):
+            raise VdiNotFoundError(f"point {file.point_id} was pruned after the target was mounted")
+        return PointReader(self._repository, self._cache, await self._manifest(file.point_id))
+
+    async def _manifest(self, point_id: str) -> Point:
+        request = partial(self._repository.manifest, self._manifests[point_id])
+        return await self._cache.uncached(request)
+
+    async def _file(self, point_id: str) -> File | None:
+        if point_id not in self._files:
+            try:
+                self._files[point_id] = _file_of(await self._manifest(point_id))
+            except DamagedError as error:
+                note(f"point {point_id} is left out, because it is pruned or damaged: {error}")
+        return self._files.get(point_id)
+
+
+def _folder_path(disk: str) -> str:
+    path = disk.removesuffix(".raw")
+    try:
+        check_vdi_name(path)
+    except UsageError:
+        return _UNNAMED
+    return path
+
+
+def _file_of(point: Point) -> File:
+    if point.size > MAX_VDI_SIZE:
+        raise DamagedError(f"no disk has {point.size} bytes")
+    tag = point.tag
+    try:
+        check_tag(tag)
+    except UsageError:
+        tag = _UNNAMED
+    # Never 0 for a point with data: `tar --sparse` would take the whole file for a hole.
+    allocated = min(point.allocated or len(point.pages) * PAGE_BYTES, point.size)
+    return File(f"{point.id}@{tag}.raw", point.id, point.size, allocated, point.created)

@@ -1,0 +1,248 @@
+"""`sheepctl backup mount` with a real kernel, on a target in a directory, and without a cluster."""
+
+import errno
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+from backups.in_memory import BLOCK, Blocks, back_up
+from backups.mounted_target import mount_command, needs_fuse
+
+import releases
+from e2e.mounted_cluster import run
+from e2e.soak import in_soak, slow
+from fakes.waiting import DEADLINE_S
+from sheepctl.__main__ import main
+from sheepctl.quickstart.processes import wait_for
+from sheepfs import mountinfo
+from sheepfs.api.backups import pruning
+from sheepfs.api.backups.directory import DirectoryStore
+from sheepfs.api.backups.repository import Repository, pack_name, page_name
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.sealing import Key
+from sheepfs.mount import mountpoint
+
+pytestmark = [slow, needs_fuse]
+
+TESTS = Path(__file__).parents[1]
+MIB, GIB = 1 << 20, 1 << 30
+A, B = b"a" * BLOCK, b"b" * BLOCK
+WITH_TARGETS = list(releases.RELEASES)[2:]
+"""The first two releases had no targets."""
+RELEASED_BACKUP = """
+import pathlib, sys, trio, sheepfs
+from backups.in_memory import Blocks, back_up
+from sheepfs.api.backups.directory import DirectoryStore
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sealing import Key
+
+assert sys.argv[1] in sheepfs.__file__
+repository = Repository(DirectoryStore("target"), Key(pathlib.Path("test-key").read_text()))
+trio.run(repository.create)
+base = trio.run(back_up, repository, Blocks(3 * 4096, {0: b"a" * 4096}))
+trio.run(back_up, repository, base.image.changed({2: b"b" * 4096}), base)
+"""
+
+
+class Target:
+    """A target, its key and a mount point, in one folder."""
+
+    def __init__(self, folder):
+        self.path, self.mount, key = folder / "target", folder / "points", folder / "test-key"
+        self.mount.mkdir()
+        self.path.mkdir(exist_ok=True)
+        if not key.exists():
+            key.write_text(Key.generate().text)
+        self.repository = Repository(DirectoryStore(str(self.path)), Key(key.read_text()))
+        self.words = (str(self.path), str(self.mount), "--key-file", str(key))
+        self.points = {}
+
+    def back_up(self, disk, *images, full=False):
+        """Store a point of a new disk for each image."""
+        self.points[disk], base = [], None
+        facts = {"name": f"{disk}.raw", "vdi": 100 + len(self.points), "allocated": MIB}
+        for image in images:
+            base = trio.run(
+                partial(back_up, self.repository, image, None if full else base, **facts)
+            )
+            self.points[disk].append(base.point)
+
+    def files(self, disk):
+        return sorted((self.mount / disk).iterdir())
+
+    def pins(self, point_id):
+        return list(self.path.glob(f"backups/reading.{point_id}.*[0-9a-f]"))
+
+
+def read(path, offset=0, length=BLOCK):
+    with path.open("rb") as file:
+        return os.pread(file.fileno(), length, offset)
+
+
+def fails_with(code):
+    return pytest.raises(OSError, match=os.strerror(code))
+
+
+def old_target(folder):
+    """Return a copy of the oldest target. Its disk has two points."""
+    shutil.copytree(TESTS / "backups/format_1", folder, dirs_exist_ok=True)
+    return Target(folder)
+
+
+@pytest.fixture(scope="module")
+def images():
+    random = Random(0)
+    first = Blocks(6 * MIB + 700).changed({n: random.randbytes(BLOCK) for n in range(300, 1537)})
+    return first, first.changed({0: A, 400: bytes(BLOCK), 1323: B})
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory, images):
+    """One mount for most tests, each of which has its own disk."""
+    target = Target(tmp_path_factory.mktemp("mounted-target"))
+    trio.run(target.repository.create)
+    target.back_up("images/100/vm 1", *images)
+    target.back_up("huge", Blocks(1 << 44, {(1 << 32) - 1: A}))
+    target.back_up("many", *[Blocks(0)] * 40)
+    target.back_up("pruned", Blocks(MIB, {0: A}), Blocks(MIB, {0: B}), full=True)
+    for disk in ("altered", "short", "missing", "index", "lost"):
+        first = Blocks(2 * GIB, {0: A})
+        target.back_up(disk, first, first.changed({GIB // BLOCK: B}))
+    with mount_command(*target.words):
+        yield target
+
+
+def test_each_point_is_a_private_read_only_file_with_its_bytes(target, images):
+    disk = "images/100/vm 1"
+    for path, point, image in zip(target.files(disk), target.points[disk], images, strict=True):
+        assert path.name == f"{point.id}@t.raw"
+        assert path.read_bytes() == trio.run(image.read, 0, image.size)
+        assert path.samefile(target.mount / f"{point.id}.raw")
+        assert (path.stat().st_mode & 0o777, path.stat().st_mtime) == (0o400, point.created)
+    for change in (path.unlink, lambda: path.open("r+b"), (target.mount / "new").mkdir):
+        with fails_with(errno.EROFS):
+            change()
+    assert str(target.mount) not in mountpoint.connections()
+
+
+def test_holes_are_zeros_and_take_no_space(target):
+    (path,) = target.files("huge")
+    assert (path.stat().st_size, path.stat().st_blocks * 512) == (1 << 44, MIB)
+    assert read(path, 1 << 43, MIB) == bytes(MIB)
+    assert read(path, (1 << 44) - 2 * BLOCK, MIB) == bytes(BLOCK) + A
+
+
+def test_a_long_listing_has_every_point_that_is_left(target):
+    gone, *left = target.points["many"]
+    for path in target.path.glob(f"backups/{gone.id}.*"):
+        path.unlink()
+    assert [path.name for path in target.files("many")] == [f"{each.id}@t.raw" for each in left]
+
+
+def test_an_open_point_is_not_pruned_and_a_forgotten_one_is_an_error(target):
+    path, point = target.files("pruned")[0], target.points["pruned"][0]
+    prune = partial(pruning.prune, target.repository, Keep(last=1), names=["pruned.raw"])
+    with path.open("rb") as file:
+        wait_for(lambda: target.pins(point.id), DEADLINE_S, "the pin")
+        assert not trio.run(partial(prune, dry_run=True)).forgotten
+        trio.run(pruning.forget, target.repository, [point.id])
+        with fails_with(errno.ENOENT):
+            read(path)
+        trio.run(prune)
+        with fails_with(errno.EIO):
+            file.read()
+    wait_for(lambda: not target.pins(point.id), DEADLINE_S, "the end of the pin")
+
+
+@pytest.mark.parametrize("damage", ["altered", "short", "missing", "index"])
+def test_damage_is_an_error_and_the_rest_is_read(target, damage):
+    name_of = page_name if damage == "index" else pack_name
+    stored = target.path / name_of(target.points[damage][0].id, 0)
+    data = stored.read_bytes()
+    stored.write_bytes(data[:-1] if damage == "short" else data[:-1] + bytes([data[-1] ^ 1]))
+    if damage == "missing":
+        stored.unlink()
+    with fails_with(errno.EIO):
+        read(target.files(damage)[1])
+    assert read(target.files(damage)[1], GIB) == B
+    stored.write_bytes(data)
+
+
+def test_a_lost_target_is_an_error_until_it_is_back(target):
+    def reads():
+        with suppress(OSError):
+            return os.pread(file.fileno(), BLOCK, 0) == A
+
+    with target.files("lost")[0].open("rb") as file:
+        away = target.path.rename(target.path.with_name("away"))
+        with fails_with(errno.EIO):
+            file.read(BLOCK)
+        away.rename(target.path)
+        wait_for(reads, DEADLINE_S, "a good read")
+
+
+def test_bad_input_is_refused(target, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("sheepctl.commands.backup._tune_malloc", lambda: None)
+    location, _, *key = target.words
+    (tmp_path / "file").touch()
+    for words, message in (
+        ([tmp_path], "is not empty"),
+        ([tmp_path / "file"], "is not a directory"),
+        ([tmp_path / "none"], "does not exist"),
+        ([target.mount], "already has a mount"),
+        ([target.path / "data"], "is in the target"),
+        ([tmp_path, "--cache=1M"], "32 MiB is the least"),
+        ([tmp_path, "--owner=no such user"], "--owner"),
+    ):
+        assert copy_context().run(main, ["backup", "mount", location, *map(str, words), *key]) == 2
+        assert message in capsys.readouterr().err
+
+
+def test_ctrl_c_unmounts_and_unpins_an_open_file_of_the_oldest_format(tmp_path, capfd):
+    target = old_target(tmp_path)
+    with mount_command(*target.words) as command:
+        first, second = sorted(target.mount.glob("*/*.raw"))
+        assert read(first, 0, 3 * BLOCK) == A + A + bytes(BLOCK)
+        file = os.open(second, os.O_RDONLY)
+        assert os.read(file, 3 * BLOCK) == A + bytes(BLOCK) + B
+        command.send_signal(signal.SIGINT)
+        assert command.wait(DEADLINE_S) == 0
+        with fails_with(errno.ENOTCONN):
+            os.pread(file, BLOCK, GIB)
+        os.close(file)
+    assert not mountinfo.at(target.mount)
+    assert not target.pins("*")
+    assert not capfd.readouterr().err
+
+
+@in_soak
+def test_it_mounts_again_after_a_kill_and_ends_with_umount(tmp_path):
+    target = old_target(tmp_path)
+    with mount_command(*target.words) as command:
+        command.kill()
+    with mount_command(*target.words) as command:
+        assert read(next(target.mount.glob("*/*.raw"))) == A
+        run("fusermount3", "-u", target.mount)
+        assert command.wait(DEADLINE_S) == 0
+    assert not mountinfo.at(target.mount)
+
+
+@pytest.mark.parametrize("release", WITH_TARGETS)
+def test_a_target_that_a_release_has_written_opens(tmp_path, release):
+    target = Target(tmp_path)
+    code = releases.unpack(release, tmp_path / release)["PYTHONPATH"]
+    environment = os.environ | {"PYTHONPATH": f"{code}:{TESTS}"}
+    argv = [sys.executable, "-c", RELEASED_BACKUP, code]
+    subprocess.run(argv, cwd=tmp_path, env=environment, check=True)
+    with mount_command(*target.words):
+        contents = [path.read_bytes() for path in target.files("vm")]
+    assert contents == [A + bytes(2 * BLOCK), A + bytes(BLOCK) + B]
