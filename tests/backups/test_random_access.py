@@ -18,7 +18,7 @@ from sheepfs.api.backups.random_access import PointReader
 from sheepfs.api.backups.repository import Repository, page_name
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import DamagedError
-from sheepfs.core.errors import UnreachableError
+from sheepfs.core.errors import SheepError, UnreachableError
 
 MIB = 1 << 20
 TIMEOUT_S = 60
@@ -138,6 +138,21 @@ async def test_one_hung_request_fails_no_other(autojump_clock, cache, nursery):
     with pytest.raises(UnreachableError):
         await cache.uncached(trio.sleep_forever)
     assert await cache.uncached(request) == DATA
+
+
+async def test_an_unexpected_error_fails_only_its_request(cache):
+    async def request():
+        raise MemoryError
+
+    with pytest.raises(SheepError, match="unexpected MemoryError"):
+        await cache.uncached(request)
+
+
+async def test_a_disk_keeps_its_points_from_before_they_told_its_birth(repository, cache):
+    await back_up(repository, Blocks(MIB), name="old.raw")
+    await back_up(repository, Blocks(MIB), name="new.raw", born=1.0)
+    (folder,) = (await tree_of(repository, cache)).root.folders.values()
+    assert (folder.name, folder.count()) == ("new", 2)
 
 
 async def test_every_point_gets_a_file_whatever_its_names(repository, cache):

@@ -236,13 +236,14 @@ def test_it_mounts_again_after_a_kill_and_ends_with_umount(tmp_path):
     assert not mountinfo.at(target.mount)
 
 
-@pytest.mark.parametrize("release", WITH_TARGETS)
-def test_a_target_that_a_release_has_written_opens(tmp_path, release):
+def test_what_each_release_has_written_is_read(tmp_path):
     target = Target(tmp_path)
-    code = releases.unpack(release, tmp_path / release)["PYTHONPATH"]
-    environment = os.environ | {"PYTHONPATH": f"{code}:{TESTS}"}
-    argv = [sys.executable, "-c", RELEASED_BACKUP, code]
-    subprocess.run(argv, cwd=tmp_path, env=environment, check=True)
+    for release in WITH_TARGETS:
+        code = releases.unpack(release, tmp_path / release)["PYTHONPATH"]
+        environment = os.environ | {"PYTHONPATH": f"{code}:{TESTS}"}
+        argv = [sys.executable, "-c", RELEASED_BACKUP, code]
+        subprocess.run(argv, cwd=tmp_path, env=environment, check=True)
+        trio.run(target.repository.check)
     with mount_command(*target.words):
         contents = [path.read_bytes() for path in target.files("vm")]
-    assert contents == [A + bytes(2 * BLOCK), A + bytes(BLOCK) + B]
+    assert contents == [A + bytes(2 * BLOCK), A + bytes(BLOCK) + B] * len(WITH_TARGETS)

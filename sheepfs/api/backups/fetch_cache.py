@@ -4,13 +4,15 @@ Always holds:
 - Results take at most the cache's size. Those that were used least recently go first.
 - Readers who want the same thing at the same time share one request.
 - No reader waits for a request for longer than the timeout. The request itself goes on, because its
-  thread cannot be stopped. It keeps its slot, so a hung share ties up only a few threads.
+  thread cannot be stopped. It keeps its slot, so a hung share ties up only a few threads. A request
+  to S3 ends by the store's own timeouts, and one to a share when the share is back.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
+from copy import copy
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Generic, TypeVar
@@ -88,7 +90,8 @@ class FetchCache:
             if trio.current_time() >= fetch.awaited_since + self._timeout_s:
                 self._note_timeout(fetch)
         if fetch.result is None:
-            raise (fetch.error or self._timeout()).with_traceback(None)
+            # A copy, or the cached error would keep this reader's data alive by its traceback.
+            raise copy(fetch.error) if fetch.error else self._timeout()
         return fetch.result
 
     def _note_timeout(self, fetch: Fetch[Any]) -> None:
@@ -111,8 +114,11 @@ class FetchCache:
                     fetch.result = await request()
                     self._last_answer, self._lost_until = trio.current_time(), -inf
                 except SheepError as error:
-                    # A new one, because the traceback would keep megabytes of damaged data alive.
-                    fetch.error = type(error)(str(error))
+                    # Its traceback and its cause would keep megabytes of damaged data alive.
+                    error.__cause__ = error.__context__ = None
+                    fetch.error = error.with_traceback(None)
+                except Exception as error:  # One bad request must not take a VM's disk away.
+                    fetch.error = SheepError(f"unexpected {type(error).__name__}: {error}")
         if queueing.cancelled_caught:
             fetch.error = self._timeout()
         fetch.done.set()

@@ -99,8 +99,8 @@ class PointReader:
         for number, first, last in _segments(offset, end):
             segment = (await self._cache.wait(self._page(number))).get(number) or Segment()
             pieces = self._pieces(number, segment, first, last)
-            for run in _SAME_OWNER.finditer(segment.owners, first, last):
-                runs.append((pieces.get(segment.owners[run.start()]), *run.span()))
+            spans = (run.span() for run in _SAME_OWNER.finditer(segment.owners, first, last))
+            runs += [(pieces.get(segment.owners[start]), start, stop) for start, stop in spans]
         self._read_ahead(offset, end)
         parts: list[bytes | memoryview] = []
         for fetch, first, last in runs:
