@@ -46,6 +46,9 @@ class PointFiles(pyfuse3.Operations):
     Args:
         pinning: runs the tasks that hold the pins.
         owner: the ids of the user and the group.
+
+    Attributes:
+        started: set once the kernel's first request has come, which settles the mount's limits.
     """
 
     supports_dot_lookup = False
@@ -53,6 +56,7 @@ class PointFiles(pyfuse3.Operations):
     def __init__(
         self, repository: Repository, tree: PointTree, pinning: trio.Nursery, owner: tuple[int, int]
     ) -> None:
+        self.started = trio.Event()
         self._repository = repository
         self._tree = tree
         self._pinning = pinning
@@ -62,6 +66,9 @@ class PointFiles(pyfuse3.Operations):
         self._inodes: dict[Folder | File, int] = {tree.root: pyfuse3.ROOT_INODE}
         self._open: dict[int, _OpenFile] = {}
         self._handles = count(1)
+
+    def init(self) -> None:
+        self.started.set()
 
     def close(self) -> None:
         """Let the tasks in `pinning` remove the remaining pins, and end."""

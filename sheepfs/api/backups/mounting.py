@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import pyfuse3
@@ -29,6 +29,9 @@ from sheepfs.tasks import plain_errors
 
 SOURCE = "sheepfs-backup"
 """First column of `mount`. Other commands find the VMs' mounts by the source `sheepfs`."""
+_READ_AHEAD_KIB = 1024
+_IDLE_TASKS = 8
+"""Of pyfuse3. With its default of one, it starts and ends a task for almost every read."""
 
 
 @asynccontextmanager
@@ -63,6 +66,8 @@ async def mounted(
                 files = PointFiles(repository, tree, pinning, owner or (os.getuid(), os.getgid()))
                 with _attached(files, path, allow_other=owner is not None):
                     async with _serving():
+                        await files.started.wait()
+                        _enlarge_reads(path)
                         yield len(disks)
                 fetching.cancel_scope.cancel()
             files.close()
@@ -105,12 +110,20 @@ def _attached(files: PointFiles, path: Path, allow_other: bool) -> Iterator[None
         pyfuse3.close(unmount=mountinfo.at(path) == ours)
 
 
+def _enlarge_reads(path: Path) -> None:
+    """Have the kernel ask for more than 128 KiB at a time in a sequential read. Needs root."""
+    if mount := mountinfo.at(path):
+        device = f"{os.major(mount.device)}:{os.minor(mount.device)}"
+        with suppress(OSError):
+            Path("/sys/class/bdi", device, "read_ahead_kb").write_text(str(_READ_AHEAD_KIB))
+
+
 @asynccontextmanager
 async def _serving() -> AsyncIterator[None]:
     """Answer the kernel until the block ends, or cancel the block when the mount is gone."""
 
     async def serve() -> None:
-        await pyfuse3.main()
+        await pyfuse3.main(min_tasks=_IDLE_TASKS)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
