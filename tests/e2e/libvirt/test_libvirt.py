@@ -233,6 +233,8 @@ def test_a_vm_starts_from_its_backup_and_moves_into_the_cluster(hosts, mounted) 
     sheepctl("backup", "run", "offsite", vm.disk)
     point = sheepctl("backup", "list", "offsite", "--ids").stdout.strip()
 
+    # As systemd does. Only then does umount reach the namespace that libvirt gives to QEMU.
+    run(*host.enter(), "mount", "--make-shared", "/mnt")
     run(*host.enter(), "mkdir", "/mnt/points")
     words = (FILES / "target", "/mnt/points", "--key-file", FILES / "key", "--owner=libvirt-qemu")
     with mount_command(*words, enter=host.enter()) as command:
