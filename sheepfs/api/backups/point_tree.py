@@ -9,7 +9,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -90,7 +90,7 @@ class PointTree:
         file = await self._file(point_id) if point_id in folder.points else None
         return file if file and file.name == name else None
 
-    async def entries(self, folder: Folder, start: int) -> list[Folder | File | None]:
+    async def entries(self, folder: Folder, start: int) -> Sequence[Folder | File | None]:
         """Return a folder's next few entries from a position; None for a point that is left out."""
         if start < len(folder.folders):
             return [*folder.folders.values()][start : start + _LISTED_AT_ONCE]
