@@ -186,6 +186,12 @@ def test_bad_input_is_refused_and_replaces_nothing(sheepctl):
     assert not list(Path().glob("sheepfs-report-*"))
 
 
+def test_a_disk_is_not_taken_for_a_log(sheepctl):
+    Path("vm1.raw").write_bytes(bytes(512) + b"hush")
+    _, missing = checked_report(sheepctl, "--log=vm1.raw")
+    assert missing["the log vm1.raw"] == "it is not a text file"
+
+
 def test_a_program_that_hangs_is_ended(sheepctl, monkeypatch):
     monkeypatch.setattr(host_report, "PROGRAM_S", 0.01)
     program("df", "exec /bin/sleep 600")

@@ -159,6 +159,9 @@ def _journal(which: Iterable[str], since: float, lines: int) -> str:
 
 def _tail(path: Path, lines: int) -> str:
     with path.open("rb") as file:
+        # A disk's data must stay out, and the secrets in a compressed log could not be found.
+        if 0 in file.read(4096):
+            raise TerminalError("it is not a text file")
         start = file.seek(max(0, file.seek(0, os.SEEK_END) - lines * LINE_BYTES))
         if start:
             file.readline(lines * LINE_BYTES)  # The rest of a line.
