@@ -157,9 +157,9 @@ def _in_service(facts: Facts, node: Node, report: NodeReport) -> Iterator[Findin
     if report.unreadable_blocks >= MANY_UNREADABLE:
         text = (
             f"the drive of node {n} could not read blocks {report.unreadable_blocks} times since"
-            " its daemon started"
+            " its daemon started: replace it"
         )
-        remedy = (drive and drive.remedy) or f"replace it: {replacement_command(n, drive)}"
+        remedy = (drive and drive.remedy) or replacement_command(n, drive)
         yield finding("drive-failing", n, text, remedy)
     if problem := (report.conversion or {}).get("problem"):
         yield finding("conversion-stuck", n, f"node {n} cannot convert its object files: {problem}")
