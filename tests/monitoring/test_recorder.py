@@ -116,3 +116,17 @@ async def test_a_stall_counts_while_it_lasts_and_only_once(autojump_clock):
     held_s[3] += 1  # A ping of a mount that is idle.
     tallies.look([Account(1, "vm", Traffic(), stalled=False)])
     assert list(tallies.take()) == [Tally(DISK, 1, "vm", 3)], "its counters have begun anew"
+
+
+async def test_a_wait_across_two_steps_stays_with_its_node(autojump_clock):
+    held_s, account = {}, Account(1, "vm", Traffic(), stalled=False)
+    tallies = DiskTallies(lambda: held_s)
+    for second in range(1, 5):
+        await trio.sleep(1)
+        held_s[3] = second
+        tallies.look([account])
+    assert not any(one.waited_us for one in tallies.take())
+    await trio.sleep(1)
+    account.traffic.flush.add_many(1, 4 * 10**9, 0)
+    tallies.look([account])
+    assert [(one.id, one.waited_us / 1e6) for one in tallies.take()] == [(1, 4), (3, 4)]
