@@ -65,6 +65,7 @@ def test_a_scale_is_round_in_the_unit_that_it_shows():
         ["0.80 ms", "0.40 ms"],
         ["4.0 s", "2.0 s"],
     ]
+    assert scales(reads=0.03, read_bytes=0.13)[:2] == [["0.4/s", "0.2/s"], ["2 B/s", "1 B/s"]]
     assert scales(written_bytes=1010 << 10)[:2] == [["", ""], ["1 MiB/s", "512 KiB/s"]]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -107,6 +108,8 @@ def _chart(
         top = f"of {figure.say(figure.limit(points[-1]))}"
     else:
         highest = _round_up(peak, is_bytes="KiB" in figure.say(1024))
+        while highest and not re.search("[1-9]", figure.say(highest / 2)):
+            highest *= 10  # The labels of a nearly idle disk would all be rounded to 0.
         top = f"peak {figure.say(peak)}" if peak and legend is _last else ""
     lines = [
         Drawn(name, legend(figure, values), *_paths(values, highest or 1.0))
