@@ -23,7 +23,7 @@ AREA = Area(
           sheepctl quota set team --snapshots unlimited
 
         Subfolders count too. A disk counts with its whole size, however little
-        data it has. A running VM's writes are never refused.
+        data it has. Writes within a disk's size are never refused.
 
         A limit that you leave out stays as it is, and 0 allows nothing new.
         A missing folder is created.
