@@ -1,17 +1,21 @@
-"""What the console shows of drives, and of a disk's copies."""
+"""What the console shows of drives, and of a disk's copies and load."""
 
 import re
 from dataclasses import replace
 from importlib.resources import files
 
 import pytest
+import trio
 
+from console import disk_history
 from e2e.soak import slow
 from fakes.memory_console import MAP, memory_console
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api import console_users
 from sheepfs.api.drives import list_drives
+from sheepfs.api.traffic import Load, Rate, TrafficMonitor, TrafficRates, VdiLoad
 from sheepfs.core.clustermap import PlacementGroup
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import NodeRecord, NodeWish
 
 pytestmark = slow
@@ -60,6 +64,30 @@ async def test_a_disk_shows_which_copies_are_behind(console):
     assert "host1 (node 1) ok 100 % of the disk host2" in text
     found = re.search(r"/dev/sdb \(node 2\) ok ([\d.]+) % of the disk; ([\d.]+) % must", text)
     assert [*map(float, found.groups())] == pytest.approx([50, 50], abs=5)
+
+
+async def test_load_is_recorded_for_an_hour_after_a_look(console, monkeypatch, autojump_clock):
+    busy = VdiLoad(2, "web.raw", (), Load(Rate(), Rate(per_s=40.0), Rate()))
+    answers, asked = iter([(busy,), (), None]), []
+
+    async def rates(_):
+        asked.append(None)
+        if (vdis := next(answers, (busy,))) is None:
+            raise UnreachableError("etcd is away")
+        return TrafficRates({1: busy.load}, vdis, {})
+
+    monkeypatch.setattr(TrafficMonitor, "begin", lambda _: trio.sleep(0))
+    monkeypatch.setattr(TrafficMonitor, "rates", rates)
+    history = console.outlook.disk_history
+    history.want()
+    await trio.sleep(310)
+    points = [(point.at, point.writes) for point in history.of_disk(2, 360)]
+    assert points == [(60, 40), (120, 0), (300, 40)], "a gap where nothing is known"
+    await trio.sleep(disk_history.WANTED_S)
+    asked.clear()
+    await trio.sleep(300)
+    assert not asked
+    assert not history.of_disk(2, 0)
 
 
 async def test_hosts_show_versions_room_and_wear(console):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from console import charts, disk_history, outlook
+from console import charts, history_views, outlook
 from e2e.soak import slow
 from fakes.memory_console import memory_console
 from sheepfs.api import console_users
@@ -49,9 +49,9 @@ def nodes(monkeypatch):
         await trio.sleep(found.delay_s)
         return HISTORY
 
-    monkeypatch.setattr(disk_history, "time", SimpleNamespace(time=lambda: NOW))
-    monkeypatch.setattr(disk_history, "get_disk_history", read)
-    monkeypatch.setattr(disk_history, "get_drive_history", read)
+    monkeypatch.setattr(history_views, "time", SimpleNamespace(time=lambda: NOW))
+    monkeypatch.setattr(history_views, "get_disk_history", read)
+    monkeypatch.setattr(history_views, "get_drive_history", read)
     return found
 
 
@@ -98,19 +98,19 @@ async def test_a_history_is_cached_and_delays_no_page(console, nodes, autojump_c
     assert "Reading the history…" in (await alice.get("/disks/2")).text
     await trio.sleep(nodes.delay_s)
     assert "node 2 paused" in (await alice.get("/disks/2")).text
-    await trio.sleep(3 * disk_history.REST_S)
+    await trio.sleep(3 * history_views.REST_S)
     assert len(nodes.asked) == 1, "nobody looks any more"
-    monkeypatch.setattr(disk_history, "MOST_VIEWS", 1)
+    monkeypatch.setattr(history_views, "MOST_VIEWS", 1)
     await alice.get("/drives/1")
     assert "Reading the history…" in (await alice.get("/disks/2")).text
 
 
 async def test_a_history_that_fails_is_not_read_without_a_break(console, nodes, autojump_clock):
-    nodes.delay_s = 2 * disk_history.PATIENCE_S
+    nodes.delay_s = 2 * history_views.PATIENCE_S
     alice = await console.user()
     await alice.get("/disks/77")
     await alice.get("/disks/2")
-    await trio.sleep(disk_history.PATIENCE_S)
+    await trio.sleep(history_views.PATIENCE_S)
     for _ in range(3):
         assert "The history cannot be read" in (await alice.get("/disks/2")).text
         await trio.sleep(3)

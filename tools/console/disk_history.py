@@ -1,84 +1,94 @@
-"""Cached histories of single disks and drives.
+"""Each disk's load over the last hour.
 
-Always holds:
-- A history is read only while its page is open, at most once a minute, and never beside another:
-  each reading loads every drive, and people look when drives are slow.
-- A node that does not answer delays the charts, but not the rest of their page.
+This is kept for programs that were written for release 0.4; the pages use console.history_views.
+After `want`, it asks the nodes every minute for an hour, and keeps the answers in memory.
 """
 
 from __future__ import annotations
 
-import math
-import time
-from functools import partial
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 import trio
 
-from console.cached_views import CachedView
-from sheepfs.api.history import History, get_disk_history, get_drive_history
 from sheepfs.api.session import Session
-from sheepfs.core.curves import DAY, HOUR, WEEK, Span
+from sheepfs.api.traffic import Load, TrafficMonitor, TrafficRates
+from sheepfs.core.curves import HOUR, CurvePoint
+from sheepfs.core.errors import SheepError
+from sheepfs.tasks import plain_errors
 
-SPANS = (HOUR, DAY, WEEK)
-REST_S = 60.0
-EVERY_S = {HOUR: REST_S, DAY: 900.0, WEEK: 900.0}
-PATIENCE_S = 120.0
-MOST_VIEWS = 32
-"""Beyond this, the view that was unused for the longest time is dropped."""
-
-
-class Subject(NamedTuple):
-    """What a page shows the history of: a disk by its id, or a drive by its node."""
-
-    number: int
-    is_drive: bool
-    span: Span
+WANTED_S = HOUR.length_s
+MOST_DISKS = 1000
+"""Only this many of each minute's busiest disks are kept, which bounds the memory."""
 
 
-class _Polled(NamedTuple):
-    view: CachedView[History]
-    scope: trio.CancelScope
+class _Minute(NamedTuple):
+    """The load by disk id. A disk that is missing was idle if `is_complete`, else it is unknown."""
+
+    busy: Mapping[int, CurvePoint]
+    is_complete: bool
 
 
 class DiskHistory:
-    """Has a view for each history that somebody has looked at lately."""
+    """Samples the load of all disks. `mark` changes with each sample."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._views: dict[Subject, _Polled] = {}
-        self._reading = trio.Lock()
-        self._started, self._to_run = trio.open_memory_channel[_Polled](math.inf)
+        self._minutes: deque[_Minute] = deque(maxlen=HOUR.steps - 1)
+        self._wanted = trio.Event()
+        self._wanted_until = 0.0
+        self.mark = 0
+
+    def want(self) -> None:
+        """Start recording, or go on for longer."""
+        self._wanted_until = trio.current_time() + WANTED_S
+        self._wanted.set()
 
     async def run(self) -> None:
-        """Poll the views in use, until cancelled."""
+        """Record whenever that is wanted, until cancelled."""
+        while True:
+            await self._wanted.wait()
+            await self._record()
+            self._wanted = trio.Event()
+            self._minutes.clear()
 
-        async def poll(polled: _Polled) -> None:
-            with polled.scope:
-                await polled.view.run()
+    async def _record(self) -> None:
+        working: TrafficMonitor | None = None
+        while trio.current_time() < self._wanted_until:
+            next_at = trio.current_time() + HOUR.step_s
+            minute = _Minute({}, is_complete=False)
+            # After a failure, start anew: the next rate would otherwise span several minutes.
+            monitor, working = working, None
+            with trio.move_on_at(next_at), suppress(SheepError), plain_errors():
+                if monitor is None:
+                    monitor = TrafficMonitor(self._session)
+                    await monitor.begin()
+                else:
+                    minute = _minute(await monitor.rates())
+                working = monitor
+            self._minutes.appendleft(minute)
+            self.mark += 1
+            await trio.sleep_until(next_at)
 
-        async with trio.open_nursery() as nursery:
-            async for polled in self._to_run:
-                nursery.start_soon(poll, polled)
+    def of_disk(self, vdi: int, now: float) -> list[CurvePoint]:
+        """Return a point for each past minute in which a disk's load is known, the oldest first."""
+        return [
+            replace(minute.busy.get(vdi, CurvePoint(0)), at=now - age * HOUR.step_s)
+            for age, minute in enumerate(self._minutes, 1)
+            if minute.is_complete or vdi in minute.busy
+        ][::-1]
 
-    def started(self, subject: Subject) -> list[CachedView[History]]:
-        """Return the view of a history if it has one, without starting one."""
-        return [self.of(subject)] if subject in self._views else []
 
-    def of(self, subject: Subject) -> CachedView[History]:
-        """Return the view of a history."""
-        polled = self._views.pop(subject, None)
-        if polled is None:
-            read, every_s = partial(self._read, subject), EVERY_S[subject.span]
-            view = CachedView(read, every_s, patience_s=PATIENCE_S, rest_s=REST_S)
-            polled = _Polled(view, trio.CancelScope())
-            self._started.send_nowait(polled)
-        self._views[subject] = polled
-        if len(self._views) > MOST_VIEWS:
-            self._views.pop(next(iter(self._views))).scope.cancel()
-        return polled.view
+def _minute(rates: TrafficRates) -> _Minute:
+    busy = [one for one in rates.vdis if one.load.read.per_s or one.load.write.per_s]
+    points = {one.vdi: _point(one.load) for one in busy[:MOST_DISKS]}
+    return _Minute(points, is_complete=bool(rates.nodes) and len(busy) <= MOST_DISKS)
 
-    async def _read(self, subject: Subject) -> History:
-        read = get_drive_history if subject.is_drive else get_disk_history
-        async with self._reading:
-            return await read(self._session, subject.number, time.time() - subject.span.length_s)
+
+def _point(load: Load) -> CurvePoint:
+    read, write = load.read, load.write
+    latency_s = (read.per_s * read.mean_s + write.per_s * write.mean_s) / (read.per_s + write.per_s)
+    return CurvePoint(0, read.per_s, write.per_s, read.bytes_per_s, write.bytes_per_s, latency_s)

@@ -14,6 +14,7 @@ import trio
 from console.cached_views import CALM_S, CachedView
 from console.cold_views import ColdViews
 from console.disk_history import DiskHistory
+from console.history_views import HistoryViews
 from console.target_views import TargetViews
 from sheepfs.api import mutes
 from sheepfs.api.alerts import status as alerts
@@ -163,6 +164,7 @@ class Outlook:
         self.cold = ColdViews(self._client, lambda: bool(self.told[0].cold))
         self.targets = TargetViews(self._client)
         self.disk_history = DiskHistory(self.session)
+        self.history_views = HistoryViews(self.session)
         self._cold_settings = CachedView(lambda: read_settings(self.session, self.told[0]), CALM_S)
         self._last_backups: LastBackups = {}
         self._backups_read = (0, 0)
@@ -201,6 +203,7 @@ class Outlook:
             nursery.start_soon(self._watch_disks)
             nursery.start_soon(self.targets.run)
             nursery.start_soon(self.disk_history.run)
+            nursery.start_soon(self.history_views.run)
 
     def changed(self) -> None:
         """Invalidate the views after a change made in this console."""

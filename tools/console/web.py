@@ -29,7 +29,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
-from console import charts, disk_history, pages
+from console import charts, history_views, pages
 from console.backup_pages import BackupPages
 from console.cached_views import WAIT_S, CachedView
 from console.changes import (
@@ -225,7 +225,7 @@ class Web:
             state = self._outlook.state.peek()
             in_use = list(views)
             if request.path_params.keys() & {"vdi", "node"}:
-                in_use += self._outlook.disk_history.started(_subject(request))
+                in_use += self._outlook.history_views.started(_subject(request))
             for view in in_use:
                 view.peek()
             is_well = state and state.health.verdict == "ok"
@@ -419,14 +419,14 @@ class Web:
     async def _past(self, request: Request) -> dict[str, Any]:
         """Return what history_parts.html shows. A history that is slow comes with a refresh."""
         subject, history, drawn = _subject(request), None, []
-        view = self._outlook.disk_history.of(subject)
+        view = self._outlook.history_views.of(subject)
         with trio.move_on_after(WAIT_S):
             history = await view.get()
         if history:
             waits = [(episode.start, episode.end) for episode in history.episodes]
             drawn = charts.draw_load(history.points, history.span, history.until, waits)
         return {
-            "spans": disk_history.SPANS,
+            "spans": history_views.SPANS,
             "span": subject.span,
             "history": history,
             "charts": drawn,
@@ -620,11 +620,11 @@ def _page_before(request: Request) -> str:
     return found[1] if found else "/"
 
 
-def _subject(request: Request) -> disk_history.Subject:
+def _subject(request: Request) -> history_views.Subject:
     """Return the history that the page of a disk or a drive asks for."""
     is_drive = "node" in request.path_params
     number = request.path_params["node" if is_drive else "vdi"]
-    return disk_history.Subject(number, is_drive, _span(request, disk_history.SPANS))
+    return history_views.Subject(number, is_drive, _span(request, history_views.SPANS))
 
 
 def _span(request: Request, offered: Sequence[Span] = SPANS) -> Span:
