@@ -14,6 +14,11 @@ from sheepctl.commandline.command import (
 from sheepctl.commandline.join import HOST, YES
 from sheepctl.commandline.restore import RESTORE
 
+
+class DefaultSpan(str):
+    """A span of `cluster history` that the user has not typed."""
+
+
 AREA = Area(
     "cluster",
     "the cluster as a whole",
@@ -121,6 +126,7 @@ AREA = Area(
             "span",
             nargs="?",
             choices=("hour", "day", "week", "month"),
+            default=DefaultSpan("hour"),
             help="how far to look back (default: an hour; with --disk, --node or --top a day)",
         ),
         Argument(

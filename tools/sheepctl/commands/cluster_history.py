@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 
+from sheepctl.commandline.cluster import DefaultSpan
 from sheepctl.output import print_json, print_table, say
 from sheepfs.api.analysis.history import (
     FIGURES,
@@ -40,6 +41,9 @@ _SPANS = {span.name: span for span in SPANS}
 
 
 async def cluster_history(arguments: Namespace) -> int:
+    # Programs for earlier releases pass none of these.
+    unset = {"disk": None, "node": None, "top": False, "since": None, "until": None}
+    arguments = Namespace(**unset | vars(arguments))
     subjects = sum((arguments.disk is not None, arguments.node is not None, arguments.top))
     if subjects > 1:
         raise UsageError("give only one of --disk, --node and --top")
@@ -54,7 +58,7 @@ async def _show_cluster(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         now = client.catalog.records.clock()
         curves = await get_history(client)
-    span = _SPANS.get(arguments.span, HOUR)
+    span = _SPANS[arguments.span]
     points, full = curves[span.name], pace(curves)
     if arguments.json:
         content = {"span": span.name, "step_s": span.step_s, "full_in_s": full and full.left_s}
@@ -105,13 +109,14 @@ def _period(arguments: Namespace) -> tuple[float, float]:
     """Return the start and the end of the time that the user asks about."""
     if arguments.span == MONTH.name:
         raise UsageError("the history of disks and drives goes back only a week: use `week`")
-    if arguments.span and arguments.since is not None:
+    is_typed = not isinstance(arguments.span, DefaultSpan)
+    if is_typed and arguments.since is not None:
         raise UsageError(f"give either `{arguments.span}` or --since")
     until = wall_clock()
     if arguments.until is not None:
         until = min(until, parse_period(arguments.until, "--until").start)
     if arguments.since is None:
-        return until - _SPANS.get(arguments.span, DAY).length_s, until
+        return until - (_SPANS[arguments.span] if is_typed else DAY).length_s, until
     return parse_since(arguments.since, "--since"), until
 
 
