@@ -112,6 +112,7 @@ async def adopt(
     return adopter.done
 
 
+@with_cluster
 async def complete_known_disks(cluster: Cluster) -> None:
     """Adopt only the later parts of known disks' maps, before a release.
 

@@ -437,6 +437,7 @@ async def remove(session: Session, node: int, *, accept_loss: bool = False) -> N
     )
 
 
+@with_session
 async def settled_shard_problem(session: Session, node: int) -> str:
     """Like `shard_problem`, after a short wait for counts and hand-overs that are under way."""
     deadline = trio.current_time() + SHARDS_SETTLE_S

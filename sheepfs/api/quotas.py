@@ -111,6 +111,7 @@ class _ScheduleFields(Record):
     paused: bool = False
 
 
+@with_catalog
 async def schedules_over_quota(catalog: Catalog) -> dict[str, str]:
     """Return the active schedules whose last run has met a quota, each with a disk that it hit."""
     if not await catalog.quotas.exist():
