@@ -122,8 +122,9 @@ async def test_a_file_system_that_has_used_its_inodes_has_no_room(
     inodes, free, monkeypatch, tmp_path
 ):
     found = SimpleNamespace(f_frsize=1, f_blocks=100, f_bavail=50, f_files=inodes, f_favail=0)
-    monkeypatch.setattr(os, "statvfs", lambda path: found)
-    assert Hardware(str(tmp_path)).status()["system_free"] == free
+    with monkeypatch.context() as patch:  # The harness calls it too, before fixtures end.
+        patch.setattr(os, "statvfs", lambda path: found)
+        assert Hardware(str(tmp_path)).status()["system_free"] == free
 
 
 @pytest.mark.parametrize(

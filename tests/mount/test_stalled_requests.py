@@ -127,7 +127,7 @@ async def test_a_flush_gets_eintr_only_for_a_write_that_waits(slow_disk, autojum
 
 async def test_a_preallocation_is_never_abandoned(slow_disk, autojump_clock, monkeypatch):
     async with slow_disk() as disk:
-        monkeypatch.setattr(disk.handle.node.volume, "resize", lambda size: trio.sleep(1))
+        monkeypatch.setattr(disk.handle.node.volume, "resize", lambda size, is_write: trio.sleep(1))
         assert await disk.discard(within_s=2, mode=0) == 0
 
 
