@@ -232,7 +232,10 @@ def test_damage_that_the_record_has_no_room_for_is_not_forgotten(monkeypatch):
     async def story(world, cold):
         await cold.create("w.raw")
         await spoil(cold, "rot")
-        assert [await read(cold, 1, name) for name in (DISK, "w.raw")] == [None, None]
+        assert await read(cold, 1, DISK) is None
+        records = [cold.at(node).replica.local.damage for node in cold.members]
+        await cold.until("the first disk has the only entry", lambda: all(map(len, records)))
+        assert await read(cold, 1, "w.raw") is None
         await trio.sleep(20)
         await restart(cold)
         record = cold.at(cold.members[0]).replica.local.damage
