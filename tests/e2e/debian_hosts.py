@@ -26,6 +26,9 @@ from sheepctl.quickstart.local_cluster import is_mounted
 from sheepctl.quickstart.processes import wait_for
 
 BOOT_S = 180.0
+PAUSE_FACTOR = 10
+LONGEST_PAUSE_S = 3.0
+"""A command that is repeated first waits `PAUSE_FACTOR` times its last duration, up to this."""
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 REPOSITORY = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "sheepfs-tests")
@@ -213,6 +216,8 @@ class System:
         self._process: subprocess.Popen[bytes] | None = None
         self._first = 0
         """Its process 1, as this machine counts."""
+        self._last_line: list[str] = []
+        self._repeat_at = 0.0
         if disk is not None:
             disk.mkdir(exist_ok=True)
             self._argv.append(f"--bind={disk}:/var/lib/sheepfs/disk1")
@@ -303,7 +308,7 @@ class System:
         # From outside: at the end of a shutdown systemd stops all processes, and nsenter with them.
         line = ["journalctl", "--no-pager", f"--directory={self.root}/var/log/journal"]
         which = f"--unit={unit}" if unit else "--lines=60"
-        return subprocess.run([*line, which], capture_output=True, text=True).stdout
+        return self._run_paced([*line, which], stderr=subprocess.DEVNULL).stdout
 
     def enter(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs a program on it."""
@@ -329,13 +334,24 @@ class System:
         )
 
     def _run(self, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            self.enter(argv),
+        return self._run_paced(self.enter(argv), stderr=subprocess.STDOUT)
+
+    def _run_paced(self, line: list[str], stderr: int) -> subprocess.CompletedProcess[str]:
+        """Pause between equal commands, or a test that polls takes most of a processor."""
+        if line == self._last_line:
+            time.sleep(max(0.0, self._repeat_at - time.monotonic()))
+        start = time.monotonic()
+        done = subprocess.run(
+            line,
             stdin=subprocess.DEVNULL,  # At a terminal, sheepctl would ask before it formats.
             stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            stderr=stderr,
             text=True,
         )
+        end = time.monotonic()
+        self._last_line = line
+        self._repeat_at = end + min(PAUSE_FACTOR * (end - start), LONGEST_PAUSE_S)
+        return done
 
 
 def _remove(group: Path) -> bool:
