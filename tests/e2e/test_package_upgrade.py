@@ -57,6 +57,13 @@ def set_up_secrets(host):
     host.type("systemctl start sheepfs-scheduler")
 
 
+def install_with_an_export_midway(host):
+    """Do what the hourly timer may do: run the new program under the old unit."""
+    typed(host, INSTALL.replace("dpkg -i", "dpkg --unpack"))
+    host.type("! systemctl start sheepfs-export")
+    typed(host, "DEBIAN_FRONTEND=noninteractive dpkg --configure --force-confold --pending")
+
+
 def has_plain_secrets(host):
     content = (host.root / "var/lib/etcd/default/member/snap/db").read_bytes()
     return b"PRIVATE KEY" in content or b"AGE-SECRET-KEY" in content
@@ -112,7 +119,11 @@ def test_guests_keep_their_files_and_the_cluster_its_secrets(hosts):
 
     wait_commits()
     for host in hosts:
-        typed(host, f"{INSTALL}; systemctl restart etcd; systemctl restart 'sheepfs-storaged@*'")
+        if host is third:
+            install_with_an_export_midway(host)
+        else:
+            typed(host, INSTALL)
+        typed(host, "systemctl restart etcd; systemctl restart 'sheepfs-storaged@*'")
         wait_commits()
         wait_healthy(host, steps)
     assert "a mount or service on" in typed(first, "sheepctl cluster upgrade")
