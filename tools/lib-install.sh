@@ -5,6 +5,7 @@
 repo_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 venv_dir=$repo_dir/.venv
 cache_dir=$repo_dir/.cache
+constraints=$repo_dir/tools/packaging/constraints.txt
 apt_updated=
 
 say() { printf '%s\n' "$*" >&2; }
@@ -203,9 +204,13 @@ install_for_tests() {
     done
 }
 
-# What the virtual environment was made from: another Python, place or pyproject.toml means anew.
+# What the virtual environment was made from. It is installed again when any of this changes.
 venv_fingerprint() {
-    { echo "$repo_dir $1"; "$system_python" --version; cat "$repo_dir/pyproject.toml"; } | sha256sum
+    {
+        echo "$repo_dir $1"
+        "$system_python" --version
+        cat "$repo_dir/pyproject.toml" "$constraints"
+    } | sha256sum
 }
 
 venv_is_current() {
@@ -244,7 +249,7 @@ install_python_packages() {
     is_usable_python "$system_python" || die "needs ${purpose[python3-venv]}"
     say "Installing Python packages into $venv_dir (once)"
     "$system_python" -m venv "$venv_dir" || die "could not make $venv_dir: remove it and try again"
-    "$venv_dir/bin/pip" install -q --disable-pip-version-check -e "$target" ||
+    "$venv_dir/bin/pip" install -q --disable-pip-version-check -c "$constraints" -e "$target" ||
         die "pip could not install sheepfs: see its message above"
     venv_fingerprint "${extra:-run}" >"$venv_dir/sheepfs-installed-${extra:-run}"
 }

@@ -34,7 +34,7 @@ REPOSITORY = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "sheepfs-tests")
 """Shared by all checkouts: what is kept here takes minutes to make."""
 KEPT_S = 24 * 3600
-"""For packages, which bring what PyPI has at the time."""
+"""For packages, which would otherwise pile up."""
 PROGRAMS = ("sheepfs", "storaged", "systemd", "tools", "pyproject.toml")
 """What packages are made of, but for documentation."""
 QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=0"
