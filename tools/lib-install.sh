@@ -173,6 +173,7 @@ want_slow_test_tools() {
     want restic has_command restic
     want borgbackup has_command borg
     want debootstrap has_command debootstrap
+    want mmdebstrap has_command mmdebstrap
     # What tools/package would install while tests run.
     want debhelper has_command dh
     want build-essential has_package build-essential
