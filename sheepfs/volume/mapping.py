@@ -237,8 +237,12 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
 
     Durability: with the next flush.
     """
+    async with held.quota.resizing(size):
+        return await _share(held, entries, size)
+
+
+async def _share(held: Attached, entries: dict[int, int], size: int) -> dict[int, int]:
     vdi_map, live = held.map, held.live
-    await held.quota.reserve(size)
     await held.make_room(size)
     async with held.whole_map(after=held.crash_resync.end_is_clear):
         if size > held.capacity:

@@ -6,13 +6,15 @@ the holder first raises the record's `reserved_size`, in a transaction that quot
 Always holds:
 - No flush or detach is checked, and no write within the disk's size.
 - Neither are QEMU's writes beyond the end: a guest causes them by writing to a qcow2 disk.
+- Under a quota, one resize runs at a time, and appends that need the reservation wait for it.
+  Otherwise a truncation could give back room that another growth relies on.
 - A reservation ends with the next detach, by whichever holder.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import trio
@@ -47,6 +49,7 @@ class QuotaReservation:
         self._free_until = 0 if may_be_limited else live.size + MOST_AHEAD_BYTES
         """No quota applied when last asked, so writes may grow it to this size without asking."""
         self._turn = trio.Lock()
+        self._is_resizing = False
         self.is_written_by_qemu: Callable[[], bool] = lambda: False
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -62,12 +65,15 @@ class QuotaReservation:
 
     def admits_write(self, end: int) -> bool:
         """Return whether a write may grow the disk to `end` bytes without `reserve_for_write`."""
-        if self._quotas is None or end <= self._free_until:
+        if self._is_exempt_write(end):
             return True
-        return end <= self._attachment.record.reserved_size or self.is_written_by_qemu()
+        return end <= self._attachment.record.reserved_size and not self._is_resizing
+
+    def _is_exempt_write(self, end: int) -> bool:
+        return self._quotas is None or end <= self._free_until or self.is_written_by_qemu()
 
     async def reserve_for_write(self, end: int) -> None:
-        """Reserve `end` bytes, and some more if there is room. Raises like `reserve`."""
+        """Reserve `end` bytes, and some more if there is room. Raises like `resizing`."""
         if self._quotas is None or self.admits_write(end):
             return
         async with self._turn:
@@ -87,18 +93,51 @@ class QuotaReservation:
                     return await self._raise_to(end + min(end, spare_bytes, MOST_AHEAD_BYTES))
             await self._raise_to(end)
 
-    async def reserve(self, size: int) -> None:
-        """Reserve room for the disk to have `size` bytes.
+    @asynccontextmanager
+    async def resizing(self, size: int, *, is_write: bool = False) -> AsyncIterator[None]:
+        """Keep room for the disk to have `size` bytes, while the block cuts or grows it.
+
+        Args:
+            is_write: the growth stands for a write of zeros.
 
         Raises:
             QuotaExceededError: there is none.
             LetGoError: the disk was released meanwhile.
             SheepError: see `Attachment.save`.
         """
-        is_covered = size <= max(self._live.size, self._attachment.record.reserved_size)
-        if not is_covered and await self._is_limited():
+        is_exempt = is_write and self._is_exempt_write(size)
+        if self._free_until and not is_exempt and await self._needs_room(size):
             self._free_until = 0
+        try:
+            if is_exempt or self._free_until:
+                yield
+            else:
+                async with self._turn, self._reserving(size):
+                    yield
+        finally:
+            self._free_until = min(self._free_until, self._live.size + MOST_AHEAD_BYTES)
+
+    @asynccontextmanager
+    async def _reserving(self, size: int) -> AsyncIterator[None]:
+        """Reserve `size` bytes, and give room back if the block fails or cuts the disk."""
+        old_size, old_reserved = self._live.size, self._attachment.record.reserved_size
+        if await self._needs_room(size):
             await self._raise_to(size)
+        self._is_resizing = True
+        try:
+            yield
+        except SheepError:
+            await self._lower_to(old_reserved)  # Earlier appends may still be in flight.
+            raise
+        else:
+            if self._live.size < old_size:
+                await self._lower_to(size)  # The cut has waited for earlier appends.
+        finally:
+            self._is_resizing = False
+
+    async def _needs_room(self, size: int) -> bool:
+        is_covered = size <= max(self._live.size, self._attachment.record.reserved_size)
+        return not is_covered and await self._is_limited()
 
     async def _is_limited(self) -> bool:
         if self._quotas is None or not await self._quotas.exist():
@@ -111,14 +150,12 @@ class QuotaReservation:
             return await self._is_limited()
         return False
 
-    async def release(self) -> None:
-        """Give back what is reserved beyond the disk's size, or else leave that to the detach."""
-        self._free_until = min(self._free_until, self._live.size + MOST_AHEAD_BYTES)
-        if self._attachment.record.reserved_size > self._live.size:
+    async def _lower_to(self, size: int) -> None:
+        """Give back unused room beyond `size`, or else leave that to the detach."""
+        kept = max(size, self._live.size)
+        if self._attachment.record.reserved_size > kept:
             with suppress(SheepError):
-                await self._attachment.save(
-                    lambda record: replace(record, reserved_size=self._live.size)
-                )
+                await self._attachment.save(lambda record: replace(record, reserved_size=kept))
 
     async def _raise_to(self, size: int) -> None:
         def raised(record: VdiRecord) -> VdiRecord:

@@ -18,6 +18,7 @@ from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import import_pieces
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import QuotaExceededError
+from sheepfs.volume import mapping
 
 pytestmark = slow
 
@@ -164,3 +165,57 @@ async def test_a_file_beside_a_quota_grows_without_etcd(client, two):
         two.lose_etcd()
         await completion(partial(volume.write, 0, b"a"))
         two.heal()
+
+
+async def race_with_a_cut(client, two, grow):
+    """Start to grow a disk to 18 MiB just when a truncation gives its reservation back."""
+    await set_quota(client, "q", size="20M")
+    await vdis.rename(client, "v1.raw", "q/v1.raw")
+    await two.volume.resize(20 * MIB)
+    held = two.volume.attached
+    save, make_room = held.attachment.save, held.make_room
+    has_begun, has_cut = trio.Event(), trio.Event()
+
+    async def begin():
+        has_begun.set()
+        await grow(held, 18 * MIB)
+
+    async def overtaken(change, *more):
+        record = held.attachment.record
+        changed = change(record)
+        if changed.reserved_size < record.reserved_size:
+            held.make_room = after_the_cut
+            nursery.start_soon(begin)
+            await has_begun.wait()
+            return await save(lambda _: changed, *more)
+        return await save(change, *more)
+
+    async def after_the_cut(size):
+        await has_cut.wait()
+        await refused(vdis.create(client, "q/rival", 10 * MIB))
+        await make_room(size)
+
+    held.attachment.save = overtaken
+    async with trio.open_nursery() as nursery:
+        await two.volume.resize(MIB)
+        has_cut.set()
+    assert two.volume.size == 18 * MIB
+    await refused(vdis.create(client, "q/rival", 10 * MIB))
+
+
+@simulated
+async def test_a_cut_leaves_a_concurrent_resize_its_room(client, two):
+    await race_with_a_cut(client, two, lambda held, size: held.resize(size))
+
+
+@simulated
+async def test_a_cut_leaves_a_concurrent_copy_its_room(client, two):
+    await race_with_a_cut(client, two, lambda held, size: mapping.share(held, {}, size))
+
+
+@simulated
+async def test_a_cut_leaves_a_concurrent_append_its_room(client, two):
+    async def append(held, size):
+        await completion(partial(held.write, size - 1, b"a"))
+
+    await race_with_a_cut(client, two, append)
