@@ -4,7 +4,7 @@ A holder changes the size in memory, and a flush saves it later. That is too lat
 the holder first raises the record's `reserved_size`, in a transaction that quotas check.
 
 Always holds:
-- No flush or detach is checked, and no write within the disk's size.
+- No flush or detach is checked, no write within the disk's size, and no growth of a small file.
 - Neither are QEMU's writes beyond the end: a guest causes them by writing to a qcow2 disk.
 - Under a quota, one resize runs at a time, and appends that need the reservation wait for it.
   Otherwise a truncation could give back room that another growth relies on.
@@ -29,6 +29,8 @@ from sheepfs.volume.write_gate import WriteGate
 
 MOST_AHEAD_BYTES = 64 << 20
 """How far a file that is appended to reserves ahead, so that few writes wait for etcd."""
+SMALL_FILE_BYTES = 512 << 10
+"""Any file may grow to this size: swtpm resizes or rewrites a TPM's state while its VM runs."""
 ASK_AGAIN_S = 0.5
 """How long a write waits to learn whether its file has come under a quota."""
 
@@ -70,7 +72,9 @@ class QuotaReservation:
         return end <= self._attachment.record.reserved_size and not self._is_resizing
 
     def _is_exempt_write(self, end: int) -> bool:
-        return self._quotas is None or end <= self._free_until or self.is_written_by_qemu()
+        if self._quotas is None or end <= self._free_until:
+            return True
+        return end <= SMALL_FILE_BYTES or self.is_written_by_qemu()
 
     async def reserve_for_write(self, end: int) -> None:
         """Reserve `end` bytes, and some more if there is room. Raises like `resizing`."""
@@ -137,7 +141,7 @@ class QuotaReservation:
 
     async def _needs_room(self, size: int) -> bool:
         is_covered = size <= max(self._live.size, self._attachment.record.reserved_size)
-        return not is_covered and await self._is_limited()
+        return size > SMALL_FILE_BYTES and not is_covered and await self._is_limited()
 
     async def _is_limited(self) -> bool:
         if self._quotas is None or not await self._quotas.exist():

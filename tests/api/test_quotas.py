@@ -161,9 +161,9 @@ async def test_a_file_beside_a_quota_grows_without_etcd(client, two):
     await set_quota(client, "q", size=0)
     async with two.one.opened((await vdis.create(client, "free", 0)).id) as volume:
         await volume.attach()
-        await wait_until(lambda: volume.attached.quota.admits_write(1))
+        await wait_until(lambda: volume.attached.quota.admits_write(MIB + 1))
         two.lose_etcd()
-        await completion(partial(volume.write, 0, b"a"))
+        await completion(partial(volume.write, MIB, b"a"))
         two.heal()
 
 
@@ -219,3 +219,16 @@ async def test_a_cut_leaves_a_concurrent_append_its_room(client, two):
         await completion(partial(held.write, size - 1, b"a"))
 
     await race_with_a_cut(client, two, append)
+
+
+@simulated
+async def test_the_state_of_a_tpm_is_saved_in_a_full_folder(client, two):
+    await set_quota(client, "q", size=0)
+    async with two.one.opened((await vdis.create(client, "q/new", 0)).id) as volume:
+        await completion(partial(volume.write, 0, b"state"))
+        await volume.resize(MIB // 2)
+        await refused(volume.resize(MIB // 2 + 1))
+        with pytest.raises(OperationError, match="EDQUOT"):
+            await completion(partial(volume.write, MIB // 2, b"a"))
+    await vdis.rename(client, "q/new", "q/state")
+    assert await used(client) == (MIB // 2, 0)
