@@ -36,7 +36,7 @@ from sheepfs.metadata.store import Store as MetadataStore
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
-from sheepfs.net.transport import TCP, Network
+from sheepfs.net.transport import TCP, Listener, Network
 from sheepfs.service import notify
 from sheepfs.tasks import first_error, sleep_about
 from storaged.leader.ping import ping
@@ -300,12 +300,7 @@ class Daemon:
         await alone()
         # First, or the node would be given groups without regard to its rack.
         await change_racks(Records(store, keys), [node], announced=options.rack)
-        advertise = options.advertise
-        host = host_of(advertise) if advertise else own_host(options.listen, options.etcd)
-        listener = await network.listen(listen_address(options.listen, host))
-        address = advertise or join(host, listener.port)
-        if network.identity is not None:
-            address = SECURE + address
+        listener, address = await self._listen()
         weight = _capacity(objects) if options.weight is None else options.weight
         zone = options.zone or stdlib_socket.gethostname()
         metrics = await TCP.listen(options.metrics) if options.metrics else None
@@ -342,11 +337,25 @@ class Daemon:
             )
             await self._stop.wait()
             if self._disk_error is None:
-                await parts.recorder.end()
-                await self._leave(parts, announcer)
-                await parts.etcd_witness.save()
-                await parts.history.save()
+                await self._shut_down(parts, announcer)
             nursery.cancel_scope.cancel()
+
+    async def _listen(self) -> tuple[Listener, str]:
+        """Open the node's port; return it, and the address at which others reach it."""
+        options, network = self._options, self._machine.network
+        advertise = options.advertise
+        host = host_of(advertise) if advertise else own_host(options.listen, options.etcd)
+        listener = await network.listen(listen_address(options.listen, host))
+        address = advertise or join(host, listener.port)
+        if network.identity is not None:
+            address = SECURE + address
+        return listener, address
+
+    async def _shut_down(self, parts: Services, announcer: Announcer) -> None:
+        await parts.recorder.end()
+        await self._leave(parts, announcer)
+        await parts.etcd_witness.save()
+        await parts.history.save()
 
     def _watch_machine(
         self, nursery: trio.Nursery, directory: Directory, objects: Store, announcer: Announcer
