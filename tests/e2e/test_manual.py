@@ -22,16 +22,27 @@ NEED_A_GUEST_OR_A_DRIVE = (
     "Get one file out of a snapshot",
     "Encrypt at rest",
 )
+NEED_A_MOUNT_BELOW_MNT = (
+    "Snapshot and copy through the mount",
+    "Open a backup without restoring it",
+)
 
 
 def documented_commands():
-    return [
+    lines = [
         shlex.split(line, comments=True)
         for page in PAGES
         for section in re.split(r"^#+ ", (DOCS / page).read_text(), flags=re.MULTILINE)
-        if not section.startswith(NEED_A_GUEST_OR_A_DRIVE)
+        if not section.startswith(NEED_A_GUEST_OR_A_DRIVE + NEED_A_MOUNT_BELOW_MNT)
         for line in re.findall(r"^(?:    (?=\w)|\$ )(.+)", section, re.MULTILINE)
     ]
+    assert {line[0] for line in lines} == {"sheepctl"}
+    assert not [word for line in lines for word in line if re.match(r"/|\w+://", word)]
+    return lines
+
+
+def test_the_commands_need_only_a_quickstart():
+    assert documented_commands()
 
 
 @in_soak
@@ -40,8 +51,6 @@ def test_the_commands_run_in_order(tmp_path, monkeypatch):
         pytest.skip(reason)
     monkeypatch.chdir(tmp_path)
     lines = documented_commands()
-    assert {line[0] for line in lines} == {"sheepctl"}
-    assert not [word for line in lines for word in line if re.match(r"/|\w+://", word)]
     quickstart = (sys.executable, "-m", "sheepctl", "quickstart")
     try:
         run(*quickstart, "--detach")
