@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from contextvars import copy_context
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -205,6 +206,43 @@ def test_bad_input_is_refused(target, tmp_path, capsys, monkeypatch):
     ):
         assert copy_context().run(main, ["backup", "mount", location, *map(str, words), *key]) == 2
         assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "message"),
+    [
+        ("list ./target", 0, "POINT"),
+        ("verify ./target", 0, "2 of 2 points are intact"),
+        ("prune ./target --dry-run", 0, "Nothing to forget"),
+        ("forget ./target 00000002-8f5a124f", 0, "Forgot"),
+        ("restore ./target 00000002-8f5a124f --file out.raw", 0, "Restored"),
+        ("mount ./target .", 2, "is not empty"),
+        ("restore ./target --all", 2, "holds no identity"),
+        ("run ./target --all", 2, "holds no identity"),
+    ],
+)
+def test_only_what_uses_the_cluster_needs_a_certificate(
+    tmp_path, capsys, monkeypatch, line, code, message
+):
+    monkeypatch.setattr("sheepctl.commands.backup._tune_malloc", lambda: None)
+    monkeypatch.setenv("SHEEPFS_IDENTITY", "lost")
+    monkeypatch.chdir(tmp_path)
+    old_target(tmp_path)
+    assert copy_context().run(main, ["backup", *line.split(), "--key-file=test-key"]) == code
+    assert message in "".join(capsys.readouterr())
+
+
+def test_as_of_leaves_out_later_points_and_explains_a_time_before_all(tmp_path, capsys):
+    target = old_target(tmp_path)
+    for path in target.path.rglob("*"):
+        year = 2022 if path.name.startswith("00000002-") else 2020
+        os.utime(path, (datetime(year, 6, 1, tzinfo=UTC).timestamp(),) * 2)
+    with mount_command(*target.words, "--as-of=2021-01-01"):
+        (first,) = target.mount.glob("*/*.raw")
+        assert read(first, 0, 2 * BLOCK) == A + A
+    location, _, *key = target.words
+    assert copy_context().run(main, ["backup", "list", location, *key, "--as-of=2019-01-01"]) == 2
+    assert "has nothing as old as 2019-01-01" in capsys.readouterr().err
 
 
 def test_ctrl_c_unmounts_and_unpins_an_open_file_of_the_oldest_format(tmp_path, capfd):

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext, redirect_stderr, redirect_stdout
 from typing import NoReturn
 
+from sheepctl.commandline.backup import uses_only_a_target
 from sheepctl.commandline.parser import build_parser, parse
 from sheepfs.core.errors import (
     SheepError,
@@ -81,7 +82,7 @@ def _run(arguments: argparse.Namespace) -> int:
     module = importlib.import_module(f"sheepctl.commands.{arguments.module}")
     output = WatchedOutput(sys.stdout)
     try:
-        if arguments.asks_cluster:
+        if arguments.asks_cluster and not uses_only_a_target(arguments):
             where = find_cluster(arguments.etcd, arguments.cluster)
             arguments.etcd, arguments.cluster = where
             if identity := find_identity(arguments.identity):

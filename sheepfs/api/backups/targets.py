@@ -18,7 +18,7 @@ from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import S3Access, Store, in_thread
 from sheepfs.api.backups.versions import PastStore
 from sheepfs.api.client import Client
-from sheepfs.api.text import printable
+from sheepfs.api.text import moment, printable
 from sheepfs.api.transfer.files import absolute, file_errors, write_file
 from sheepfs.core.errors import ConflictError, UsageError, VdiNotFoundError
 from sheepfs.core.records import Record
@@ -214,6 +214,10 @@ async def opened_at(
             await repository.check()
         except UsageError:
             await _check_present(store, name)
+            if as_of is not None and next(shown.list(""), None) is None:
+                raise UsageError(
+                    f"{store.url} has nothing as old as {moment(as_of)}: choose a later time"
+                ) from None
             raise
         yield repository
 

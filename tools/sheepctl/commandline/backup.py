@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
+
 from sheepctl.commandline.command import (
     VDIS,
     VDIS_AND_SNAPSHOTS,
@@ -42,6 +44,19 @@ _AS_OF = Argument(
     help="read the target as it was then, such as before an attack",
 )
 _DISKS = Argument("names", metavar="VDI", nargs="*", help="only these disks", completer=VDIS)
+
+
+def uses_only_a_target(arguments: Namespace) -> bool:
+    """Return whether a command line needs neither this host's settings nor its certificate.
+
+    Those may be lost with the cluster, and an ordinary user cannot read the certificate.
+    """
+    match arguments.function:
+        case "backup_list" | "backup_mount" | "backup_verify" | "backup_prune" | "backup_forget":
+            return bool(arguments.key_file)
+        case "backup_restore":
+            return bool(arguments.key_file and arguments.file)
+    return False
 
 
 def _keep(rule: str) -> Argument:
