@@ -138,8 +138,10 @@ def test_a_node_with_severe_pauses_is_out_until_they_end(
         assert not blamed(world, await ask(vm.cluster))
 
     with_vm(story, 4 if role == "one of many" else 3)
-    events = [each for each in caplog.records if "writes wait for node" in each.getMessage()]
-    assert len(events) == (2 if role == "leader" else 1), "each leader tells once"
+    # A leader whose port flaps may lose its office before it has counted enough pauses.
+    since_first = caplog.text[caplog.text.index("writes wait for node") :]
+    leaders = 1 + since_first.count("is no longer the leader")
+    assert since_first.count("writes wait for node") == leaders, "each leader tells once"
 
 
 @in_soak
