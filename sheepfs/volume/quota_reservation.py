@@ -6,8 +6,8 @@ the holder first raises the record's `reserved_size`, in a transaction that quot
 Always holds:
 - No flush or detach is checked, no write within the disk's size, and no growth of a small file.
 - Neither are QEMU's writes beyond the end: a guest causes them by writing to a qcow2 disk.
-- Under a quota, one resize runs at a time, and appends that need the reservation wait for it.
-  Otherwise a truncation could give back room that another growth relies on.
+- Once the holder knows of a quota, one resize runs at a time, and appends that need the reservation
+  wait for it. Otherwise a truncation could give back room that another growth relies on.
 - A reservation ends with the next detach, by whichever holder.
 """
 
@@ -113,7 +113,7 @@ class QuotaReservation:
         if self._free_until and not is_exempt and await self._needs_room(size):
             self._free_until = 0
         try:
-            if is_exempt or self._free_until:
+            if is_exempt or (self._free_until and not self._attachment.record.reserved_size):
                 yield
             else:
                 async with self._turn, self._reserving(size):
@@ -131,7 +131,8 @@ class QuotaReservation:
         try:
             yield
         except SheepError:
-            await self._lower_to(old_reserved)  # Earlier appends may still be in flight.
+            # Unless the cut was made, earlier appends may still be in flight.
+            await self._lower_to(size if self._live.size < old_size else old_reserved)
             raise
         else:
             if self._live.size < old_size:

@@ -1,5 +1,6 @@
 """Quotas limit what holders and transfers do, and never a VM's writes."""
 
+import errno
 from functools import partial
 
 import pytest
@@ -12,7 +13,7 @@ from fakes.waiting import wait_until
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.health import get_health
 from sheepfs.api.open_vdi import open_vdi
-from sheepfs.api.quotas import list_quotas, set_quota
+from sheepfs.api.quotas import list_quotas, remove_quota, set_quota
 from sheepfs.api.schedules import running
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import import_pieces
@@ -219,6 +220,25 @@ async def test_a_cut_leaves_a_concurrent_append_its_room(client, two):
         await completion(partial(held.write, size - 1, b"a"))
 
     await race_with_a_cut(client, two, append)
+
+
+@simulated
+async def test_a_cut_gives_room_back_though_its_flush_fails_or_the_quota_is_gone(client, two):
+    await set_quota(client, "q", size="20M")
+    await vdis.rename(client, "v1.raw", "q/v1.raw")
+    await two.volume.resize(20 * MIB)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(two.volume.attached.flusher, "flush", lambda done: done(errno.EIO))
+        with pytest.raises(OperationError):
+            await two.volume.resize(8 * MIB)
+    await two.write(b"a")
+    assert await used(client) == (8 * MIB, 0)
+
+    await remove_quota(client, "q")
+    await two.write(b"b", 9 * MIB)
+    await two.volume.resize(MIB)
+    await set_quota(client, "q", size="20M")
+    assert await used(client) == (MIB, 0)
 
 
 @simulated
