@@ -13,7 +13,7 @@ from storaged.store.segments import store
 from storaged.store.segments.files import Files
 from storaged.store.segments.manifest import Manifests
 
-LOGS_MIB = {"tokens.log": 1, "tokens.second": 1}
+LOGS_MIB = {"tokens.log": 1, "tokens.second": 1, "history": 36}
 """They grow up to limits that would hide all else in a small cluster, so each has its own check."""
 STORE = ("log", "manifest", "segments/", "tables/")
 """The paths of a segment store begin so."""

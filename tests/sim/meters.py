@@ -9,7 +9,7 @@ from array import array
 from collections import Counter, deque
 from types import ModuleType
 
-from ageing.drives import STORE, with_store
+from ageing.drives import LOGS_MIB, STORE, with_store
 from ageing.site import Usage
 
 from fakes.faulty_disk import BLOCK, FaultyDisk
@@ -29,6 +29,9 @@ class MeteredDisk(FaultyDisk):
     def usage(self):
         """Return its bytes and files. One that is unlinked counts until it is closed."""
         files = {*self._files(self._root), *self._fds.values()}
+        if history := self._root.names.get("history"):
+            assert BLOCK * len(history.blocks) <= LOGS_MIB["history"] << 20
+            files.remove(history)
         usage = Usage(BLOCK * sum(len(file.blocks) for file in files), len(files))
         if not self.exists("tables/0"):
             return usage
