@@ -88,6 +88,7 @@ def test_rotating_snapshots_leave_whole_room(rig, turns, overwritten):
         assert 0 < requests_per_mib_of_new_data(rig) <= MOST_REQUESTS_PER_MIB
 
 
+@in_soak
 def test_a_store_recovers_from_a_version_that_punched_each_block(rig, monkeypatch):
     def punch_each(space, freed, wanted=0, release=Space.release):
         if space is rig.state.data:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from e2e.soak import gate_cases, slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
@@ -62,8 +62,7 @@ def wait_same_time(here, there):
     wait_for(is_same, DEADLINE_S, "the other host to show the holder's time")
 
 
-@slow
-@gate_cases("tar,rsync,cp")
+@in_soak
 @pytest.mark.parametrize("tools", ["tar,rsync,cp", "restic,borg"])
 def test_changed_disks_and_snapshots_are_copied_whole(mounted, tmp_path, tools):
     folder, tools = tools.replace(",", "-"), tools.split(",")
@@ -95,7 +94,7 @@ def test_changed_disks_and_snapshots_are_copied_whole(mounted, tmp_path, tools):
         wait_same_time(here, source / "vm.raw")
         back_up(tools, source, tmp_path, "second", expected)
 
-        if "restic" in tools:  # The gate does not wait for a lock to expire.
+        if "restic" in tools:  # Only one case waits for a lock to expire.
             before = (source / "vm.raw").stat().st_mtime
             disk.write(8 * MIB, 4096)
             cluster.kill_mount(holder)

@@ -1,7 +1,6 @@
 """The simulation runs the read lane on both sides, and notices bugs in it."""
 
 import os
-import re
 from collections import Counter
 
 import pytest
@@ -13,7 +12,6 @@ from sim import lanes
 from sim.kernel import SimMount
 from sim.network import DEVICE
 from sim.open_files import BLOCK, DISK, close, commit, written
-from sim.running import simulate
 from sim.scenario import Size, run
 from sim.stories import MIB
 from storaged.store.waiting import ask
@@ -125,11 +123,3 @@ def test_a_story_fails_only_with_its_planted_bug(bug, monkeypatch):
     problem = run(0, Size(nodes=2, has_lanes=True), scenario).problem
     assert not problem, problem
     assert symptom in run(0, Size(nodes=2, has_lanes=True, bug=bug), scenario).problem
-
-
-def test_a_seed_answers_and_adopts_reads_in_both_lanes():
-    done = simulate("h0", "--operations", "600", "--faults", "3", "--nodes", "3")
-    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
-    for side in "mount", "node":
-        for event in "replies", "adoptions":
-            assert int(re.search(rf"(\d+) {side} lane {event}", done.stdout)[1]), done.stdout

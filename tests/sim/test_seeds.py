@@ -1,5 +1,7 @@
 """No seed finds a violation; see docs/internals/simulation.md."""
 
+import re
+
 import pytest
 
 from e2e.soak import SOAK, slow
@@ -26,8 +28,16 @@ SEEDS = {
 """Kind -> its arguments, and those in a soak."""
 
 
+def assert_both_lanes_answer_and_adopt_reads(output):
+    for side in "mount", "node":
+        for event in "replies", "adoptions":
+            assert int(re.search(rf"(\d+) {side} lane {event}", output)[1]), output[-2000:]
+
+
 @slow
 @pytest.mark.parametrize("kind", SEEDS)
 def test_no_seed_finds_a_violation(kind):
     done = simulate(*SEEDS[kind][SOAK].split(), *(() if SOAK else ("--jobs", "1")))
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
+    if kind == "harsh":
+        assert_both_lanes_answer_and_adopt_reads(done.stdout)

@@ -27,7 +27,7 @@ from e2e.csi.host import (
     start_of,
     write,
 )
-from e2e.soak import in_soak, slow
+from e2e.soak import gate_cases, in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api import platform_volumes, snapshots, vdis
 from sheepfs_csi import filesystems, loop_devices, mount_table
@@ -419,6 +419,7 @@ class Mortal:
             raise Killed from None
 
 
+@gate_cases("ext4")
 @pytest.mark.parametrize(("capability", "steps"), [(EXT4, 7), (BLOCK, 4)], ids=["ext4", "block"])
 def test_each_call_of_a_volumes_life_survives_a_kill_after_each_step(
     cluster, a, monkeypatch, capability, steps
