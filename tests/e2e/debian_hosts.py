@@ -14,7 +14,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
@@ -41,6 +41,8 @@ QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=0"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 SETTINGS = ("etc/resolv.conf", "etc/pip.conf", CERTIFICATES)
 """Files that a system needs from this machine to reach the same mirrors."""
+COSTLY_RECOMMENDS = "bash-completion ca-certificates qemu-utils"
+"""The packages recommend these, but a cluster runs without them."""
 
 
 def missing() -> str:
@@ -66,13 +68,22 @@ def _making(name: str) -> Iterator[None]:
 
 def bare_tree(suite: str) -> Path:
     """Return a Debian as its installer leaves it. It is kept for the next run: use a `Layer`."""
-    tree, made = CACHE / f"{suite}-bare", CACHE / f"{suite}-bare.made"
+    return _kept_tree(f"{suite}-bare", partial(make_tree, suite=suite))
+
+
+def minimal_tree(suite: str) -> Path:
+    """Like `bare_tree`, but with only apt and systemd, which is cheap enough for the gate."""
+    return _kept_tree(f"{suite}-minimal", partial(_make_minimal_tree, suite=suite))
+
+
+def _kept_tree(name: str, make: Callable[[Path], None]) -> Path:
+    tree, made = CACHE / name, CACHE / f"{name}.made"
     with _making(tree.name):
         if not made.exists():
             shutil.rmtree(tree, ignore_errors=True)
             # debootstrap mounts /proc, and leaves it there if it is killed.
             new = SCRATCH / f"sheepfs-bare-{os.getpid()}"
-            make_tree(new, suite)
+            make(new)
             _run_ahead("mv", new, tree)
             made.touch()
     return tree
@@ -147,8 +158,31 @@ def make_tree(root: Path, suite: str, *options: str) -> None:
     mirror = [os.environ["DEBIAN_MIRROR"]] if "DEBIAN_MIRROR" in os.environ else []
     more = "--include=ca-certificates,dbus"
     _run_ahead("debootstrap", more, *options, f"--cache-dir={CACHE}", suite, root, *mirror)
+    _configure(root)
+
+
+def _make_minimal_tree(root: Path, suite: str) -> None:
+    options = [
+        "--variant=apt",
+        "--include=systemd,dbus",
+        "--skip=chroot/mount,cleanup/apt",
+        '--aptopt=Acquire::Languages "none"',
+        "--dpkgopt=force-unsafe-io",
+    ]
+    if suite == "bookworm":  # Or it installs all of Perl to merge /usr.
+        options.append("--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr")
+    mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
+    _run_ahead("mmdebstrap", *options, suite, root, mirror)
+    _configure(root)
+    never = f"Package: {COSTLY_RECOMMENDS}\nPin: version *\nPin-Priority: -1\n"
+    (root / "etc/apt/preferences.d/never").write_text(never)
+
+
+def _configure(root: Path) -> None:
+    """Let a new tree install packages from this machine's mirrors, without questions."""
     for name in SETTINGS:
         if Path("/", name).exists():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(Path("/", name), root / name)
     (root / "etc/apt/apt.conf.d/90yes").write_text('APT::Get::Assume-Yes "true";\n')
     (root / "etc/dpkg/dpkg.cfg.d/no-sync").write_text("force-unsafe-io\n")
@@ -347,6 +381,8 @@ class System:
             stdout=subprocess.PIPE,
             stderr=stderr,
             text=True,
+            # Linux shares the processors among sessions, and all of pytest's workers are in one.
+            start_new_session=True,
         )
         end = time.monotonic()
         self._last_line = line

@@ -49,10 +49,19 @@ def read_steps() -> Steps:
 
 
 def installed(
-    steps: Steps, suite: str, directory: Path, *more: str, release: str = ""
+    steps: Steps,
+    suite: str,
+    directory: Path,
+    *more: str,
+    release: str = "",
+    base: Path | None = None,
 ) -> list[Path]:
-    """Make the tree that all hosts have once the README's first command, and `more`, are done."""
-    bare = debian_hosts.bare_tree(suite)
+    """Make the tree that all hosts have once the README's first command, and `more`, are done.
+
+    Args:
+        base: the Debian to install on, if not the bare one.
+    """
+    bare = base or debian_hosts.bare_tree(suite)
     packages = debian_hosts.packages(suite, directory / "packages", release)
     layer = Layer(directory / "installed", bare)
     try:
