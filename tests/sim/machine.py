@@ -265,6 +265,7 @@ class Threads:
 
     Attributes:
         delay_s: host -> mean time that a job waits for its disk.
+        longest_s: the limit of each of a job's two waits, before and after its work.
         queues: host -> its drive. A job ends when the drive has served its requests.
         hung: host whose disk hangs -> set when it gets on.
         are_at_work: what runs now runs in one of them, so no event loop waits for it.
@@ -272,6 +273,7 @@ class Threads:
 
     def __init__(self, rng: Random) -> None:
         self.delay_s: dict[str, float] = {}
+        self.longest_s = float("inf")
         self.queues: dict[str, DriveQueue] = {}
         self.hung: dict[str, trio.Event] = {}
         self.are_at_work = False
@@ -295,7 +297,7 @@ class Threads:
         host = HOST.get()
         mean_s = 0.0005 if host is None else self.delay_s.get(host.name, 0.0005)
         with trio.CancelScope(shield=True):
-            await trio.sleep(self._rng.expovariate(1 / mean_s))
+            await trio.sleep(min(self._rng.expovariate(1 / mean_s), self.longest_s))
             if host is not None:
                 await host.running()
                 if (gets_on := self.hung.get(host.name)) is not None:
@@ -309,7 +311,7 @@ class Threads:
             for batch in queue.take() if queue else ():
                 await trio.sleep_until(queue.submit(batch))
             if self._rng.random() < 0.5:
-                await trio.sleep(self._rng.expovariate(1 / mean_s))
+                await trio.sleep(min(self._rng.expovariate(1 / mean_s), self.longest_s))
         return result
 
     def start(

@@ -221,6 +221,8 @@ def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
 def test_a_short_spell_takes_no_node_out(spell, role):
     async def story(world, vm):
         name, epoch = pick(world, role), world.map().epoch
+        # One long job could stretch a spell of 3 s to the 5 s that do take a node out.
+        world.threads.longest_s = 0.5
         for _ in range(3):
             if spell == "pause":
                 world.network.host(name).stand_still(2.0)
