@@ -150,7 +150,8 @@ def rotate(systems: Sequence[System]) -> None:
     first = systems[0]
 
     def look(begin: str = "") -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(first.type(f"sheepctl identity rotate --json {begin}"))
+        first.type(f"sheepctl identity rotate --json {begin} >/root/rotation.json")
+        found: dict[str, Any] = json.loads(first.path("/root/rotation.json").read_text())
         return found
 
     restarted = "systemctl show etcd --property=ActiveEnterTimestampMonotonic"

@@ -50,6 +50,7 @@ def make_drive(path, cluster_id="c" * 32):
 def drives(tmp_path, monkeypatch):
     places = [make_drive(tmp_path / f"disk{number}") for number in (1, 2)]
     monkeypatch.setattr(host_disks, "all_places", lambda: places)
+    monkeypatch.setattr(host_disks, "is_enabled", lambda place: True)
     monkeypatch.setattr(host_plan, "IDENTITY", tmp_path / "new-identity")
     monkeypatch.setattr(metadata_backups, "DIRECTORY", tmp_path / "system")
     monkeypatch.setattr(export_directory, "RESERVE_BYTES", 1 << 20)
@@ -106,6 +107,14 @@ async def test_a_bad_drive_and_a_lost_target_stop_no_other(
     assert (done.copies, set(done.failed)) == ([str(drives[1])], {str(bad), "target nas"})
     assert not list(bad.glob("metadata/*.json"))
     assert not (tmp_path / "nas").exists()
+
+
+async def test_a_directory_without_a_daemon_or_a_node_is_no_drive(client, drives, monkeypatch):
+    monkeypatch.setattr(host_disks, "is_enabled", lambda place: False)
+    (drives[0] / superblock.NAME).unlink()
+    assert await back_up(client) == metadata_copies.Copies([str(drives[1]), "target nas"], {})
+    (drives[1] / superblock.NAME).unlink()
+    assert await back_up(client) == metadata_copies.Copies(["target nas"], {})
 
 
 async def test_a_hung_drive_stops_no_other(client, drives, monkeypatch, mock_clock):

@@ -72,7 +72,7 @@ async def back_up_everywhere(
 async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     """Tell the cluster of an export, if it has enough copies. Raises SheepError."""
     await metadata_backups.expect_exports(client)
-    drives = set(map(str, host_disks.all_places()))
+    drives = set(map(str, _drives()))
     if drives and drives <= copied.failed.keys():
         raise NotCopiedError(f"none of this host's drives took a copy of {made.file}")
     target_errors = {why for place, why in copied.failed.items() if place not in drives} - {_NO_KEY}
@@ -95,6 +95,12 @@ async def copy_to_drives(where: Where) -> None:
         say(f"the drives have no new copy of the metadata until the next hourly export: {error}")
 
 
+def _drives() -> list[Path]:
+    """Return the data directories in use. A witness may have an empty one, which is no drive."""
+    places = host_disks.all_places()
+    return [place for place in places if host_disks.is_enabled(place) or host_plan.has_node(place)]
+
+
 def _site(etcd: str) -> dict[str, str]:
     """Return the settings that a reinstalled host needs again."""
     site = {"etcd": etcd, "network": read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")}
@@ -104,9 +110,7 @@ def _site(etcd: str) -> dict[str, str]:
 
 
 async def _spread(client: Client, export: Export, to_targets: bool) -> Copies:
-    writers: _Writers = {
-        str(place): partial(_to_drive, place, export) for place in host_disks.all_places()
-    }
+    writers: _Writers = {str(place): partial(_to_drive, place, export) for place in _drives()}
     failed = {}
     if to_targets:
         try:
