@@ -131,6 +131,7 @@ def replace_a_failed_drive(site, system):
     (old,) = nodes_on(system)
     site.break_drive(system.name, "sdb")
     wait_until(system, "sheepctl status | grep 'drive replace'")
+    refused(system, "systemctl start sheepfs-export")  # The replacement must end this failure too.
     (advice,) = re.findall("`(.*) DEVICE`", typed(system, "sheepctl drive list"))
     assert "is in host2" in refused(site.systems["host1"], f"{advice} /dev/sdc")
     said = after_its_question(system, f"{advice} /dev/sdc")

@@ -133,6 +133,7 @@ async def _admit(session: Session, arguments: Namespace, former: int | None) -> 
     if device_class:
         # The daemon's option counts from its first moment, but only this outlasts a reinstall.
         found = await set_node_class(session, node, device_class)
+    host_disks.repeat_failed_export()
     data = "keeps the data that it has" if node == former else "gets its share of the data"
     print(f"{drive} is in the cluster as node {node}, of class {found}. It {data}.")
     return node

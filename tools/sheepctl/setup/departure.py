@@ -82,9 +82,9 @@ def _stop(*patterns: str) -> None:
 
 def _end_services() -> None:
     _stop(*KEEPERS)
-    _stop("sheepfs-export.service")
-    # No later run would clear a failure. A pattern, because the unit may not be loaded.
-    run("systemctl", "reset-failed", "sheepfs-export.*")
+    _stop("sheepfs-export.service", "sheepfs-upkeep.service")
+    # No later run would clear a failure. Patterns, because the units may not be loaded.
+    run("systemctl", "reset-failed", "sheepfs-export.*", "sheepfs-upkeep.*")
 
 
 def _end_mounts() -> None:

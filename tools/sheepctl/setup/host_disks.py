@@ -15,7 +15,7 @@ from pathlib import Path
 from sheepctl.setup import departure, devices, host_plan
 from sheepctl.setup.guard import Plan, get_consent
 from sheepctl.setup.steps import Step, carry_out, exclusively, run, sync, with_settings, write
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
 from sheepfs.host_settings import read_file
 from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD
@@ -72,6 +72,15 @@ def disk_steps(disk: Path, device_class: str = "") -> Iterator[Step]:
             lambda: _setting(settings, _OPTIONS).endswith(f"--class {device_class}"),
         )
     yield start
+
+
+def repeat_failed_export() -> None:
+    """Let an export that found no working drive try a new one. Else health waits for the timer."""
+    unit = "sheepfs-export.service"
+    with suppress(TerminalError):
+        # One that still runs may hang on the old drive, and does not know the new one.
+        if unit in run("systemctl", "list-units", "--plain", "--state=failed,activating", unit):
+            run("systemctl", "restart", "--no-block", unit)
 
 
 def stop_daemon(place: Path) -> Step:
