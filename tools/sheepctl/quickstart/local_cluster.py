@@ -31,6 +31,8 @@ from sheepfs.identity.credentials import ETCD_PEER, Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
 
+START_S = 120.0
+"""For a program to be ready, on a busy machine too. One that exits is reported at once."""
 FIRST_PORTS = range(12370, 12470)
 """Tried first: they are outside the kernel's ephemeral port range."""
 
@@ -354,7 +356,7 @@ class LocalCluster:
         if self.etcd.pid is None:
             (self.directory / "etcd").mkdir(mode=0o700, parents=True, exist_ok=True)
             self.etcd.start()
-        self.etcd.wait_ready(self.is_etcd_healthy, 30)
+        self.etcd.wait_ready(self.is_etcd_healthy, START_S)
 
     def is_etcd_healthy(self) -> bool:
         """Return whether this cluster's etcd answers: another program may have taken its port."""
@@ -380,7 +382,7 @@ class LocalCluster:
 
     def wait_node(self, number: int) -> None:
         """Wait until the daemon accepts connections (it listens once it has joined)."""
-        self.nodes[number].wait_ready(lambda: self.is_listening(f"node{number}"), 30)
+        self.nodes[number].wait_ready(lambda: self.is_listening(f"node{number}"), START_S)
 
     def is_listening(self, name: str) -> bool:
         """Return whether a process accepts connections."""
@@ -405,7 +407,7 @@ class LocalCluster:
                 path.mkdir(parents=True, exist_ok=True)
             self._save()
             self.start_mount(path)
-        process.wait_ready(lambda: is_mounted(path), 30)
+        process.wait_ready(lambda: is_mounted(path), START_S)
 
     def start_mount(self, path: Path) -> None:
         """Start a mount's process; it takes over from a running one."""
@@ -450,7 +452,7 @@ class LocalCluster:
             ]
             service.env = self.env
             service.start()
-        service.wait_ready(lambda: self.is_listening(name), 30)
+        service.wait_ready(lambda: self.is_listening(name), START_S)
 
     # Stop ------------------------------------------------------------------------------------
 
