@@ -84,6 +84,13 @@ def crash_etcd(system, damage):
     system.type(f"systemctl stop etcd; {damage}; systemctl start --no-block etcd")
 
 
+def stop_failing_etcd(*systems):
+    """At each of systemd's attempts etcd runs for a moment, and `recover` then asks for this."""
+    for system in systems:
+        wait_until(system, "systemctl show etcd --property=SubState | grep auto-restart")
+        system.type("systemctl stop etcd")
+
+
 def kill_in_second_step(system, command):
     system.type(f"exec 3< <(exec {command}); grep -q '^.2/' <&3; kill -9 $!")
 
@@ -102,6 +109,7 @@ def lose_one_member(data, first, second, third):
 def lose_two_members(data, first, second, third):
     crash_etcd(first, f"rm -r {MEMBER}")
     crash_etcd(second, f"shred -n 1 {MEMBER}/snap/db")
+    stop_failing_etcd(first, second)
     assert "member of etcd is empty" in refused(first, "sheepctl status")
     assert "has no data" in refused(first, f"{RECOVER} --yes")
     assert "still runs on 10.0.0.3" in refused(second, f"{RECOVER} --yes")
@@ -121,6 +129,7 @@ def lose_two_members(data, first, second, third):
 def keep_only_a_database(data, first, second, third):
     for system in (first, second):
         crash_etcd(system, f"rm -r {MEMBER}")
+    stop_failing_etcd(first, second)
     crash_etcd(third, f"rm -r {MEMBER}/wal")
     assert "has lost its log" in typed(third, f"{RECOVER} {lost(first, second)} --yes")
     for system in (first, second):
