@@ -18,7 +18,7 @@ from e2e.soak import slow
 from fakes.browser import Browser
 from fakes.memory_console import MemoryConsole, memory_console
 from fakes.one_node import Site, one_node
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.api import console_users as users
 
 pytestmark = slow
@@ -59,6 +59,13 @@ async def send(user: Browser, number: int, at: int, data: bytes) -> Any:
     return json.loads((await user.put(f"/uploads/{number}?at={at}", data)).html).get("at")
 
 
+async def wait_shown(user, path, text):
+    """The import runs in a task of its own, which may lag behind the reply to a piece."""
+    with trio.fail_after(DEADLINE_S):
+        while text not in (await user.get(path)).text:
+            await trio.lowlevel.checkpoint()
+
+
 async def test_an_image_comes_in_pieces_and_goes_on_after_a_reload(
     console: MemoryConsole, access: Site
 ) -> None:
@@ -66,13 +73,12 @@ async def test_an_image_comes_in_pieces_and_goes_on_after_a_reload(
     number = (await begin(alice, IMAGE))["upload"]
     assert await send(alice, number, 0, IMAGE[: 5 * MIB]) == 5 * MIB
     assert await send(alice, number, 0, IMAGE[: 5 * MIB]) == 5 * MIB, "it has that already"
-    page = await alice.get("/disks")
-    assert "importing vm1.raw, 55 % done" in page.text
+    await wait_shown(alice, "/disks", "importing vm1.raw, 55 % done")
     assert "vm1.raw" not in access.names
     assert await send(alice, number, 5 * MIB, IMAGE[5 * MIB :]) == len(IMAGE)
     await wait_until(lambda: "vm1.raw" in access.names)
     assert await access.contents("vm1") == IMAGE
-    assert "alice imported vm1.raw from old.img" in (await alice.get("/")).text
+    await wait_shown(alice, "/", "alice imported vm1.raw from old.img")
 
 
 async def test_who_comes_back_is_asked_for_the_rest_and_silence_ends_it(
