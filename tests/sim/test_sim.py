@@ -12,7 +12,7 @@ from sim.planted import PLANTED
 from sim.running import simulate
 
 FINDERS = {
-    "drop_adopted_reads_with_their_link": "0",
+    "drop_adopted_reads_with_their_link": "h0",
     "fence_for_every_pool": "4",
     "free_the_disks_of_a_dead_process": "27",
     "keep_the_leader_key": "6",
