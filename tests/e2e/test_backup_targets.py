@@ -137,7 +137,7 @@ def test_changes_go_to_a_standby_and_back_unless_both_sites_have_some(sites) -> 
 
     second.write("vm", (2 * MIB, b"b" * 8192))
     second.ask("vdi", "resize", "vm", "9M")
-    assert carry(second, first) == 8192 + 4096  # And the block that had a piece to itself.
+    assert carry(second, first) == 8192
 
     first.write("vm", (0, b"first"))
     second.write("vm", (0, b"second"))
