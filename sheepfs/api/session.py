@@ -156,6 +156,10 @@ class Session:
         """Like `reports`, as the nodes sent them, with `clock_offset_s` added to each."""
         asked = time.time()
         answers = await self.ask(cluster_map.nodes.values(), Op.STATUS)
+        if _none_answered_in_time(answers):
+            # If this host is too busy to run us, all requests time out together.
+            # One such moment must not make a working cluster count as down.
+            answers = await self.ask(cluster_map.nodes.values(), Op.STATUS)
         answered = time.time()
         for status in answers.values():
             if not isinstance(status, str) and isinstance(told := status.get("time"), int):
@@ -185,6 +189,12 @@ class Session:
         if len(asked) >= MANY_LINKS:
             raise_open_files()
         return {node.id: answer for node, answer in await gather(ask, asked)}
+
+
+def _none_answered_in_time(answers: Answers) -> bool:
+    """Return whether all requests failed, and at least one of them by a timeout."""
+    problems = [answer for answer in answers.values() if isinstance(answer, str)]
+    return len(problems) == len(answers) and any(NO_ANSWER in problem for problem in problems)
 
 
 async def ask_node(
