@@ -15,6 +15,7 @@ import trio
 from torture.direct_file import BLOCK, OBJECT, DirectFile
 from torture.disk_model import ZEROS, DiskModel, check
 
+from benchmarks.neighbours import raise_weight
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
 from e2e.soak import only_at_full_length
 from sheepctl.quickstart import local_cluster
@@ -138,6 +139,9 @@ def test_a_cluster_grows_splits_and_loses_a_rack(tmp_path, monkeypatch):
         writer.longest_s = 0.0
 
     with ThreadPoolExecutor() as pool, running(cluster, tmp_path / "mnt") as mounted:
+        # With no more weight than each of 60 daemons, etcd cannot renew their leases in time.
+        for process in cluster.etcd, *cluster.mounts.values():
+            raise_weight(process.pid)
         with closing(DirectFile(mounted.create("vm", f"{4 * OBJECTS}M"))) as file:
             writer = Writer(file)
             for block in BLOCKS:

@@ -63,7 +63,7 @@ class Host(Testbed):
         self.mount(self.busy_mount)
         for mount in self.mounts.values():
             assert mount.pid, "the mount has just started"
-            _raise_weight(mount.pid)
+            raise_weight(mount.pid)
         self._connection = sheepfs.connect(self.etcd_address, self.cluster)
 
     def disconnect(self) -> None:
@@ -122,8 +122,8 @@ class Host(Testbed):
         self.evict()
 
 
-def _raise_weight(pid: int) -> None:
-    """Give a mount the share of the processors that it has under systemd. It needs root."""
+def raise_weight(pid: int) -> None:
+    """Give a mount or etcd its share of the processors under systemd. It needs root."""
     with suppress(PermissionError, FileNotFoundError):
         os.setpriority(os.PRIO_PROCESS, pid, MOUNT_NICE)
         # Where Linux groups processes by session, only the session's value counts; see sched(7).
