@@ -139,7 +139,7 @@ def test_a_cluster_grows_splits_and_loses_a_rack(tmp_path, monkeypatch):
         writer.longest_s = 0.0
 
     with ThreadPoolExecutor() as pool, running(cluster, tmp_path / "mnt") as mounted:
-        # With no more weight than each of 60 daemons, etcd cannot renew their leases in time.
+        # As under systemd, etcd and the mount must not wait for a processor behind the daemons.
         for process in cluster.etcd, *cluster.mounts.values():
             raise_weight(process.pid)
         with closing(DirectFile(mounted.create("vm", f"{4 * OBJECTS}M"))) as file:
