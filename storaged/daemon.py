@@ -25,11 +25,11 @@ from sheepfs.core.errors import DiskError, NoSpaceError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
+from sheepfs.core.timeline import Verdict
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.older_programs import refuse_older_daemons
-from sheepfs.metadata.restore_hold import check_in
 from sheepfs.metadata.restored import refuse_lost_write
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.store import Store as MetadataStore
@@ -37,13 +37,15 @@ from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Listener, Network
+from sheepfs.recovery.admission import Arrival
 from sheepfs.service import notify
 from sheepfs.tasks import first_error, sleep_about
+from storaged import timeline_entry
 from storaged.leader.ping import ping
 from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
 from storaged.membership.drive_report import node_that_cannot_start, report_failure
-from storaged.membership.epoch_memory import refuse_restored, seen_by
+from storaged.membership.epoch_memory import refuse_restored
 from storaged.membership.etcd_witness import saved_memory
 from storaged.membership.log_positions import LogPositions
 from storaged.membership.membership import (
@@ -68,7 +70,6 @@ from storaged.store.directory import Directory, OldFormatError, superblock_of
 from storaged.store.disk import Disk, FileDisk
 from storaged.store.opening import open_store
 from storaged.store.reserve import SpaceGuard
-from storaged.store.saved_map import saved_map
 from storaged.store.store import Store
 from storaged.wiring import Services
 
@@ -133,6 +134,8 @@ class Daemon:
         """The node's id, once the data directory has been opened."""
         self._is_stopping = False
         self._is_removed = False
+        self._starts_anew = False
+        """The run ends only because the drive has to meet etcd's timeline again."""
         self._twin: TwinError | None = None
 
     def stop(self) -> None:
@@ -150,7 +153,10 @@ class Daemon:
             began = trio.current_time()
             try:
                 await self._run_once(ready)
-                return
+                if self._is_stopping or not self._starts_anew:
+                    return
+                self._stop, self._starts_anew = trio.Event(), False
+                continue
             except (DiskError, ExceptionGroup) as raised:
                 error = first_error(raised)
                 if not isinstance(error, DiskError):
@@ -251,12 +257,19 @@ class Daemon:
             directory, objects = opened
             self._objects = objects
             try:
-                node = self._node = await _identify(store, keys, directory, objects.last_layer)
-                async with self._machine.keep_events(Records(store, keys), f"node {node}"):
-                    await self._serve(store, keys, config, directory, objects, node, ready)
+                drive = timeline_entry.arrival(directory, objects)
+                verdict = await timeline_entry.enter(store, keys, directory, objects, drive)
+                if may_serve := verdict in (Verdict.JOINS, Verdict.EXTENDS):
+                    node = self._node = await _identify(store, keys, directory, objects.last_layer)
+                    async with self._machine.keep_events(Records(store, keys), f"node {node}"):
+                        await self._serve(store, keys, config, directory, objects, node, ready)
             finally:
                 objects.close(clean=self._disk_error is None)
-            if self._disk_error is None:
+            if not may_serve:
+                self._starts_anew = True
+                if verdict is Verdict.DIVERGED:
+                    await self._wait_for_decision(store, keys, drive)
+            elif self._disk_error is None:
                 if self._twin is None:
                     # etcd may be stopping too. The leader's last poll has to do then.
                     with trio.move_on_after(RECORD_S), suppress(SheepError):
@@ -271,6 +284,24 @@ class Daemon:
             raise self._twin
         if self._is_removed:
             raise UsageError(f"node {node} {REMOVED}")
+
+    async def _wait_for_decision(self, store: MetadataStore, keys: Keys, drive: Arrival) -> None:
+        """Wait with the directory closed, so that it can be inspected and rescued meanwhile."""
+
+        async def wait() -> None:
+            await timeline_entry.wait_for_decision(store, keys, drive, stdlib_socket.gethostname())
+            self._stop.set()
+
+        # Neither the boot nor a command that starts this unit may wait for an operator.
+        notify(f"READY=1\nSTATUS={timeline_entry.why_waiting(drive)}")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await self._stop.wait()
+            nursery.cancel_scope.cancel()
+
+    def _start_anew(self) -> None:
+        self._starts_anew = True
+        self._stop.set()
 
     async def _config(self, store: MetadataStore, keys: Keys, known: str) -> ClusterConfig:
         """Wait for etcd: after a power cut all machines start at once."""
@@ -319,6 +350,7 @@ class Daemon:
                 *(store, keys, config, directory, objects, announcer, network, nursery),
                 *(self._fail, self._removed),
             )
+            parts.follower.on_other_timeline = self._start_anew
             # Before any client is admitted.
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
@@ -354,6 +386,7 @@ class Daemon:
     async def _shut_down(self, parts: Services, announcer: Announcer) -> None:
         await parts.recorder.end()
         await self._leave(parts, announcer)
+        await parts.epochs.hurry()
         await parts.etcd_witness.save()
         await parts.history.save()
 
@@ -444,7 +477,6 @@ async def _identify(store: MetadataStore, keys: Keys, directory: Directory, last
     node = await register(store, keys, known_as.uuid, known_as.node)
     if known_as.node is None:
         directory.set_node_id(node)
-    await check_in(store, keys, seen_by(directory, last_layer=last_layer), saved_map(directory))
     await refuse_removed(store, keys, node)
     return node
 

@@ -10,7 +10,7 @@ from sheepfs.api.session import Session
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import TerminalError
-from sheepfs.metadata import restore_hold
+from sheepfs.recovery import hold as restore_hold
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,12 +41,12 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import held_by
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.merged_calls import shared
-from sheepfs.metadata.restore_hold import awaits_adoption
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock, unlock_silent
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
+from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.volume.read_lease import READ_LEASE_S, READER_LEASE_S
 from sheepfs.volume.volume import Volume
 
@@ -153,7 +153,15 @@ class Attachments:
             )
 
     async def _attach(self, vdi: int, purpose: Purpose, goes_on: bool) -> Attachment:
-        if purpose is Purpose.USE and not goes_on:
+        is_new_use = purpose is Purpose.USE and not goes_on
+
+        async def prepare(held: Attachment) -> None:
+            if is_new_use:
+                # A mount that ran through the recovery may have learned of it only just now.
+                await self._refuse_unadopted()
+            await complete_record(self._router, held)
+
+        if is_new_use:
             await self._refuse_unadopted()
         give_up = trio.current_time() + PATIENCE_S
         while True:
@@ -163,8 +171,7 @@ class Attachments:
                 return await attach(
                     self._catalog, vdi, self._owner, keeper, self._fence, purpose, goes_on,
                     on_left=lambda vdi: self._retry_in_background(partial(self._free, vdi)),
-                    journal=self._journal, grace_s=READ_LEASE_S,
-                    prepare=partial(complete_record, self._router),
+                    journal=self._journal, grace_s=READ_LEASE_S, prepare=prepare,
                 )  # fmt: skip
             except VdiNotFoundError:
                 # Deleted, while a program here has it open: it lives on.

@@ -14,7 +14,7 @@ from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.disk_tallies import DiskTallies
 from sheepfs.cluster.holder_requests import RequestServer
-from sheepfs.cluster.mount_origin import record_cluster, refuse_other_cluster
+from sheepfs.cluster.mount_origin import keep_timeline, record_cluster, refuse_other_cluster
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
@@ -24,7 +24,7 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.merged_calls import shared
 from sheepfs.metadata.older_programs import refuse_older_daemons
-from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
+from sheepfs.metadata.restored import refuse_lost_write, refuse_restored, stay_on_timeline
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.monitoring.logs import watch_slow
@@ -68,7 +68,9 @@ async def join(
     )
     first = await fetch_map(store, keys)
     if first is not None:
+        keep_timeline(journal, router, first)
         router.take_map(first)
+    await stay_on_timeline(store, keys, router.map.chain)
     with plain_errors():
         async with trio.open_nursery() as nursery:
             await nursery.start(router.run)

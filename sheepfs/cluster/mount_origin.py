@@ -14,7 +14,9 @@ from contextlib import suppress
 import trio
 
 from sheepfs.cluster.accounts import REPORT_S
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, SheepError, UsageError
+from sheepfs.core.timeline import describe
 from sheepfs.core.wire import Op
 from sheepfs.hold_table import FILES
 from sheepfs.journal import CLUSTER, HELD, Journal
@@ -25,6 +27,8 @@ from sheepfs.net.router import Router
 from sheepfs.tasks import gather
 
 ANSWER_S = 3.0
+_TIMELINE = "timeline"
+"""Its key in the journal."""
 _ADVICE = "Repeat the mount's --cluster and --etcd, or unmount it first"
 
 
@@ -36,6 +40,28 @@ def refuse_other_cluster(journal: Journal, cluster_id: str, name: str) -> None:
             f"the mount belongs to cluster {own['name']} ({own['id']}), not to cluster {name}"
             f" ({cluster_id}). {_ADVICE}"
         )
+
+
+def keep_timeline(journal: Journal, router: Router, first: ClusterMap) -> None:
+    """Have the journal name the mount's timeline, of which `first` is a map.
+
+    Raises UsageError: the former process had files open on another timeline, where the same ids
+    may mean other disks or other data (I19).
+    """
+    document = journal.document
+    own = document.get(_TIMELINE)
+    if own is not None and own != first.timeline and (document.get(HELD) or document.get(FILES)):
+        raise UsageError(
+            f"this mount has files open on {describe(own)}, but etcd is on"
+            f" {describe(first.timeline)}. See `sheepctl metadata status`. To go on with this"
+            " etcd, stop the VMs here and unmount"
+        )
+
+    def note(_: ClusterMap, new: ClusterMap) -> None:
+        if journal.document.get(_TIMELINE) != new.timeline:
+            journal.change({_TIMELINE: new.timeline})
+
+    router.on_map.append(note)
 
 
 async def record_cluster(

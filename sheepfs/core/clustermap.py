@@ -29,6 +29,7 @@ from sheepfs.core.pools import SSD as SSD
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
+from sheepfs.core.timeline import Chain, encode_chain, id_of, parse_chain
 from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten, encode_marks, parse_marks
 
 HOT = "hot"
@@ -166,6 +167,7 @@ class ClusterMap:
         requires: the words that spell `level`; none is ever dropped.
         has_grown: a node has joined since pools can split, and the cluster was not small then.
         splits: the replicated pools that were split.
+        chain: the timeline that the map belongs to, after its ancestors.
     """
 
     epoch: int
@@ -183,6 +185,27 @@ class ClusterMap:
     requires: frozenset[str] = frozenset()
     has_grown: bool = False
     splits: Mapping[int, Split] = field(default_factory=dict)
+    chain: Chain = ()
+
+    @property
+    def timeline(self) -> str:
+        """The id of its timeline."""
+        return id_of(self.chain)
+
+    def includes(self, timeline: str, epoch: int) -> bool:
+        """Return whether an epoch of some timeline is on this map's timeline, or in its past."""
+        parent = ""
+        for child in self.chain:
+            if parent == timeline:
+                return epoch <= child.fork_epoch
+            parent = child.id
+        return parent == timeline
+
+    def may_follow(self, known: ClusterMap) -> bool:
+        """Return whether a program that runs with the `known` map may go on with this one (I19)."""
+        if self.timeline == known.timeline or not known.epoch:
+            return True
+        return not self.awaits_saved_maps and self.includes(known.timeline, known.epoch)
 
     @property
     def awaits_saved_maps(self) -> bool:
@@ -329,6 +352,7 @@ class ClusterMap:
             **({"requires": sorted(self.requires)} if self.requires else {}),
             **({"grown": True} if self.has_grown else {}),
             **({"splits": self.splits} if self.splits else {}),
+            **({"timelines": encode_chain(self.chain)} if self.chain else {}),
         }
 
     @property
@@ -367,6 +391,7 @@ class ClusterMap:
                 *(epoch, cluster, nodes, pools, unknown, sick, cold, rules),
                 *(retired, deleted, restore, marks, requires, bool(raw.get("grown"))),
                 {int(n): Split(int(r[0]), int(r[1])) for n, r in raw.get("splits", {}).items()},
+                parse_chain(raw.get("timelines")),
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -388,6 +413,7 @@ class ClusterMap:
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
     *("retired", "deleted_cold", "restore", "unwritten", "requires", "grown", "splits"),
+    "timelines",
 }
 
 

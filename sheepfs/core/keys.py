@@ -47,9 +47,6 @@ class Keys:
         self.activity = self.reserved + "activity/"
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
-        self.fencing = self.root + "fencing"
-        self.unadopted = self.root + "unadopted"
-        self.importing = self.root + "importing"
         self.wishes = self.root + "wishes/"
         self.accepted_loss = self.root + "accepted-loss"
         self.losses = self.root + "losses/"
@@ -69,7 +66,17 @@ class Keys:
         self.frozen = self.schedule_runs + "frozen/"
         self.alerts = self.root + "alerts/"
         self.ebs_tokens = self.root + "ebs-tokens/"
+        self._name_recovery()
         self._name_secrets(f"/sheepfs-secrets/{cluster}/")
+
+    def _name_recovery(self) -> None:
+        """Written by `sheepfs.recovery`."""
+        self.fencing = self.root + "fencing"
+        self.unadopted = self.root + "unadopted"
+        self.importing = self.root + "importing"
+        self.diverged = self.root + "diverged/"
+        self.given_up = self.root + "given-up/"
+        self.newer_copies = self.root + "newer-copies/"
 
     def _name_secrets(self, secrets: str) -> None:
         """Kept apart, and read and written only by `sheepfs.metadata.secret_records`."""

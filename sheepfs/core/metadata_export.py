@@ -41,6 +41,7 @@ from sheepfs.core.records import (
 )
 from sheepfs.core.restore import Restore
 from sheepfs.core.seen import HighestSeen
+from sheepfs.core.timeline import EXPORT, MEMBER, Numbers, Origin, Timeline
 
 _R = TypeVar("_R", bound=Record)
 WHAT = "sheepfs metadata"
@@ -72,6 +73,8 @@ _IMPORTING = _KEYS.importing.removeprefix(_KEYS.root)
 _CONFIG = _KEYS.config.removeprefix(_KEYS.root)
 _SECURITY = _KEYS.setting("security").removeprefix(_KEYS.root)
 _MAP = _KEYS.map.removeprefix(_KEYS.root)
+_UNADOPTED = _KEYS.unadopted.removeprefix(_KEYS.root)
+_FOUND = re.compile(r"(.*@)?found-[0-9a-f]+\.raw")
 _FENCING = _KEYS.fencing.removeprefix(_KEYS.root)
 
 
@@ -201,16 +204,21 @@ class Export:
             raise ProtocolError(f"the export has {excerpt(value)} as counter {what!r}")
         return int(value)
 
+    def cluster_map(self) -> ClusterMap:
+        """Return the cluster map; one of epoch 0 if there is none (ProtocolError)."""
+        encoded = self.keys.get(_MAP)
+        return ClusterMap.decode(encoded) if encoded else ClusterMap(0, self.cluster)
+
     def epoch(self) -> int:
         """Return the epoch of the cluster map; 0 if there is none (ProtocolError)."""
-        return ClusterMap.decode(self.keys[_MAP]).epoch if _MAP in self.keys else 0
+        return self.cluster_map().epoch
 
     def cold_pools(self) -> set[int]:
         """Return the cold pools whose stripes the cluster map has (ProtocolError)."""
-        return set(ClusterMap.decode(self.keys[_MAP]).cold) if _MAP in self.keys else set()
+        return set(self.cluster_map().cold)
 
     def position(self) -> int:
-        """Return a number that is higher in each later export, also after a restore."""
+        """Return a number that is higher in each later export of one chain of timelines."""
         return self.fencing().token(self.revision)
 
     def fencing(self) -> FencingRecord:
@@ -229,55 +237,96 @@ def _skipped(what: str, last: int) -> int:
     return last + (_WIDE_GAP if what == "layer" and last + gap > MAX_SERIAL else gap)
 
 
-def imported(export: Export) -> dict[str, bytes]:
-    """Return the keys to put into another etcd, without the prefix; the same for the same file.
+def beyond(used: Numbers, cluster_map: ClusterMap) -> Numbers:
+    """Return numbers past all that a cluster may have issued after these.
 
     Raises:
         UsageError: numbers would run out.
     """
-    keys = dict(export.keys)
-    for what in ID_GAPS:
-        last = _skipped(what, export.counter(what))
-        if (
-            what == "layer"
-            and _MAP in keys
-            and DISK_CLASSES in ClusterMap.decode(keys[_MAP]).requires
-        ):
-            last = export.counter(what) + _CLASS_GAP
+    ids = {what: _skipped(what, getattr(used, what)) for what in ID_GAPS}
+    if DISK_CLASSES in cluster_map.requires:
+        ids["layer"] = used.layer + _CLASS_GAP
+    for what, last in ids.items():
         if last > COUNTERS[what].last:
             raise UsageError(f"the ids of {what}s are used up: they cannot be imported once more")
-        keys[f"counters/{what}"] = b"%d" % last
-    before = export.fencing()
-    generation = max([before.generation, *_generations(export)]) + GENERATION_GAP
+    generation = used.generation + GENERATION_GAP
     if generation + GENERATION_GAP > MAX_GENERATION:
         raise UsageError("generations of attaches are used up: copy the data to a new cluster")
-    base = before.base + export.revision + TOKEN_GAP
-    keys[_FENCING] = FencingRecord(base, generation).encode()
-    if _SECURITY in keys:
+    epoch = COUNTERS["epoch"].checked(used.epoch + EPOCH_GAP)
+    return Numbers(epoch, used.token + TOKEN_GAP, generation, **ids)
+
+
+def first_keys(timeline: Timeline) -> dict[str, bytes]:
+    """Return the keys that make a timeline's numbers begin at `first`, and hold its writers."""
+    first, origin = timeline.first, timeline.origin
+    fencing = FencingRecord(first.token, first.generation)
+    if timeline.id:
+        fencing = dataclasses.replace(
+            fencing, timeline=timeline.id, parent=origin.timeline, parent_position=origin.position
+        )
+    counters = {f"counters/{what}": b"%d" % getattr(first, what) for what in ID_GAPS}
+    return {**counters, _FENCING: fencing.encode(), _UNADOPTED: b"%d" % first.epoch}
+
+
+def imported(
+    export: Export, timeline: str = "", began: float = 0.0, kind: str = EXPORT
+) -> dict[str, bytes]:
+    """Return the keys with which a cluster goes on from some metadata, without their prefix.
+
+    Args:
+        timeline: the id of the timeline to begin. Without one, the keys complete an import that an
+            earlier release has begun.
+        kind: where the metadata is from.
+
+    Raises:
+        UsageError: numbers would run out.
+    """
+    found, fencing = export.cluster_map(), export.fencing()
+    generation = max([fencing.generation, *_generations(export)])
+    ids = {what: export.counter(what) for what in ID_GAPS}
+    first = beyond(Numbers(found.epoch, export.position(), generation, **ids), found)
+    origin = Origin(kind, found.timeline, export.position(), names_digest(export))
+    own, parents = Timeline(timeline, found.epoch, first, origin, began), found.chain
+    if found.awaits_saved_maps and parents:
+        # This metadata has served nothing since its own recovery, so that recovery starts over.
+        own = parents[-1]._replace(id=timeline, first=first, began=began)
+        parents = parents[:-1]
+    restored = dataclasses.replace(
+        found, epoch=first.epoch, unwritten={}, restore=_hold(export, found, own),
+        chain=(*parents, own) if timeline else found.chain,
+    )  # fmt: skip
+    keys = {**export.keys, **first_keys(own), _MAP: restored.encoded}
+    if _SECURITY in keys and kind != MEMBER:
         # Users belong to an etcd, and the new one has none.
         security = SecurityRecord.decode(keys[_SECURITY])
         keys[_SECURITY] = dataclasses.replace(security, etcd_users=False).encode()
-    keys[_MAP] = _restored_map(export).encoded
     return keys
 
 
-def _restored_map(export: Export) -> ClusterMap:
-    """Return the map that holds collection (sheepfs.metadata.restore_hold)."""
-    encoded = export.keys.get(_MAP)
-    found = ClusterMap.decode(encoded) if encoded else ClusterMap(0, export.cluster)
-    epoch, token = found.epoch + EPOCH_GAP, export.fencing().token(export.revision)
-    COUNTERS["epoch"].checked(epoch)
-    known = HighestSeen(found.epoch, token, export.counter("layer"))
+def _hold(export: Export, found: ClusterMap, timeline: Timeline) -> Restore:
+    """Return what holds collection (sheepfs.recovery.hold)."""
+    known = HighestSeen(found.epoch, export.position(), export.counter("layer"))
     was_in_use = not all(record.clean for _, record in _records(export, "vdis/", VdiRecord))
     was_in_use |= any(key.startswith("trash/") for key in export.keys)
+    # A member of etcd counts as up to date until a drive shows a later change.
+    was_in_use &= timeline.origin.kind != MEMBER
+    seen = HighestSeen()
     if earlier := found.restore:
         # Its doubts stay: the counters have skipped what it did not know.
         known = (
             earlier.known if found.awaits_saved_maps else earlier.known._replace(epoch=found.epoch)
         )
         was_in_use |= earlier.was_in_use
-    restore = Restore(epoch, epoch, known, was_in_use=was_in_use)
-    return dataclasses.replace(found, epoch=epoch, unwritten={}, restore=restore)
+        # Nodes that run through this recovery will not say again what they have seen.
+        seen = earlier.seen._replace(epoch=0)
+    return Restore(timeline.first.epoch, timeline.first.epoch, known, seen, was_in_use)
+
+
+def names_digest(export: Export) -> str:
+    """Return a checksum of which name leads to which map, apart from what an adoption has found."""
+    items = [each for each in named_maps(export) if not _FOUND.fullmatch(each.name)]
+    rows = sorted((each.name, each.trashed, each.map) for each in items)
+    return xxh3_128_hexdigest(json.dumps(rows).encode())
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,6 +62,7 @@ class NodeReport:
     format: int = 0
     time: int | None = None
     epoch: int | None = None
+    timeline: str | None = None
     refuses_etcd: bool = False
     troubles: Sequence[Trouble] = ()
 

@@ -391,12 +391,18 @@ class OpenerRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class FencingRecord(Record):
-    """`fencing`: starting values of tokens and generations; exists only after an import."""
+    """`fencing`: starting values of tokens and generations; exists only after a recovery."""
 
     base: int = 0
     """Added to etcd's revision, which makes a token: a new etcd counts from 1 again."""
     generation: int = 0
     """The minimum generation of any attach."""
+    timeline: str = field(default="", metadata=LATER)
+    """The id of this etcd's timeline, as in the cluster map."""
+    parent: str = field(default="", metadata=LATER)
+    """The timeline from which the recovery took the metadata."""
+    parent_position: int = field(default=0, metadata=LATER)
+    """The token of the last revision in that metadata."""
 
     def token(self, revision: int) -> int:
         """Return the fencing token of a transaction that etcd did at `revision`."""
@@ -414,6 +420,8 @@ class ImportRecord(Record):
     checksum: str
     """Of the file that is imported: only the same one completes it."""
     started: float = 0.0
+    timeline: str = field(default="", metadata=LATER)
+    """The id of the timeline that it begins, so that each attempt writes the same keys."""
 
 
 @dataclass(frozen=True, slots=True)

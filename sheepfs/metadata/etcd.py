@@ -168,6 +168,10 @@ class Etcd:
         for member in self._members:
             member.fencing = encode_key(key)
 
+    def stay_on(self, timeline: str) -> None:
+        """Refuse the members of other timelines (see Store)."""
+        self._history.timeline = timeline
+
     def memory(self) -> EtcdMemory:
         """Return what this client has seen (see Store)."""
         known = self._history.known

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from sheepfs.core.seen import LastWrite
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_messages import replace_generated_modules
-from sheepfs.metadata.history import LAST_WRITE, History, RevisionGuard, base_of
+from sheepfs.metadata.history import LAST_WRITE, History, RevisionGuard, WentBackError, fencing_of
 from sheepfs.metadata.store import Endpoint
 
 if TYPE_CHECKING:
@@ -203,7 +203,13 @@ class Member:
         """Read the latest state. Raises grpc.RpcError, WentBackError."""
         known = self.guard.known
         reply = self.reach(client, timeout_s)
-        self.guard.look(base_of(reply.kvs), reply.header.revision, known)
+        fencing = fencing_of(reply.kvs)
+        try:
+            self.guard.check_timeline(fencing)
+        except WentBackError:
+            self.forget(client)  # Or this answer would let the next call pass without a look.
+            raise
+        self.guard.look(fencing.base, reply.header.revision, known)
 
     def reach(self, client: Any, timeout_s: float) -> Any:
         """Read the `fencing` record linearizably. Raises grpc.RpcError."""

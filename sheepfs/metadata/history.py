@@ -23,6 +23,7 @@ from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.kv import Transaction
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import LastWrite
+from sheepfs.core.timeline import describe
 from sheepfs.metadata.outcomes import MARKS, marks_of
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ class History:
 
     def __init__(self) -> None:
         self.known = Known()
+        self.timeline: str | None = None
+        """The timeline that the program stays on; None: it takes any."""
         self.lock = threading.Lock()
 
 
@@ -101,6 +104,25 @@ class RevisionGuard:
             if is_due:
                 self._looked = now
         return is_due
+
+    def check_timeline(self, fencing: FencingRecord) -> None:
+        """Move on to the member's timeline, if that has all that this program has seen (I19).
+
+        Raises:
+            WentBackError: it has not. This is not remembered, since the member may rejoin.
+        """
+        with self._lock:
+            own, known = self._history.timeline, self._history.known
+            if own is None or own == fencing.timeline:
+                return
+            has_all = known.base + known.last_write.revision <= fencing.parent_position
+            if fencing.timeline and fencing.parent == own and has_all and not self._reason:
+                self._history.timeline = fencing.timeline
+                return
+        raise WentBackError(
+            f"{self._what} is on {describe(fencing.timeline)}, which lacks changes that this"
+            f" program has seen on {describe(own)}. See: sheepctl metadata status"
+        )
 
     def look(self, base: int, revision: int, known: Known) -> None:
         """Check a revision as `note` does, knowing the base of `fencing` at that revision.
@@ -206,7 +228,12 @@ class _HasValue(Protocol):
 
 def base_of(found: Iterable[_HasValue]) -> int:
     """Return the base of the `fencing` record in `found`; 0 if it is missing or unreadable."""
+    return fencing_of(found).base
+
+
+def fencing_of(found: Iterable[_HasValue]) -> FencingRecord:
+    """Return the `fencing` record in `found`; an empty one if it is missing or unreadable."""
     for kv in found:
         with suppress(ProtocolError):
-            return FencingRecord.decode(kv.value).base
-    return 0
+            return FencingRecord.decode(kv.value)
+    return FencingRecord()

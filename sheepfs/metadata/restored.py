@@ -17,6 +17,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.map_log import epoch_of
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import EtcdMemory, HighestSeen
+from sheepfs.core.timeline import Chain, id_of
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
 
@@ -37,6 +38,13 @@ async def numbers_of(store: Store, keys: Keys) -> HighestSeen:
     except ValueError as error:
         raise ProtocolError(f"{keys.counter('layer')} in etcd is not a number") from error
     return HighestSeen(max(epochs, default=0), fencing.token(revision), layer)
+
+
+async def stay_on_timeline(store: Store, keys: Keys, chain: Chain) -> None:
+    """Bind a program to the timeline of the map that it starts with (`Store.stay_on`)."""
+    fencing = await Records(store, keys).get(keys.fencing, FencingRecord) if chain else None
+    # A recovery by an earlier release keeps the map's timeline, but drops the one in `fencing`.
+    store.stay_on(id_of(chain) if fencing and fencing.timeline else "")
 
 
 async def refuse_restored(

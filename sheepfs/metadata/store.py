@@ -102,6 +102,13 @@ class Store(Protocol):
         """
         ...
 
+    def stay_on(self, timeline: str) -> None:
+        """Refuse a store on another timeline, unless that has all that this client has seen.
+
+        This is for programs that keep maps or tokens in memory.
+        """
+        ...
+
     def memory(self) -> EtcdMemory:
         """Return the last write that this client has seen, and whether it refuses the store."""
         ...

@@ -1,7 +1,7 @@
 """The cluster as a client sees it: the newest map, and links to its nodes.
 
 Always holds:
-- `map` only moves to higher epochs of the same cluster.
+- `map` only moves to higher epochs of the same cluster, and no link leads to another timeline.
 - A link in `links` goes to the incarnation that the map names; to another one, nothing is sent.
 - Only watched nodes are always linked and pinged (sheepfs.core.heartbeat). Other links open on
   demand, are pinged while a request waits, and close when idle.
@@ -197,9 +197,12 @@ class Router:
     def take_map(self, new: ClusterMap) -> None:
         """Take a map from wherever it came; older ones and other clusters' are dropped."""
         old = self.map
-        if new.cluster != old.cluster or new.epoch <= old.epoch:
+        if new.cluster != old.cluster or new.epoch <= old.epoch or not new.may_follow(old):
             return
         self.map = new
+        if new.timeline != old.timeline:
+            for contact in list(self._contacts.values()):
+                self._hang_up(contact)
         self.read_sources.clear()
         self._map_event.set()
         self._map_event = trio.Event()
@@ -237,6 +240,8 @@ class Router:
         began = take_mark()
         found = await self._fetch_map()
         if found is not None and found.cluster == self.map.cluster:
+            if not found.may_follow(self.map):
+                raise UnreachableError("etcd is on another timeline: see sheepctl metadata status")
             self.take_map(found)
             self.epochs.map_was_read(began)
 
@@ -395,7 +400,8 @@ class Router:
             log.debug("node %d: %s", node.id, error)
             return False
         is_expected = (greeting["node"], greeting["incarnation"]) == (node.id, link.incarnation)
-        if link.lost or not is_expected or greeting.is_of_older_daemon:
+        is_elsewhere = greeting.get("timeline") not in (None, self.map.timeline)
+        if link.lost or not is_expected or is_elsewhere or greeting.is_of_older_daemon:
             Link(connection, greeting).give_up()
             contact.has_met_other_run = not is_expected
             return False

@@ -32,11 +32,11 @@ from sheepfs.core.node_status import Trouble
 from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room, Usage
-from sheepfs.metadata.restore_hold import awaited
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.stored_map import write_map
 from sheepfs.monitoring.logs import Complaint
+from sheepfs.recovery.hold import awaited
 from sheepfs.tasks import wall_clock
 from storaged.leader.complaints import Complaints
 from storaged.leader.counter_watch import CounterWatch

@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 
 WRITE_EVERY_S = 1.0
 """Epochs that come faster than this are written once."""
+HURRY_S = 1.0
+"""The longest that `hurry` waits, since the drive may be full or hang."""
 
 
 class Directory(Protocol):
@@ -74,6 +76,18 @@ class EpochMemory:
         self._epoch = directory.epoch
         self._save_map: Callable[[], None] = lambda: None
         self._news = trio.Event()
+        self._written = trio.Event()
+        self._pause = trio.CancelScope()
+
+    async def hurry(self) -> None:
+        """Have the current epoch recorded without the usual pause, and wait for that."""
+        epoch = self._epoch
+        if self._directory.epoch >= epoch:
+            return
+        with trio.move_on_after(HURRY_S):
+            while self._directory.epoch < epoch:
+                self._pause.cancel()
+                await self._written.wait()
 
     def note(self, epoch: int, save_map: Callable[[], None] = lambda: None) -> None:
         """Note the epoch of the map that is in use from now on; `save_map` may block."""
@@ -100,4 +114,8 @@ class EpochMemory:
             except SheepError as error:
                 self._on_disk_error(error)
                 return
-            await sleep_about(WRITE_EVERY_S)
+            else:
+                self._written.set()
+                self._written = trio.Event()
+            with trio.CancelScope() as self._pause:
+                await sleep_about(WRITE_EVERY_S)

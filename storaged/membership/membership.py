@@ -354,11 +354,17 @@ class MapFollower:
         self._store = store
         self._keys = keys
         self._on_map = on_map
+        self.on_other_timeline: Callable[[], None] = lambda: None
+        """Called if etcd serves a timeline that lacks this map."""
 
     def take(self, cluster_map: ClusterMap) -> bool:
         """Take a map, wherever it came from; return whether it was newer."""
         if cluster_map.cluster != self.map.cluster:
             log.error("refused a cluster map of another cluster (%s)", cluster_map.cluster)
+            return False
+        if not cluster_map.may_follow(self.map):
+            if not cluster_map.includes(self.map.timeline, self.map.epoch):
+                self.on_other_timeline()
             return False
         if cluster_map.epoch <= self.map.epoch:
             return False

@@ -25,10 +25,10 @@ import trio
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.loss_records import Loss
-from sheepfs.metadata.restore_hold import release_if_settled
 from sheepfs.metadata.root_index import RootIndex
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
+from sheepfs.recovery.hold import release_if_settled
 from sheepfs.tasks import for_each, sleep_about
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica

@@ -66,6 +66,12 @@ def save_map(directory: Directory, cluster_map: ClusterMap) -> None:
     MapSaver(directory).save(cluster_map)
 
 
+def forget_map(directory: Directory) -> None:
+    """Empty the saved map. Blocks. Raises ShortageError, DiskError."""
+    for name in (NOTE, DELTAS_NOTE):
+        directory.write_note(name, b"")
+
+
 def saved_map(directory: Directory) -> ClusterMap | None:
     """Return the saved map, if there is one. Blocks. Raises DiskError."""
     found = _read(directory, NOTE, ClusterMap(0, ""))

@@ -106,6 +106,7 @@ class Store:
         lost = directory.lost_segments
         self.in_lost_segments = array("Q", segments.prepare_repair(lost) if lost else ())
         self.quarantinings = 0
+        self._epoch = 0
 
     # -- the catalog: always in memory --------------------------------------------------------
 
@@ -342,6 +343,16 @@ class Store:
         position = self._segments.position
         return 0 if self._directory.is_behind and position == self._opened_at else position
 
+    def begin_epoch(self, epoch: int) -> None:
+        """Say to which epoch of the cluster map the next changes belong."""
+        self._date_changes()
+        self._epoch = epoch
+
+    def _date_changes(self) -> None:
+        if self._catalog.has_changed:
+            self._catalog.has_changed = False
+            self._directory.written = max(self._directory.written, self._epoch)
+
     def serve(self, workers: Workers, pacing: Pacing) -> None:
         """Leave all I/O to a daemon's threads. Until this call, the store blocks its caller."""
         self._segments.serve(workers)
@@ -374,6 +385,7 @@ class Store:
         try:
             if clean:
                 self._segments.stop()
+                self._date_changes()
                 self._directory.end_run()
         except ShortageError as error:
             log.warning(

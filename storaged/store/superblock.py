@@ -22,6 +22,7 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, CorruptError, WrongClusterError
 from sheepfs.core.quoting import cause
+from sheepfs.core.timeline import Chain, Past, encode_chain, parse_chain
 from storaged.store.disk import (
     Disk,
     fits,
@@ -76,6 +77,8 @@ class Superblock:
         has_wide_ids: its cluster may issue wide layer ids.
         has_fence_ranges: `tokens.log` may have ranges of ids.
         has_class_ids: disks of its cluster may have a device class.
+        chain: the timeline that `epoch` belongs to.
+        written: the last epoch in which an object changed. Only a clean stop records it; else 0.
     """
 
     cluster: str
@@ -92,6 +95,13 @@ class Superblock:
     has_wide_ids: bool = False
     has_fence_ranges: bool = False
     has_class_ids: bool = False
+    chain: Chain = ()
+    written: int = 0
+
+    @property
+    def past(self) -> Past:
+        """What the directory has been through. After a crash, any epoch may have had writes."""
+        return Past(self.chain, max(self.epoch, self.written), self.written or self.epoch)
 
     @property
     def format(self) -> int:
@@ -120,6 +130,10 @@ def _encode(superblock: Superblock) -> bytes:
         del fields["is_converting"]
     if not superblock.lost:
         del fields["lost"]
+    if not superblock.written:
+        del fields["written"]
+    if fields.pop("chain"):
+        fields["timelines"] = encode_chain(superblock.chain)
     fields["check"] = _checksum(fields)
     return json.dumps(fields, indent=1).encode() + b"\n"
 
@@ -219,6 +233,8 @@ def _decode(data: bytes) -> Superblock:
             found >= WITH_WIDE_IDS,
             found >= WITH_FENCE_RANGES,
             found >= WITH_CLASS_IDS,
+            parse_chain(fields.get("timelines")),
+            int(fields.get("written", 0)),
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -122,6 +122,16 @@ class TokenLog:
                 if not (known and isinstance(refused, ShortageError)):
                     raise refused from error
 
+    def replace_all(self, tokens: Mapping[int, int]) -> None:
+        """Replace all tokens, even by lower ones. Raises as `set_all`; then close the log."""
+        with self._lock:
+            self._health.check()
+            self._table = FenceTable(tokens)
+            try:
+                self._health.insist(self._rewrite)
+            except OSError as error:
+                raise self._health.refuse(error, "tokens.log") from error
+
     def repair(self) -> None:
         """Rewrite both files if either is damaged on disk. Blocks.
 

@@ -24,7 +24,7 @@ from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.metadata_export import Export, named_maps
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.transfer import accept, propose_acceptance
+from sheepfs.recovery.procedure import accept, propose_acceptance
 
 KEYS = Keys("test")
 HOUR = 3600

@@ -22,7 +22,14 @@ from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.metadata.history import LAST_WRITE, RevisionGuard, WentBackError, base_of, is_counted
+from sheepfs.metadata.history import (
+    LAST_WRITE,
+    History,
+    RevisionGuard,
+    WentBackError,
+    fencing_of,
+    is_counted,
+)
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
 from sheepfs.metadata.store import (
     PATIENCE_S,
@@ -178,7 +185,8 @@ class FakeEtcd:
         self.identity: Path | None = None
         self.calls = 0
         """Calls made so far, for tests that count round trips."""
-        self._guard = RevisionGuard("etcd (fake)")
+        self._history = History()
+        self._guard = RevisionGuard("etcd (fake)", self._history)
         self._fencing = ""
         self._is_partitioned = False
         self._is_silent = False
@@ -218,6 +226,9 @@ class FakeEtcd:
 
     def trust(self, key: str) -> None:
         self._fencing = key
+
+    def stay_on(self, timeline: str) -> None:
+        self._history.timeline = timeline
 
     def memory(self) -> EtcdMemory:
         known = self._guard.known
@@ -351,8 +362,9 @@ class FakeEtcd:
     def _look(self) -> None:
         # As the read over a new connection: nothing is changed in a server that went back.
         found = self.server.keys.get(self._fencing)
-        base = base_of([found] if found else [])
-        self._guard.look(base, self.server.revision, self._guard.known)
+        fencing = fencing_of([found] if found else [])
+        self._guard.check_timeline(fencing)
+        self._guard.look(fencing.base, self.server.revision, self._guard.known)
         self._follow_writes()
 
     def _follow_writes(self) -> None:

@@ -28,7 +28,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import LayerRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.transfer import accept, propose_acceptance
+from sheepfs.recovery.procedure import accept, propose_acceptance
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored
 from storaged.store.directory import superblock_of

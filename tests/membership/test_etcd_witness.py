@@ -16,7 +16,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.transfer import accept, propose_acceptance
+from sheepfs.recovery.procedure import accept, propose_acceptance
 from sheepfs.tasks import plain_errors
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership.etcd_witness import NOTE, decode_note, encode_note

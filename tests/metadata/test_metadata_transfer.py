@@ -25,14 +25,9 @@ from sheepfs.core.records import ClusterConfig, VdiRecord
 from sheepfs.metadata.attach import attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import PATIENCE_S, LeaseKeeper
-from sheepfs.metadata.transfer import (
-    ImportResult,
-    accept,
-    export_metadata,
-    import_metadata,
-    propose_acceptance,
-)
+from sheepfs.metadata.transfer import export_metadata
 from sheepfs.metadata.unlock import force_unlock
+from sheepfs.recovery.procedure import ImportResult, accept, import_metadata, propose_acceptance
 from storaged.membership.membership import ensure_config, register
 
 KEYS = Keys("test")

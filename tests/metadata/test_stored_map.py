@@ -17,9 +17,9 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import EPOCH_GAP, Export
 from sheepfs.metadata import transfer
-from sheepfs.metadata.restore_hold import release
 from sheepfs.metadata.restored import numbers_of
 from sheepfs.metadata.stored_map import read_map, resolve, write_map
+from sheepfs.recovery.hold import release
 from storaged.membership.membership import ensure_config
 
 KEYS = Keys("test")

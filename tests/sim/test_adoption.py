@@ -24,7 +24,7 @@ from sheepfs.core.errors import (
     UnreachableError,
     UsageError,
 )
-from sheepfs.metadata.restore_hold import awaits_adoption, release, require_adoption
+from sheepfs.recovery.hold import awaits_adoption, release, require_adoption
 from sim.packed_cluster import DISK, noise, told
 from sim.test_restored_metadata import etcd, exported, files, mounted, restore
 

@@ -18,10 +18,11 @@ from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.geometry import data_object, pg_of
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.wire import Op
-from sheepfs.metadata.restore_hold import release
-from sheepfs.metadata.transfer import export_metadata, import_metadata
+from sheepfs.metadata.transfer import export_metadata
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
+from sheepfs.recovery.hold import release
+from sheepfs.recovery.procedure import import_metadata
 from sim.sick_nodes import until
 from sim.stories import MIB, change, tell, write
 from sim.world import CLUSTER, down

@@ -14,8 +14,9 @@ from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord
-from sheepfs.metadata.restore_hold import release, stop_waiting
-from sheepfs.metadata.transfer import export_metadata, import_metadata
+from sheepfs.metadata.transfer import export_metadata
+from sheepfs.recovery.hold import release, stop_waiting
+from sheepfs.recovery.procedure import import_metadata
 from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
 from sim.world import CLUSTER, SimNode, down

@@ -17,7 +17,7 @@ from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import stripe_of
-from sheepfs.metadata.restore_hold import release
+from sheepfs.recovery.hold import release
 from sheepfs.tasks import plain_errors
 from sim.directories import remove_file
 from sim.outages import LATER, NEW, assert_well, content, end, health, prepare, start, unpolled

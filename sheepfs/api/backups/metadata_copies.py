@@ -20,7 +20,7 @@ from sheepfs.api.backups.repository import BACKUPS
 from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, Store
 from sheepfs.api.export_directory import DAILY, PINNED, RECENT
 from sheepfs.core.errors import UsageError
-from sheepfs.core.metadata_export import Export
+from sheepfs.core.metadata_export import TOKEN_GAP, Export
 from sheepfs.core.zstd import zstd_module
 from sheepfs.feedback import note
 
@@ -30,15 +30,16 @@ if TYPE_CHECKING:
 _PREFIX = f"{BACKUPS}metadata-1."
 """With the number of the format."""
 _NAME = re.compile(
-    re.escape(_PREFIX) + r"(?P<cluster>\w+)\.[0-9]{20}\.(?P<day>[0-9]{8})\.(?P<key>[0-9a-f]{16})"
+    re.escape(_PREFIX)
+    + r"(?P<cluster>\w+)\.(?P<rank>[0-9]{20})\.(?P<day>[0-9]{8})\.(?P<key>[0-9a-f]{16})"
 )
 
 
 def add(store: Store, export: Export, key: ClusterKey) -> None:
     """Store a copy, and delete those that it displaces. Blocks. Raises SheepError."""
     day = time.strftime("%Y%m%d", time.gmtime(export.created))
-    name = f"{_PREFIX}{export.cluster}.{export.position():020}.{day}.{key.id}"
     listed = list(store.list(BACKUPS))
+    name = f"{_PREFIX}{export.cluster}.{_rank(export, listed):020}.{day}.{key.id}"
     if any(each.name == name for each in listed):
         return
     sealed = key.seal(name, zstd_module().compress(export.encode()))
@@ -46,6 +47,19 @@ def add(store: Store, export: Export, key: ClusterKey) -> None:
     if old := outdated([*listed, Listed(name, len(sealed), export.created)]):
         with suppress(DeniedError):  # Then the machine that prunes this target deletes them.
             store.delete([each.name for each in old])
+
+
+def _rank(export: Export, listed: Iterable[Listed]) -> int:
+    """Return the number by which a copy is sorted: usually its position.
+
+    An abandoned timeline may have left higher positions. They must not pass for the newest, and
+    displace each new copy.
+    """
+    copies = filter(None, (_NAME.fullmatch(each.name) for each in listed))
+    ranks = [int(copy["rank"]) for copy in copies if copy["cluster"] == export.cluster]
+    position, highest = export.position(), max(ranks, default=0)
+    has_forked = export.fencing().timeline or highest - position > TOKEN_GAP // 2
+    return highest + 1 if highest > position and has_forked else position
 
 
 def outdated(objects: Iterable[Listed]) -> list[Listed]:

@@ -9,7 +9,7 @@ from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.export_record import OWN_DIRECTORY
 from sheepfs.core.restore import RELEASE
-from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
+from sheepfs.recovery.hold import awaited, reasons_to_hold
 from sheepfs.units import format_duration
 
 FORGOTTEN_S = 3600.0

@@ -31,9 +31,9 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.features import LEVEL
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.etcd_errors import DeniedError
-from sheepfs.metadata.restore_hold import awaits_adoption
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import Complaint
+from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.tasks import plain_errors, sleep_about
 
 log = logging.getLogger(__name__)

@@ -43,10 +43,10 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
-from sheepfs.metadata.restore_hold import require_adoption
 from sheepfs.metadata.store import parse_endpoints
-from sheepfs.metadata.transfer import import_metadata
 from sheepfs.net.transport import TCP
+from sheepfs.recovery.hold import require_adoption
+from sheepfs.recovery.procedure import import_metadata
 from sheepfs.storage_network import address_in
 from sheepfs.tasks import gather
 

@@ -39,8 +39,9 @@ from sheepfs.api.transfer.foreign_files import (
 )
 from sheepfs.core.errors import ProtocolError, SheepError, TerminalError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
-from sheepfs.metadata.restore_hold import awaits_adoption
-from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance
+from sheepfs.metadata.transfer import export_metadata
+from sheepfs.recovery.hold import awaits_adoption
+from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
 from sheepfs.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage

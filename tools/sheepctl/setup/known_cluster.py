@@ -18,8 +18,8 @@ from sheepfs.api.schedules.status import services as scheduler_hosts
 from sheepfs.api.session import Address, Session, Where, open_session
 from sheepfs.core.clustermap import NodeState
 from sheepfs.metadata.etcd_errors import DeniedError
-from sheepfs.metadata.restore_hold import running_nodes
 from sheepfs.metadata.store import parse_endpoints
+from sheepfs.recovery.hold import running_nodes
 
 ALERTS, SCHEDULER = "sheepfs-alerts.service", "sheepfs-scheduler.service"
 

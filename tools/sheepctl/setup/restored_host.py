@@ -19,7 +19,7 @@ from sheepfs.api.session import Where, open_store
 from sheepfs.api.text import printable, some_of
 from sheepfs.core.errors import RetryableError, SheepError, TerminalError
 from sheepfs.core.quoting import command
-from sheepfs.metadata import restore_hold
+from sheepfs.recovery import hold as restore_hold
 from sheepfs.units import format_size
 
 SERVING_S = 120.0

@@ -1,10 +1,9 @@
-"""From a restore of metadata until it is settled: finding the newest map, and holding collection.
+"""From a restore of metadata until it is settled: holding leader, writers and collection.
 
 Always holds:
-- A node checks in before it announces itself. If it has saved a newer map than the restored one,
-  that takes its place, with its nodes, members and cold pools.
-- No leader decides, and so no node serves, until all that are up in that map have checked in; or
-  those of most hosts, after the peer wait (I8). From then on no saved map counts.
+- No leader decides, and so no node serves, until all that are up in the newest map have checked
+  in (admission.py); or those of most hosts, after the peer wait (I8). From then on no saved map
+  counts.
 - The hold ends by itself only if all nodes are up, and none has seen more than the metadata knows.
 """
 
@@ -14,49 +13,12 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import AliveRecord, ClassesRecord
-from sheepfs.core.seen import HighestSeen
+from sheepfs.core.records import AliveRecord
 from sheepfs.core.votes import count_votes
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map, write_map
-
-
-async def check_in(store: Store, keys: Keys, seen: HighestSeen, saved: ClusterMap | None) -> None:
-    """Add what a data directory knows to a restored map. Raises SheepError; safe to repeat."""
-    while found := await read_map(store, keys):
-        current = base = found.map
-        if current.restore is None or seen.epoch >= current.restore.epoch:
-            return
-        epoch, before = current.epoch + 1, current.restore
-        restore = before._replace(seen=HighestSeen(*map(max, before.seen, seen)))
-        changes = []
-        if current.awaits_saved_maps and saved and before.known.epoch < saved.epoch < before.epoch:
-            base = replace(saved, unwritten={})  # A write may have followed it.
-            changes = await _records_for(store, keys, current, saved)
-            restore = restore._replace(known=before.known._replace(epoch=saved.epoch))
-        if restore == before:
-            return
-        if current.awaits_saved_maps:
-            restore = restore._replace(open_in=epoch)
-        following = replace(base, epoch=epoch, restore=restore)
-        if await write_map(store, keys, found, following, changes=changes):
-            return
-
-
-async def _records_for(store: Store, keys: Keys, old: ClusterMap, new: ClusterMap) -> list[Put]:
-    """Return the records without which the leader would undo what a map says."""
-    puts = []
-    if new.hot_class != old.hot_class:
-        puts.append(Put(keys.setting("classes"), ClassesRecord(new.hot_class).encode()))
-    for number, pool in new.cold.items():
-        if await store.get(key := keys.cold_pool(number)) is None:
-            name, device_class = f"restored-{number}", new.cold_class(number)
-            record = ColdPoolRecord(number, str(pool.code), name, device_class=device_class)
-            puts.append(Put(key, record.encode()))
-    return puts
 
 
 async def update_addresses(store: Store, keys: Keys) -> None:
@@ -96,12 +58,25 @@ async def require_adoption(store: Store, keys: Keys) -> None:
         await store.commit(Transaction([], [Put(keys.unadopted, b"%d" % restore.epoch)]))
 
 
-async def awaits_adoption(store: Store, keys: Keys) -> bool:
-    """Return whether disks may still lack their later data, after `sheepctl cluster restore`."""
+async def unadopted(store: Store, keys: Keys) -> ClusterMap | None:
+    """Return the cluster map if no adoption has succeeded since its restore."""
     if (mark := await store.get(keys.unadopted)) is None:
-        return False
+        return None
     found = await read_map(store, keys)
-    return bool(found and found.map.restore and mark.value == b"%d" % found.map.restore.epoch)
+    if found and found.map.restore and mark.value == b"%d" % found.map.restore.epoch:
+        return found.map
+    return None
+
+
+async def awaits_adoption(store: Store, keys: Keys) -> bool:
+    """Return whether writers and backups must wait, because a disk may have a later map.
+
+    Each map has a layer of its own. So there is no such map if no drive has a later layer.
+    """
+    found = await unadopted(store, keys)
+    if found is None or found.restore is None:
+        return False
+    return found.awaits_saved_maps or found.restore.seen.layer > found.restore.known.layer
 
 
 def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = False) -> list[int]:
