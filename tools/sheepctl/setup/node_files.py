@@ -20,7 +20,7 @@ from sheepfs import mountinfo
 
 RELEASED = "released"
 """An empty file by which `sheepctl leave` records that the cluster no longer needs this node."""
-EXPORT = r"[0-9]+-[0-9]{8}T[0-9]{6}Z(\.pinned)?\.json|\.lock|\.new"
+EXPORT = r"[0-9]+-[0-9]{8}T[0-9]{6}Z((\.pinned)?\.json|\.increments)|\.lock|\.new"
 """The names in a directory with exports of the metadata."""
 _GROUPED = r"(objects|packs|quarantine\.packs)"
 _DIRECTORIES = re.compile(
