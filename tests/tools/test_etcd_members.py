@@ -34,6 +34,7 @@ class Host:
         self.learners = set()
         self.started_with = []
         self.failing = None
+        self.versions = {"h1": "3.4.23", "h2": "3.4.23", "h3": "3.4.23"}
 
     def run(self, *command, **_):
         line = " ".join(word for word in map(str, command) if not word.startswith("--"))
@@ -43,6 +44,12 @@ class Host:
             raise TerminalError(line)
         if line.startswith("etcdctl member remove"):
             self.members.remove(int(command[-1]))
+        if line == "etcd":
+            return f"etcd Version: {self.versions['h1']}\nGo Version: go1.19.8\n"
+        if line == "etcdctl endpoint status":
+            if version := self.versions.get(command[1].split("//")[1].split(":")[0]):
+                return json.dumps([{"Status": {"version": version}}])
+            raise TerminalError("no answer")
         if command[0] == "mv":
             os.rename(*command[-2:])
         members = [
@@ -118,6 +125,27 @@ def test_join_replaces_a_member_without_a_log_once_the_others_have_a_majority(ho
     assert 1 not in host.members
     assert (host_etcd.DATA / "former-1/snap/db").exists()
     assert "QUOTA_BACKEND_BYTES=9" in host.started_with[0]
+
+
+@pytest.mark.parametrize("third", ["3.5.16", None])
+def test_an_older_etcd_is_refused_before_anything_changes(host, third):
+    host.versions |= {"h2": "3.5.16", "h3": third}
+    refusal = r"has etcd 3\.4.* version 3\.5.* upgrade"
+    with pytest.raises(TerminalError, match=refusal):
+        HostEtcd("h1", Path("identity")).join(["h2"])
+    member = make_member("snap/db", "wal/0.wal")
+    with pytest.raises(TerminalError, match=refusal):
+        member.retire(["h2"])
+    assert (host.members, host.started_with, member.has_data()) == ({1, 2, 3}, [], True)
+    host.versions["h3"] = "3.4.30"
+    member.check_version(["h2"])
+
+
+def test_a_new_member_that_does_not_start_is_not_told_to_rejoin(host):
+    host.failing = "systemctl start etcd"
+    with pytest.raises(TerminalError) as raised:
+        make_member("snap/db").join(["h2"])
+    assert "rejoin" not in str(raised.value.__notes__)
 
 
 def test_join_keeps_a_member_unless_the_others_do_not_know_it(host):

@@ -190,6 +190,7 @@ def test_a_second_host_of_the_same_name_is_told_so(
         return json.dumps({"members": members})
 
     monkeypatch.setattr(host_etcd, "run", run)
+    monkeypatch.setattr(host_etcd.HostEtcd, "check_version", lambda *_: None)
     monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
     with pytest.raises(UsageError, match="hostnamectl set-hostname"):
         host_etcd.HostEtcd("10.0.0.2", tmp_path).join(["10.0.0.1"])

@@ -122,6 +122,7 @@ class Etcdctl:
 def etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Etcdctl:
     etcdctl = Etcdctl()
     monkeypatch.setattr(host_etcd, "run", etcdctl.run)
+    monkeypatch.setattr(host_etcd.HostEtcd, "check_version", lambda *_: None)
     monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
     monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
     monkeypatch.setattr(host_etcd, "UNITS", (tmp_path / "units",))

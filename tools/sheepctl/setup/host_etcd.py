@@ -156,7 +156,10 @@ class HostEtcd:
             replaced: address of a member's host that is gone for good, or will leave later; or
                 this host's own former address.
         """
-        if former := self.at_former_address():
+        former = self.at_former_address()
+        if former or not self.is_ours():
+            self.check_version(others)
+        if former:
             # Unlike `retire`, this asks first: the others may need its vote for the removal.
             former._remove_own(others)
             former.set_aside()
@@ -184,14 +187,46 @@ class HostEtcd:
             for member in self.list(others)
             if member.get("name") and self._peer not in member["peerURLs"]
         }
+        had_data = self.is_ours() and self.has_data()
         try:
             self._start(there, "existing")
         except TerminalError as error:
-            error.add_note("if etcd's data here is damaged, run: sheepctl metadata rejoin")
+            error.add_note("`journalctl -u etcd` says why")
+            if had_data:  # Never within `metadata rejoin`, which has set the data aside.
+                error.add_note("if etcd's data here is damaged, run: sheepctl metadata rejoin")
             raise
         # A learner serves no clients until it is promoted.
         self._wait("etcd on this host to have what the others have", lambda: self._promote(others))
         self._wait_for_answer()
+
+    def check_version(self, others: Sequence[str]) -> None:
+        """Raise TerminalError if this host's etcd is too old to become a new member.
+
+        etcd runs at the lowest minor version of its members, and admits no older one. This host's
+        present member and dead ones do not count: the version rises as soon as they are removed.
+        """
+        versions = self._versions_of_others(others)
+        if not versions:
+            return
+        own, lowest = _minor_version(run("etcd", "--version")), min(versions)
+        if own < lowest:
+            has, needs = (f"{major}.{minor}" for major, minor in (own, lowest))
+            raise TerminalError(
+                f"this host has etcd {has}, but the other members run version {needs}, and etcd"
+                f" admits no older member. First upgrade etcd on this host to {needs}. Debian 12"
+                " has etcd 3.4, and Debian 13 has 3.5"
+            )
+
+    def _versions_of_others(self, others: Sequence[str]) -> set[tuple[int, int]]:
+        """Return the versions of all members that answer, also of those not named in `others`."""
+        hosts = {urlsplit(member["peerURLs"][0]).hostname or "" for member in self.list(others)}
+        own = {self.address, (self.at_former_address() or self).address}
+        versions = set()
+        for host in sorted(hosts - own):
+            with suppress(TerminalError):
+                status = self._etcdctl([host], "endpoint", "status", "--write-out=json")
+                versions.add(_minor_version(json.loads(status)[0]["Status"]["version"]))
+        return versions
 
     def leave(self, others: Sequence[str]) -> None:
         """Remove this member from etcd and stop it. Raises TerminalError: the others need it."""
@@ -201,10 +236,11 @@ class HostEtcd:
     def retire(self, others: Sequence[str]) -> None:
         """Remove this member from etcd and set its data aside, so that a new one can join here.
 
-        Raises TerminalError: the others have no majority.
+        Raises TerminalError: the others have no majority, or would not admit a new member here.
         """
         if not self.serves(others):
             raise TerminalError("etcd does not work on the other hosts: see `sheepctl status`")
+        self.check_version(others)
         self.stop()
         # If this member was the leader, the others first have to elect another.
         self._wait("etcd to remove this host's member", lambda: self._remove_own(others))
@@ -493,6 +529,14 @@ def _has_keys() -> bool:
     return bool(
         run("etcdctl", where, "get", "", "--prefix", "--limit=1", "--keys-only", ETCDCTL_API="3")
     )
+
+
+def _minor_version(text: str) -> tuple[int, int]:
+    """Return (3, 5) for a text whose first version is 3.5.16. Raises TerminalError."""
+    found = re.search(r"(\d+)\.(\d+)\.\d+", text)
+    if found is None:
+        raise TerminalError(f"etcd names no version in {text.strip()!r}")
+    return int(found[1]), int(found[2])
 
 
 def _name() -> str:
