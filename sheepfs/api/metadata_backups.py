@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from sheepfs.api import export_directory
+from sheepfs.api import export_directory, export_tip
 from sheepfs.api.client import with_session
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, TerminalError
@@ -31,7 +31,7 @@ from sheepfs.core.export_record import (
     ExportsRecord,
     FailuresRecord,
 )
-from sheepfs.core.metadata_export import ID_GAPS, Export, named_maps
+from sheepfs.core.metadata_export import ID_GAPS, Export
 from sheepfs.feedback import note
 from sheepfs.identity.files import AUTHORITY
 from sheepfs.metadata.transactions import Draft
@@ -97,6 +97,14 @@ async def noting_outcome(session: Session, suffix: str = "") -> AsyncIterator[No
             await _note_failure(session, host, str(error))
         raise
     await _note_failure(session, host, None)
+
+
+async def note_state(session: Session, suffix: str, failure: str | None) -> None:
+    """Tell health why a job of this host fails, or that it works. Only news is written."""
+    host = socket.gethostname() + suffix
+    known = (await session.setting(FAILURES, FailuresRecord())).current(time.time())
+    if known.get(host) != failure:
+        await _note_failure(session, host, failure)
 
 
 async def _note_failure(session: Session, host: str, failure: str | None) -> None:
@@ -198,30 +206,83 @@ async def _add_in_turn(
 
 
 async def _add(session: Session, directory: Path, export: Export) -> MetadataBackup:
-    pinned = ""
-    if found := await trio.to_thread.run_sync(export_directory.last_good, directory):
-        path, last = found
+    pinned, is_emptied = None, False
+    if found := await trio.to_thread.run_sync(export_directory.last_full, directory):
+        path, full = found
+        last = await trio.to_thread.run_sync(export_directory.with_increments, path, full)
         is_restored = export.fencing() != last.fencing()
-        went_back = _went_back(last, export)
-        if is_worth_pinning(last, export):
-            pinned = str(await trio.to_thread.run_sync(export_directory.pin, path))
+        is_older = went_back(last, export) or await _has_lost_write(session, directory)
+        is_emptied = _is_only_emptied(full, export) and not is_older
+        if is_restored or is_older or is_emptied:
+            pinned = await trio.to_thread.run_sync(export_directory.pin, path)
         # If daemons work with this etcd, the cluster goes on from here and needs new exports.
-        if went_back and not is_restored and not await session.store.get(session.keys.leader):
+        if is_older and not is_restored and not await session.store.get(session.keys.leader):
             raise SheepError(
                 f"etcd knows less than the last export, {pinned}: restore that with `sheepctl"
                 " metadata import`, or go on without it by `sheepctl metadata accept`"
             )
     path = await trio.to_thread.run_sync(export_directory.add, directory, export)
-    return MetadataBackup(str(path), len(export.keys), export.revision, pinned)
+    if pinned and is_emptied:
+        await trio.to_thread.run_sync(_keep_disks, pinned)
+    return MetadataBackup(str(path), len(export.keys), export.revision, str(pinned or ""))
+
+
+async def _has_lost_write(session: Session, directory: Path) -> bool:
+    """Return whether etcd lacks a write that the increments have seen, whatever its revision."""
+    try:
+        tip = await trio.to_thread.run_sync(export_tip.find, directory)
+    except OSError:
+        return False
+    if tip is None or not tip.last_write.number:
+        return False
+    then = await session.store.last_write(tip.last_write.revision)
+    if then is not None:
+        return then != tip.last_write
+    latest = await session.store.last_write()
+    return latest is not None and not latest.may_follow(tip.last_write)
+
+
+def add_generation(directory: Path, export: Export, must_pin: bool = False) -> None:
+    """Store an export in a locked directory, and pin the last if it has what etcd lost. Blocks.
+
+    Args:
+        must_pin: the caller knows of a loss. This function does not look for one in the
+            increments, because they may have overtaken `export` since that was read from etcd.
+    """
+    pinned, is_emptied = None, False
+    if found := export_directory.last_full(directory):
+        path, last = found
+        is_emptied = _is_only_emptied(last, export)
+        if must_pin or is_worth_pinning(last, export):
+            pinned = export_directory.pin(path)
+    export_directory.add(directory, export)
+    if pinned and is_emptied:
+        _keep_disks(pinned)
+
+
+def _keep_disks(pinned: Path) -> None:
+    """Drop the increments of a pinned export if they delete the disks that it was pinned for."""
+    if not _has_disks(export_directory.read(pinned)):
+        export_directory.increments_of(pinned).unlink(missing_ok=True)
 
 
 def is_worth_pinning(last: Export, export: Export) -> bool:
     """Return whether etcd was restored, rolled back or emptied between two exports."""
-    is_emptied = not named_maps(export) and bool(named_maps(last))
-    return export.fencing() != last.fencing() or _went_back(last, export) or is_emptied
+    is_restored = export.fencing() != last.fencing()
+    return is_restored or went_back(last, export) or _is_only_emptied(last, export)
 
 
-def _went_back(last: Export, export: Export) -> bool:
+def _is_only_emptied(last: Export, export: Export) -> bool:
+    """Return whether all disks are gone, although etcd was not restored."""
+    return export.fencing() == last.fencing() and not _has_disks(export) and _has_disks(last)
+
+
+def _has_disks(export: Export) -> bool:
+    return any(key.startswith(("vdis/", "snapshots/", "trash/")) for key in export.keys)
+
+
+def went_back(last: Export, export: Export) -> bool:
+    """Return whether a later export knows less than an earlier one."""
     return any(a < b for a, b in zip(_numbers(export), _numbers(last), strict=True))
 
 

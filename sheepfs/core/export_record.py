@@ -13,6 +13,8 @@ FAILURES = "export-failures"
 """The name of the setting with each host's last failure."""
 OWN_DIRECTORY = ":DIR"
 """Follows a host's name there for `metadata backup DIR`, which says nothing of the hourly one."""
+FOLLOWER = ":follow"
+"""Follows a host's name there for `metadata follow`."""
 STALE_S = 3 * 3600.0
 """Exports are hourly, and a host that is off may miss one."""
 FIRST_WITHIN_S = 900.0

@@ -203,6 +203,12 @@ def export_the_metadata(host: System) -> None:
     assert ".json" in host.type("ls /var/lib/sheepfs-metadata/*")
 
 
+def copy_a_new_name(host: System) -> None:
+    host.type("sheepctl vdi create followed 1M --copies 1")
+    search = "grep -rl followed.raw /var/lib/sheepfs/disk1/metadata || true"
+    wait_for(lambda: host.type(search), WAIT_S, "the name to reach the drive")
+
+
 def save_smart_reports(host: System) -> None:
     """The host has no real drive, so this shows only that the unit runs in its sandbox."""
     host.type("systemctl is-active sheepfs-smart.timer && systemctl start sheepfs-smart")
@@ -219,6 +225,7 @@ JOBS = {
     "sheepfs-scheduler": run_a_schedule,
     "sheepfs-alerts": watch_the_cluster,
     "sheepfs-export": export_the_metadata,
+    "sheepfs-follow": copy_a_new_name,
     "sheepfs-smart": save_smart_reports,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,

@@ -110,7 +110,7 @@ HARMLESS = {
     "ebs key": "create list delete",
     "ebs region": "add list remove",
     "identity": "authority adopt save issue renew rotate list revoke show",
-    "metadata": "export backup compact adopt fetch",
+    "metadata": "export backup follow compact adopt fetch",
 }
 """They erase no drive, and drop a copy only after another has taken its place."""
 DESTROYERS = {

@@ -120,14 +120,14 @@ async def test_a_directory_without_a_daemon_or_a_node_is_no_drive(client, drives
 async def test_a_hung_drive_stops_no_other(client, drives, monkeypatch, mock_clock):
     write, ends, other_is_done = metadata_copies._write_to_drive, threading.Event(), trio.Event()
 
-    def hang_on_the_first(place, export):
+    def hang_on_the_first(place, *arguments):
         if place == drives[0]:
             ends.wait()
         else:
-            write(place, export)
+            write(place, *arguments)
 
-    async def to_drive(place, export, to_drive=metadata_copies._to_drive):
-        await to_drive(place, export)
+    async def to_drive(*arguments, to_drive=metadata_copies._to_drive):
+        await to_drive(*arguments)
         other_is_done.set()
 
     async def let_time_pass():

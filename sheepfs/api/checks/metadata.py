@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.export_record import OWN_DIRECTORY
+from sheepfs.core.export_record import FOLLOWER, OWN_DIRECTORY
 from sheepfs.core.restore import RELEASE
 from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
 from sheepfs.units import format_duration
@@ -36,6 +36,16 @@ def check_newest_export(facts: Facts) -> Iterator[Finding]:
 def check_failed_exports(facts: Facts) -> Iterator[Finding]:
     """Name the hosts whose last export has failed: their copies grow old, whatever others do."""
     for job, why in sorted(facts.export_failures.items()):
+        if job.endswith(FOLLOWER):
+            host = job.removesuffix(FOLLOWER)
+            if host not in facts.export_failures:
+                text = f"changes of the metadata do not reach the drives of {host}: {why}"
+                remedy = (
+                    f"on {host}, mend what `journalctl -u sheepfs-follow` shows, and run"
+                    " `systemctl restart sheepfs-follow`"
+                )
+                yield finding("export-failed", host, text, remedy)
+            continue
         host = job.removesuffix(OWN_DIRECTORY)
         command = "sheepctl metadata backup" + ("" if host == job else " DIR")
         text = f"the last metadata export on {host} has failed: {why}"

@@ -52,6 +52,19 @@ AREA = Area(
         ),
         flag("--off", "export nothing, and end health's warning until the next run"),
     ),
+    Command(
+        "follow",
+        """
+        Copy each change of the metadata to this host's drives.
+
+          sheepctl metadata follow
+
+        Hosts run this as sheepfs-follow.service. Every five seconds, it adds
+        what has changed to the newest export of `metadata backup`. It pauses
+        after `metadata backup --off`.
+        """,
+        module="metadata_follow",
+    ),
     FETCH,
     Command(
         "import",

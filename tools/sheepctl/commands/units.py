@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sheepctl.output import answer
 from sheepctl.setup import host_etcd, steps
-from sheepctl.setup.host_plan import EXPORT
+from sheepctl.setup.host_plan import EXPORT, FOLLOW
 from sheepfs.core.errors import UsageError
 
 _SOURCE = Path(steps.__file__).with_name("units")
@@ -39,6 +39,9 @@ def units(arguments: Namespace) -> int:
         # Only once: the operator may turn them off.
         if host_etcd.HostEtcd.is_ours() and not had_exports:
             steps.run("systemctl", "enable", "--now", EXPORT)
+        elif (directory / "timers.target.wants" / EXPORT).is_symlink():
+            # The timer starts it only when the timer itself starts.
+            steps.run("systemctl", "restart", "--no-block", FOLLOW)
     facts = {"files": [str(path) for path in written], "programs": str(programs)}
     return answer(arguments, facts, f"Wrote {len(written)} units to {directory}")
 

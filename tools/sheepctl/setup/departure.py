@@ -12,7 +12,7 @@ from pathlib import Path
 from sheepctl.setup import host_etcd
 from sheepctl.setup.enrollment import NEW
 from sheepctl.setup.guard import Erasure
-from sheepctl.setup.host_plan import DISK, EXPORT, IDENTITY
+from sheepctl.setup.host_plan import DISK, EXPORT, FOLLOW, IDENTITY
 from sheepctl.setup.node_files import erasure_of
 from sheepctl.setup.steps import Step, run, sync, without_settings, write
 from sheepfs.core.errors import TerminalError
@@ -54,7 +54,7 @@ def end_mounts() -> Step:
 
 def end_services() -> Step:
     """Return the step that stops the services that other hosts needed."""
-    return Step("its services stop", _end_services, lambda: not services(*KEEPERS))
+    return Step("its services stop", _end_services, lambda: not services(*KEEPERS, FOLLOW))
 
 
 def forget_cluster() -> Step:
@@ -82,9 +82,9 @@ def _stop(*patterns: str) -> None:
 
 def _end_services() -> None:
     _stop(*KEEPERS)
-    _stop("sheepfs-export.service", "sheepfs-upkeep.service")
+    _stop("sheepfs-export.service", FOLLOW, "sheepfs-upkeep.service")
     # No later run would clear a failure. Patterns, because the units may not be loaded.
-    run("systemctl", "reset-failed", "sheepfs-export.*", "sheepfs-upkeep.*")
+    run("systemctl", "reset-failed", "sheepfs-export.*", "sheepfs-follow.*", "sheepfs-upkeep.*")
 
 
 def _end_mounts() -> None:

@@ -153,7 +153,7 @@ def all_places() -> list[Path]:
     parent = host_plan.DISK.parent
     named = {parent / name for name in _enabled()}
     seen = {*parent.glob("*"), *(p for p in host_plan.listed_places(parent) if p.parent == parent)}
-    ours = {p for p in seen if re.fullmatch(r"disk\d+", p.name) or host_plan.has_node(p)}
+    ours = {p for p in seen - named if re.fullmatch(r"disk\d+", p.name) or host_plan.has_node(p)}
     return sorted(named | ours)
 
 

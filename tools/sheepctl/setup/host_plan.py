@@ -41,6 +41,7 @@ IDENTITY = Path("/etc/sheepfs/identity")
 DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
 EXPORT = "sheepfs-export.timer"
+FOLLOW = "sheepfs-follow.service"
 LINGER = "sheepfs-linger.service"
 SYSTEMD = Path("/run/systemd/system")
 """Exists if systemd has booted the host. Source: sd_booted(3)."""

@@ -10,7 +10,8 @@ Always holds:
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,17 +22,19 @@ from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepfs import durable
-from sheepfs.api import export_directory, metadata_backups
+from sheepfs.api import export_directory, export_tip, metadata_backups
 from sheepfs.api.backups import metadata_copies, targets
 from sheepfs.api.backups.store import in_thread
 from sheepfs.api.client import Client, open_client
+from sheepfs.api.export_tip import Tip
 from sheepfs.api.metadata_backups import MetadataBackup, NotCopiedError, NotStoredError
 from sheepfs.api.session import Where
 from sheepfs.core.errors import SheepError, TerminalError
+from sheepfs.core.export_record import FOLLOWER
 from sheepfs.core.metadata_export import Export
 from sheepfs.host_settings import read_file
 from sheepfs.identity.cluster_key import ClusterKey
-from sheepfs.service import SETTINGS_FILE
+from sheepfs.service import SETTINGS_FILE, own_unit
 from sheepfs.tasks import gather
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
@@ -39,6 +42,9 @@ from storaged.store import superblock
 ON_DRIVE = "metadata"
 """The directory of the copies, within a data directory."""
 PATIENCE_S = 120.0
+FOLLOWING = Path("/run/sheepfs-follow/following")
+"""Exists while sheepfs-follow.service copies changes. systemd removes it when the service ends."""
+FOLLOWS_WITHIN_S = 15.0
 _NO_KEY = "the cluster has no key to encrypt it with: see `sheepctl cluster key`"
 
 _Writers = dict[str, Callable[[], Awaitable[None]]]
@@ -56,7 +62,7 @@ async def back_up_everywhere(
     client: Client, etcd: str, *, to_targets: bool = True
 ) -> tuple[MetadataBackup, Copies]:
     """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
-    site = _site(etcd)
+    site = site_settings(etcd)
     async with metadata_backups.noting_outcome(client.session):
         try:
             made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)
@@ -64,15 +70,40 @@ async def back_up_everywhere(
             await _spread(client, await metadata_backups.full_export(client, site), to_targets)
             raise
         export = Export.decode(await trio.Path(made.file).read_bytes())
-        copied = await _spread(client, export, to_targets)
+        copied = await _spread(client, export, to_targets, must_pin=bool(made.pinned))
         await _record(client, made, copied)
+    if own_unit() == "sheepfs-export.service":
+        await _check_follower(client)
     return made, copied
+
+
+@contextmanager
+def following() -> Iterator[None]:
+    """Show the hourly export that changes are being copied."""
+    with suppress(OSError):  # Only the service has the directory.
+        FOLLOWING.touch()
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            FOLLOWING.unlink()
+
+
+async def _check_follower(client: Client) -> None:
+    """Tell health if the follower does not run, which it cannot do itself. It may be starting."""
+    deadline = trio.current_time() + FOLLOWS_WITHIN_S
+    while not await trio.Path(FOLLOWING).exists():
+        if trio.current_time() > deadline:
+            why = "sheepfs-follow.service does not work"
+            await metadata_backups.note_state(client.session, FOLLOWER, why)
+            return
+        await trio.sleep(metadata_backups.RETRY_S)
 
 
 async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     """Tell the cluster of an export, if it has enough copies. Raises SheepError."""
     await metadata_backups.expect_exports(client)
-    drives = set(map(str, _drives()))
+    drives = set(map(str, drives_in_use()))
     if drives and drives <= copied.failed.keys():
         raise NotCopiedError(f"none of this host's drives took a copy of {made.file}")
     target_errors = {why for place, why in copied.failed.items() if place not in drives} - {_NO_KEY}
@@ -95,13 +126,13 @@ async def copy_to_drives(where: Where) -> None:
         say(f"the drives have no new copy of the metadata until the next hourly export: {error}")
 
 
-def _drives() -> list[Path]:
+def drives_in_use() -> list[Path]:
     """Return the data directories in use. A witness may have an empty one, which is no drive."""
     places = host_disks.all_places()
     return [place for place in places if host_disks.is_enabled(place) or host_plan.has_node(place)]
 
 
-def _site(etcd: str) -> dict[str, str]:
+def site_settings(etcd: str) -> dict[str, str]:
     """Return the settings that a reinstalled host needs again."""
     site = {"etcd": etcd, "network": read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")}
     if member := HostEtcd.here(host_plan.IDENTITY):
@@ -109,8 +140,12 @@ def _site(etcd: str) -> dict[str, str]:
     return site
 
 
-async def _spread(client: Client, export: Export, to_targets: bool) -> Copies:
-    writers: _Writers = {str(place): partial(_to_drive, place, export) for place in _drives()}
+async def _spread(
+    client: Client, export: Export, to_targets: bool, must_pin: bool = False
+) -> Copies:
+    writers: _Writers = {
+        str(place): partial(_to_drive, place, export, must_pin) for place in drives_in_use()
+    }
     failed = {}
     if to_targets:
         try:
@@ -150,27 +185,43 @@ async def _to_target(client: Client, name: str, export: Export, key: ClusterKey 
         await in_thread(metadata_copies.add, repository.store, export, key)
 
 
-async def _to_drive(place: Path, export: Export) -> None:
+async def _to_drive(place: Path, export: Export, must_pin: bool) -> None:
     while True:
         try:
-            return await in_thread(_write_to_drive, place, export)
+            return await in_thread(_write_to_drive, place, export, must_pin)
         except BlockingIOError:
             await trio.sleep(metadata_backups.RETRY_S)
 
 
-def _write_to_drive(place: Path, export: Export) -> None:
+def _write_to_drive(place: Path, export: Export, must_pin: bool) -> None:
+    with on_drive(place, export.cluster) as directory, export_directory.locked(directory):
+        tip = export_tip.find(directory)
+        if tip and _is_overtaken(export, tip):
+            return
+        metadata_backups.add_generation(directory, export, must_pin)
+
+
+def _is_overtaken(export: Export, tip: Tip) -> bool:
+    """Return whether another run has stored a later export on this host, and on this drive."""
+    if tip.revision < export.revision or tip.fencing != export.keys.get("fencing", b""):
+        return False
+    with suppress(OSError):
+        newest = export_tip.find(metadata_backups.DIRECTORY / export.cluster)
+        return newest is not None and newest.created == tip.created > export.created
+    return False
+
+
+@contextmanager
+def on_drive(place: Path, cluster: str) -> Iterator[Path]:
+    """Yield the directory of a drive's copies. Blocks. Raises OSError, SheepError."""
     found = superblock.read(ReadOnlyDisk(place))
-    if found is None or found.cluster != export.cluster:
+    if found is None or found.cluster != cluster:
         raise TerminalError("no drive of this cluster is mounted there")
-    durable.make_directories(place / ON_DRIVE, 0o700)
+    if not (place / ON_DRIVE).exists():
+        durable.make_directories(place / ON_DRIVE, 0o700)
     # The daemon's user owns the data directory, and must not redirect root's writes with a link.
     fd = os.open(place / ON_DRIVE, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        directory = Path(f"/proc/self/fd/{fd}")
-        with export_directory.locked(directory):
-            last = export_directory.last_good(directory)
-            if last and metadata_backups.is_worth_pinning(last[1], export):
-                export_directory.pin(last[0])
-            export_directory.add(directory, export)
+        yield Path(f"/proc/self/fd/{fd}")
     finally:
         os.close(fd)

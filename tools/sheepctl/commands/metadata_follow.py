@@ -1,0 +1,28 @@
+"""`sheepctl metadata follow`: the service that copies changes of the metadata to the drives."""
+
+from __future__ import annotations
+
+import logging
+import signal
+from argparse import Namespace
+from functools import partial
+
+import trio
+
+from sheepctl.setup.metadata_follower import follow
+from sheepfs.api.client import open_client
+from sheepfs.feedback import SHOW_NOTE
+from sheepfs.monitoring.logs import log_to_stderr
+from sheepfs.service import share_one_heap
+
+
+async def metadata_follow(arguments: Namespace) -> int:
+    share_one_heap()
+    log_to_stderr("json" if arguments.json else "text", "info")
+    SHOW_NOTE.set(logging.getLogger("sheepfs.api").warning)
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow, partial(open_client, arguments), arguments.etcd)
+            await anext(signals)
+            nursery.cancel_scope.cancel()
+    return 0
