@@ -3,6 +3,7 @@
 Always holds:
 - Only records change, and only while the restore keeps space from being freed.
 - Each map is adopted in one transaction, so a run can be interrupted and repeated.
+- Doubtful disks are marked before any map gets a name, since a repeated run skips the named maps.
 - A disk whose map changes gets a new open layer, because other maps may name its former ones. It is
   also marked unclean, so that its next holder resyncs it (I2).
 Source: docs/internals/restore.md.
@@ -10,18 +11,28 @@ Source: docs/internals/restore.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 
 import trio
 
+from sheepfs.api import doubts, snapshots
 from sheepfs.api.analysis.later_maps import Known, LaterMap, MapSummary, identify
 from sheepfs.api.analysis.map_survey import MapSurvey
-from sheepfs.api.client import with_cluster
-from sheepfs.api.names import find_vdi
+from sheepfs.api.analysis.replaced_maps import Doubt, Evidence, KnownDisk, Layers
+from sheepfs.api.client import Client, with_cluster
+from sheepfs.api.doubts import DoubtfulDisk
+from sheepfs.api.doubts import doubtful_disks as doubtful_disks
+from sheepfs.api.doubts import keep_contents as keep_contents
+from sheepfs.api.names import find_either, find_vdi
 from sheepfs.cluster.cluster import Cluster
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.doubt import FOUND as FOUND
+from sheepfs.core.doubt import found_name
 from sheepfs.core.errors import (
     ConflictError,
     CorruptError,
@@ -30,6 +41,7 @@ from sheepfs.core.errors import (
     TerminalError,
     UsageError,
     VdiExistsError,
+    VdiNotFoundError,
 )
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import OBJECT_SIZE, most_bytes_in, pool_of_layer, serial_of, tag_of
@@ -40,32 +52,37 @@ from sheepfs.core.records import (
     FencingRecord,
     HolderRecord,
     LayerRecord,
+    LockRecord,
     Purpose,
     SnapshotRecord,
     TrashRecord,
     VdiRecord,
 )
-from sheepfs.core.restore import is_restored
+from sheepfs.core.restore import Restore, is_restored
 from sheepfs.feedback import progress
 from sheepfs.metadata.roots import RootMap
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Decide, Draft
 
-FOUND = "found-"
 BRIEF_HOLD_S = 120.0
 """How long to wait for a mount that resyncs a disk, or takes its snapshot."""
 POLL_S = 0.5
 _OBSTACLES = (ConflictError, CorruptError, HeldElsewhereError, ObjectNotFoundError, VdiExistsError)
 """These concern one map, and do not stop the others."""
+_UNEXAMINED = Doubt("the adoption was forced, and could not bring back all that may be its data")
 
 
 @dataclass(frozen=True, slots=True)
 class FoundDisk:
-    """A new disk. It may have the newest data of one of the known disks in `origins`."""
+    """A new disk. It may have the newest data of one of the known disks in `origins`.
+
+    If it was itself rolled back or moved, one of its `successors` has newer data.
+    """
 
     name: str
     size: int
     origins: list[str]
+    successors: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +97,8 @@ class Adoption:
             found map has theirs.
         trashed: disks in the trash, which may have left it later.
         problems: why something was left as it is.
+        doubtful: all disks that await a decision, also from earlier runs.
+        absent_nodes: those that are down, and whose maps were not seen.
     """
 
     extended: list[str] = field(default_factory=list)
@@ -90,6 +109,8 @@ class Adoption:
     empty: list[str] = field(default_factory=list)
     trashed: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    doubtful: list[DoubtfulDisk] = field(default_factory=list)
+    absent_nodes: list[int] = field(default_factory=list)
 
 
 @with_cluster
@@ -99,14 +120,15 @@ async def adopt(
     """Bring back the disks, snapshots and writes that came after the restored metadata.
 
     Args:
-        force: let writers and schedules go on even if there are problems.
+        force: let writers and schedules go on despite problems. The disks concerned get doubtful.
         so_far: collects the result. A second attempt does not find what a failed one has adopted.
 
     Raises SheepError: etcd or a node does not answer, or some data is not served.
     """
     adopter = _Adopter(cluster, dry_run, so_far or Adoption())
     if restore := cluster.router.map.restore:
-        await adopter.run(restore.seen.layer)
+        await adopter.run(restore, force=force)
+    await adopter.list_doubts()
     if not dry_run and (force or not adopter.done.problems):
         await cluster.store.commit(Transaction([], [Delete(cluster.keys.unadopted)]))
     return adopter.done
@@ -122,13 +144,18 @@ async def complete_known_disks(cluster: Cluster) -> None:
 
 
 @with_cluster
-async def swap_contents(cluster: Cluster, first: str, second: str) -> None:
+async def swap_contents(cluster: Cluster, first: str, second: str) -> str:
     """Exchange the data of two disks. Each keeps its name, id and snapshots, and neither shrinks.
+
+    This decides a doubt. If `second` is a snapshot, a new clone of it takes its place.
+    Returns the name of the disk that now has the former contents of `first`.
 
     Raises SheepError: a disk is missing or in use, or the restore was released.
     """
+    epoch = (await _current_restore(cluster)).epoch
     _, one = await find_vdi(cluster.catalog, first)
-    _, other = await find_vdi(cluster.catalog, second)
+    _, found = await find_either(cluster.catalog, second)
+    other = found if isinstance(found, VdiRecord) else await _clone_for(cluster, one, found)
     if one.id == other.id:
         raise UsageError("name two different disks")
     unreadable = [disk.id for disk in (one, other) if await _is_map_lost(cluster, disk)]
@@ -146,10 +173,24 @@ async def swap_contents(cluster: Cluster, first: str, second: str) -> None:
                 generation=max(disk.generation, source.last_generation), is_moving=source.is_moving,
             )  # fmt: skip
             changed = await _reopened(cluster, changed, layers[disk.id], draft)
+            # If both are doubtful, nobody has said that the second is right by now.
+            if disk.id == one.id or not source.doubt:
+                changed = doubts.decided(changed, epoch)
             # Mounts would keep trying to resync a lost map, and so keep its disk from deletion.
             draft.put(cluster.keys.vdi(name), replace(changed, clean=source.id in unreadable))
 
     await _commit(cluster, decide)
+    return await cluster.catalog.names.shown(other.id)
+
+
+async def _clone_for(cluster: Cluster, disk: VdiRecord, snapshot: SnapshotRecord) -> VdiRecord:
+    """Return the clone through which a disk swaps with a snapshot; a repeated swap reuses it."""
+    name = f"{found_name(snapshot.map)}-{disk.id}.raw"
+    with suppress(VdiNotFoundError):
+        clone, _ = await cluster.catalog.vdis.get(name)
+        if clone.parent == snapshot.id:
+            return clone
+    return (await snapshots.clone(Client.over(cluster), snapshot.id, name)).record
 
 
 async def _is_map_lost(cluster: Cluster, disk: VdiRecord) -> bool:
@@ -171,32 +212,113 @@ class _Adopter:
         self._disks: dict[int, tuple[str, VdiRecord]] = {}
         """By their maps."""
         self._layers: dict[int, LayerRecord] = {}
+        self._summaries: dict[int, MapSummary] = {}
+        """The known maps that were read."""
+        self._unexamined: set[int] = set()
+        """The maps of the disks that a problem concerns."""
+        self._marked: dict[int, VdiRecord] = {}
+        """The records with this run's marks, by their maps."""
+        self._names: dict[int, str] = {}
+        """Of the maps that this run has found."""
         self.done = done
 
-    async def run(self, last_serial: int) -> None:
-        """Adopt the maps up to a serial. Those beyond it were made after the restore."""
+    async def run(self, restore: Restore, *, force: bool) -> None:
+        """Adopt the maps that were made before the restore."""
         await self._take_stock()
+        records = [disk for _, disk in self._disks.values()]
+        by_tag = await self._read_maps(restore)
+        disks = await self._with_maps(records)
+        layers = Layers(self._layers, self._survey.with_data, self._survey.stored)
+        evidence = Evidence(restore, disks, list(chain(*by_tag)), layers)
+        origins: dict[int, list[str]] = defaultdict(list)
+        for disk in disks:
+            if doubt := evidence.doubt_about(disk):
+                await self._mark(disk.record, doubt, restore)
+                for layer in doubt.maps if disk.record.map in self._disks else ():
+                    origins[layer].append(self._disks[disk.record.map][0])
+            await trio.lowlevel.checkpoint()
+        for maps in by_tag:
+            with self._noting_problem([each.summary.id for each in maps]):
+                await self._name_maps(maps, origins, evidence, restore)
+        for record in records if force else ():
+            if record.map in self._unexamined and restore.covers(record.map):
+                await self._mark(record, _UNEXAMINED, restore)
+
+    async def list_doubts(self) -> None:
+        """Add the open doubts to the result; in a dry run, also those that would be marked."""
+        nodes = self._cluster.router.map.nodes.values()
+        self.done.absent_nodes[:] = sorted(n.id for n in nodes if n.state is NodeState.DOWN)
+        if not self._dry_run:
+            self.done.doubtful[:] = await doubtful_disks(self._catalog)
+            return
+        names = await doubts.found_names(self._catalog) | self._names
+        disks = [(name, self._marked.get(disk.map, disk)) for name, disk in self._disks.values()]
+        self.done.doubtful[:] = [
+            DoubtfulDisk.of(name, disk, names) for name, disk in disks if disk.doubt
+        ]
+
+    async def _read_maps(self, restore: Restore) -> list[list[LaterMap]]:
+        """Extend the known disks, and return the later maps of each tag."""
         families = await self._catalog.roots.all()
-        stored, disks = self._survey.stored, list(self._disks)
+        stored, disks, by_tag = self._survey.stored, list(self._disks), []
         named = {root.map for roots in families.values() for root in roots.maps}
-        later = [layer for layer in stored.keys() - named if serial_of(layer) <= last_serial]
+        later = [layer for layer in stored.keys() - named if serial_of(layer) <= restore.seen.layer]
         with progress("reading maps", len(disks) + len(later), things=True) as moved:
             for layer in disks:
                 try:
                     await self._extend(layer)
                 except _OBSTACLES as error:
                     self.done.problems.append(f"{self._disks[layer][0]} may lack data: {error}")
+                    self._unexamined.add(layer)
                 moved(1)
             for tag in sorted(set(map(tag_of, later))):
                 maps = _of_tag(later, tag)
-                try:
-                    await self._adopt_maps(maps, await self._read_known(_of_tag(families, tag)))
-                except _OBSTACLES as error:
-                    self.done.problems.append(
-                        f"of the maps {', '.join(map(hex, sorted(maps)))}, some got no name:"
-                        f" {error}. `sheepctl rescue` can rebuild each by its number"
-                    )
+                with self._noting_problem(maps):
+                    known = await self._read_known(_of_tag(families, tag))
+                    read = [await self._survey.read(each) for each in maps - known.families.keys()]
+                    by_tag.append(identify([each for each in read if each.objects], known))
                 moved(len(maps))
+        return by_tag
+
+    @contextmanager
+    def _noting_problem(self, maps: Collection[int]) -> Iterator[None]:
+        """Record an obstacle to the later maps of one tag, instead of raising it."""
+        try:
+            yield
+        except _OBSTACLES as error:
+            self.done.problems.append(
+                f"of the maps {', '.join(map(hex, sorted(maps)))}, some got no name:"
+                f" {error}. `sheepctl rescue` can rebuild each by its number"
+            )
+            self._unexamined |= _of_tag(self._disks, tag_of(min(maps)))
+            # `cp` may have given an empty disk a map with any tag.
+            self._unexamined |= self._disks.keys() - self._survey.stored.keys()
+
+    async def _with_maps(self, records: Iterable[VdiRecord]) -> list[KnownDisk]:
+        """Return these disks and those in the trash, except where a stored map was not read."""
+        disks, taken = list(records), [each.record for each in await self._catalog.snapshots.all()]
+        for item, _ in await self._catalog.trash.all():
+            if item.tag:
+                taken.append(SnapshotRecord.decode(item.record.encode()))
+            else:
+                disks.append(VdiRecord.decode(item.record.encode()))
+        snapshots_of = defaultdict(list)
+        for snapshot in taken:
+            if summary := self._summaries.get(snapshot.map):
+                snapshots_of[snapshot.vdi].append(summary)
+        return [
+            KnownDisk(disk, self._summaries.get(disk.map), snapshots_of[disk.id])
+            for disk in disks
+            if disk.map in self._summaries or disk.map not in self._survey.stored
+        ]
+
+    async def _mark(self, disk: VdiRecord, doubt: Doubt, restore: Restore) -> None:
+        before = self._marked.get(disk.map, disk)
+        self._marked[disk.map] = doubts.with_doubt(before, doubt, restore.epoch)
+        if self._marked[disk.map] != before and not self._dry_run:
+            await doubts.prevent_automatic_release(self._catalog)
+            decide = partial(doubts.mark, self._catalog, disk.id, doubt, restore.epoch)
+            await _commit(self._cluster, decide)
 
     async def complete_known(self) -> None:
         """Extend the records that no attach has completed, also those in the trash."""
@@ -295,6 +417,7 @@ class _Adopter:
         for family in families:
             await self._catalog.roots.read_maps(family, partial(read, family))
         disks = {layer: disk for layer, (_, disk) in self._disks.items() if layer in family_of}
+        self._summaries |= stored
         stored = {layer: each for layer, each in stored.items() if not self._was_empty(each)}
         return Known(disks, family_of, stored, self._layers)
 
@@ -305,17 +428,29 @@ class _Adopter:
             return False
         return restore.covers(summary.id) and not any(map(restore.covers, summary.layers))
 
-    async def _adopt_maps(self, later: Iterable[int], known: Known) -> None:
-        summaries = [await self._survey.read(each) for each in later if each not in known.families]
-        for found in identify([each for each in summaries if each.objects], known):
-            await (self._add_snapshot if found.is_snapshot else self._add_disk)(found)
+    async def _name_maps(
+        self,
+        maps: Iterable[LaterMap],
+        origins: Mapping[int, list[str]],
+        evidence: Evidence,
+        restore: Restore,
+    ) -> None:
+        disks = []
+        for found in maps:
+            if found.is_snapshot:
+                await self._add_snapshot(found)
+            else:
+                disk = await self._add_disk(found, origins.get(found.summary.id, []), restore)
+                disks.append((found, disk))
+        for found, disk in disks:
+            disk.successors.extend(self._names[each] for each in evidence.successors(found))
 
     async def _extend(self, map_layer: int) -> None:
         """Have a known disk's record cover all that its map names."""
         if map_layer not in self._survey.stored:
             return
         cluster, (name, disk) = self._cluster, self._disks[map_layer]
-        summary = await self._survey.read(map_layer, disk.maps)
+        summary = self._summaries[map_layer] = await self._survey.read(map_layer, disk.maps)
         if self._was_empty(summary):
             self.done.empty.append(name)
         size = await self._survey.size_for(summary, disk.size)
@@ -336,7 +471,21 @@ class _Adopter:
             )
             await self._record_map(summary, disk.id, disk.family, draft)
 
-        if not self._dry_run:
+        async def extend_in_use(draft: Draft) -> None:
+            """Its holder knows the real open layer, so the disk needs no new one."""
+            current_name, current, revision = await self._catalog.vdis.find(disk.id)
+            if (current.map, current.generation) != (disk.map, disk.generation):
+                raise ConflictError(f"{current_name} got another map or holder meanwhile")
+            changed = replace(
+                current, maps=summary.maps | current.maps, size=max(size, current.size)
+            )
+            draft.unchanged(cluster.keys.vdi(current_name), revision)
+            draft.put(cluster.keys.vdi(current_name), changed)
+            await self._record_map(summary, disk.id, disk.family, draft)
+
+        if not self._dry_run and await _was_held_throughout(cluster, disk):
+            await _commit(cluster, extend_in_use)
+        elif not self._dry_run:
             layer = await _new_layer(cluster, disk.id, disk.family, disk.pool)
             await _commit(cluster, partial(decide, layer))
         self._disks[map_layer] = name, replace(disk, size=size)
@@ -346,15 +495,16 @@ class _Adopter:
         unrecorded = summary.layers.difference(self._layers)
         return [layer for layer in unrecorded if pool_of_layer(layer) != summary.pool]
 
-    async def _add_disk(self, found: LaterMap) -> None:
+    async def _add_disk(self, found: LaterMap, origins: list[str], restore: Restore) -> FoundDisk:
         cluster, summary, now = self._cluster, found.summary, self._catalog.records.clock()
-        name = f"{FOUND}{summary.id:x}.raw"
+        name = f"{found_name(summary.id)}.raw"
         _, relative = self._disks.get(found.relative, ("", None))
         size = await self._survey.size_for(summary, relative.size if relative else 0)
         vdi = 0 if self._dry_run else await self._catalog.vdis.new_id()
         disk = VdiRecord(
             vdi, size, copies_in(summary.pool), 0, summary.id, found.family, created=now,
             changed=now, maps=summary.maps, allocated=summary.objects * OBJECT_SIZE,
+            found_in=restore.epoch,
         )  # fmt: skip
 
         async def decide(layer: int, draft: Draft) -> None:
@@ -365,12 +515,13 @@ class _Adopter:
             layer = await _new_layer(cluster, vdi, found.family, summary.pool)
             await _commit(cluster, partial(decide, layer))
         self._disks[summary.id] = name, disk
-        origins = [self._disks[layer][0] for layer in found.origins]
+        self._names[summary.id] = name
         self.done.disks.append(FoundDisk(name, size, origins))
+        return self.done.disks[-1]
 
     async def _add_snapshot(self, found: LaterMap) -> None:
         summary, (name, disk) = found.summary, self._disks[found.relative]
-        tag = f"{FOUND}{summary.id:x}"
+        tag = found_name(summary.id)
         size = await self._survey.size_for(summary, disk.size)
 
         async def decide(draft: Draft) -> None:
@@ -385,6 +536,7 @@ class _Adopter:
 
         if not self._dry_run:
             await _commit(self._cluster, decide)
+        self._names[summary.id] = snapshot_file(name, tag)
         self.done.snapshots.append(snapshot_file(name, tag))
 
     async def _record_map(self, summary: MapSummary, vdi: int, family: int, draft: Draft) -> None:
@@ -443,12 +595,24 @@ async def _free_disk(cluster: Cluster, seen: VdiRecord, draft: Draft) -> tuple[s
     return name, disk
 
 
+async def _was_held_throughout(cluster: Cluster, disk: VdiRecord) -> bool:
+    """Return whether a disk's holder from before the restore still runs, and has its lock."""
+    fencing = await cluster.catalog.records.get(cluster.keys.fencing, FencingRecord)
+    lock = await cluster.catalog.records.get(cluster.keys.lock(disk.id), LockRecord)
+    return bool(fencing and lock and lock.generation == disk.generation < fencing.generation)
+
+
+async def _current_restore(cluster: Cluster) -> Restore:
+    found = await read_map(cluster.store, cluster.keys)
+    if not (found and found.map.restore):
+        raise UsageError("this works only between a restore of the metadata and its release")
+    return found.map.restore
+
+
 async def _commit(cluster: Cluster, decide: Decide[None]) -> None:
     async def while_held(draft: Draft) -> None:
         await draft.read(cluster.keys.map)
-        found = await read_map(cluster.store, cluster.keys)
-        if not (found and found.map.restore):
-            raise UsageError("this works only between a restore of the metadata and its release")
+        await _current_restore(cluster)
         await decide(draft)
         draft.charges.clear()  # No quota may refuse data that the release would then free.
 

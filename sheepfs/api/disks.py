@@ -48,7 +48,8 @@ def vdi_size(text: str) -> int:
 def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
     """Return the fields of a VDI that operators see."""
     facts = record.content()
-    for internal in ("generation", "maps", "touched_after", "reserved_size"):
+    of_adoption = ("doubt_maps", "decided_in", "found_in")
+    for internal in ("generation", "maps", "touched_after", "reserved_size", *of_adoption):
         del facts[internal]
     facts["attributes"] = {key: text for key, text in record.attributes.items() if key != ORIGIN}
     facts["device_class"] = record.device_class or ANY

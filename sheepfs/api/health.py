@@ -19,6 +19,7 @@ from sheepfs.api.checks.verdict import Health, judge
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disk_classes import say_move
+from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.quotas import schedules_over_quota
@@ -129,6 +130,7 @@ async def health_with(
     reports = reports_of(statuses)
     if members is None:
         members = await session.store.members()
+    marked = await marked_disks(session.catalog) if cluster_map.restore else {}
     facts = Facts(
         cluster_map,
         reports,
@@ -139,6 +141,7 @@ async def health_with(
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
         schedules_over_quota=await schedules_over_quota(session.catalog),
+        doubts={name: record.doubt for name, record in marked.items()},
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
     )

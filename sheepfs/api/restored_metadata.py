@@ -6,9 +6,12 @@ from dataclasses import dataclass
 
 from sheepfs.api.adoption import complete_known_disks
 from sheepfs.api.client import Client, with_session
+from sheepfs.api.doubts import marked_disks
 from sheepfs.api.session import Session
+from sheepfs.api.text import some_of
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import TerminalError
 from sheepfs.metadata import restore_hold
 
@@ -45,8 +48,16 @@ async def get_hold(session: Session) -> Hold:
             f"node {', '.join(map(str, absent))} is not accounted for: start it, or if it never"
             f" comes back: sheepctl node remove {absent[0]}"
         )
+    else:
+        obstacle = await _open_doubts(session)
     reasons, awaited = restore_hold.reasons_to_hold(found), restore_hold.awaited(found, answering)
     return Hold(True, tuple(reasons), tuple(awaited), obstacle)
+
+
+async def _open_doubts(session: Session) -> str:
+    if names := list(await marked_disks(session.catalog)):
+        return f"these disks are doubtful: {some_of(names)}. For the commands that decide: {ADOPT}"
+    return ""
 
 
 @with_session
@@ -66,6 +77,9 @@ async def release(client: Client, hold: Hold) -> None:
     async with client.connect() as cluster:
         await complete_known_disks(cluster)
         await record_unknown_layers(cluster, unnamed=False)
+    # An adoption may have run since `hold` was read.
+    if obstacle := await _open_doubts(client.session):
+        raise TerminalError(f"nothing was released: {obstacle}")
     if not await restore_hold.release(client.session.store, client.session.keys, hold.reasons):
         raise TerminalError(
             "the cluster changed meanwhile, and nothing was released: run the command again"

@@ -27,6 +27,7 @@ from sheepfs.cluster.layer_transactions import attachment_of
 from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.backend import Sharing
+from sheepfs.core.doubt import check_not_doubtful
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, UnreachableError, UsageError
 from sheepfs.core.names import check_vdi_size
 from sheepfs.core.records import RequestRecord, VdiRecord
@@ -89,6 +90,7 @@ class HolderOperations:
 
     async def _resize(self, volume: Volume, size: int) -> None:
         check_vdi_size(size)
+        check_not_doubtful(volume.name, volume.record)
         if size < volume.size:
             await self._catalog.claims.check_writable(volume.name, volume.record.id)
         await volume.as_holder(lambda held: held.resize(size))

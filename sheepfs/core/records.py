@@ -246,6 +246,14 @@ class VdiRecord(Record):
     """A user has set `modified` after the holder's change of this time; later changes count."""
     reserved_size: int = field(default=0, metadata=LATER)
     """Quotas allow its holder to grow it to this size (sheepfs.volume.quota_reservation)."""
+    doubt: str = field(default="", metadata=LATER)
+    """Why it may show former contents after a restore of metadata (sheepfs.api.doubts)."""
+    doubt_maps: str = field(default="", metadata=LATER)
+    """The maps that may have its newest data, in hexadecimal and separated by spaces."""
+    decided_in: int = field(default=0, metadata=LATER)
+    """The epoch of the last restore in which somebody chose its contents."""
+    found_in: int = field(default=0, metadata=LATER)
+    """The epoch of the restore whose adoption made this record."""
 
     @property
     def charged_size(self) -> int:

@@ -25,11 +25,13 @@ from dataclasses import dataclass, field
 import trio
 
 from sheepfs.core.counters import COUNTERS
+from sheepfs.core.doubt import check_not_doubtful
 from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
     ProtocolError,
     SheepError,
+    TerminalError,
     UnreachableError,
     VdiNotFoundError,
 )
@@ -205,6 +207,7 @@ class Attachment:
 
         Raises:
             HeldElsewhereError: a reader on another host has locked it against writers.
+            TerminalError: the VDI is doubtful.
             UnreachableError: etcd does not answer.
         """
         before = self.purpose
@@ -214,8 +217,9 @@ class Attachment:
             ours = await self._read_ours(draft)
             if ours is None:
                 return
-            name, _, lock = ours
+            name, record, lock = ours
             if before is not Purpose.USE:
+                check_not_doubtful(name, record)
                 await self.catalog.claims.check_writable(name, self.vdi)
             self.put_holder(self.catalog.claims.client, draft)
             if lock is not None:
@@ -225,7 +229,7 @@ class Attachment:
             try:
                 if not self._is_released:
                     await self.catalog.records.commit(decide)
-            except HeldElsewhereError:
+            except (HeldElsewhereError, TerminalError):
                 self.purpose = before
                 raise
 
@@ -363,6 +367,7 @@ async def attach(
 
     Raises:
         HeldElsewhereError: another mount holds it, or may; the message names it.
+        TerminalError: it is doubtful, and wanted for `USE`.
         VdiNotFoundError: there is no such VDI.
         UnreachableError: etcd does not answer.
         LeaseGoneError: `lease` has ended.
@@ -440,6 +445,7 @@ async def _take(
     if lock is None or not _is_left_over(lock, owner, lease):
         await catalog.claims.check(name, record, lock, purpose)
     if purpose is Purpose.USE and not goes_on:
+        check_not_doubtful(name, record)
         await catalog.claims.check_writable(name, record.id)
     fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
     generation = COUNTERS["generation"].checked(fencing.generation_after(record.last_generation))

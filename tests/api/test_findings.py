@@ -66,6 +66,7 @@ CASES = {
     "no-node-answers": facts(silent=[1, 2, 3]),
     "restore-waits": facts(cluster(restore=RESTORE._replace(open_in=7))),
     "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
+    "disk-doubtful": facts(cluster(), doubts={"vm1.raw": "it may have been rolled back"}),
     "restore-unfinished": facts(cluster(restore=RESTORE)),
     "etcd-restored": facts(says={"refuses_etcd": True}),
     "etcd-differs": facts(members=members(differs=True)),

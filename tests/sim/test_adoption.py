@@ -10,8 +10,8 @@ from api import scheduling
 
 from e2e.soak import slow
 from sheepctl.commands import metadata
-from sheepctl.setup import restored_host
-from sheepfs.api.adoption import Adoption, FoundDisk, _Adopter, adopt, swap_contents
+from sheepctl.setup import adoption_report, restored_host
+from sheepfs.api.adoption import Adoption, FoundDisk, _Adopter, adopt, keep_contents, swap_contents
 from sheepfs.api.analysis.map_survey import MapSurvey
 from sheepfs.api.client import Client
 from sheepfs.api.health import check_consistency
@@ -92,6 +92,7 @@ async def test_later_writes_snapshots_clones_and_disks_come_back(world, cold):
         await cold.mount.catalog.quotas.set("", 0, 0)  # It must not hold anything back.
         done = await adopt(cold.mount)
         assert done == planned
+        assert await keep_contents(cold.mount, DISK), "a clone looks like a rollback"
         assert await adopt(cold.mount) == Adoption()
         assert files(world, "objects/") == before
         assert done.extended == ["empty.raw"]
@@ -115,7 +116,7 @@ async def test_a_disk_that_changed_its_class_later_gets_its_data_back(world, col
     await restore(world, cold, export)
     async with mounted(world, cold):
         await world.wait_whole()
-        assert f"moved later: {DISK}" in "".join(await restored_host.at_stake(cold.mount))
+        assert f"moved later: {DISK}" in "".join(await adoption_report.at_stake(cold.mount))
         with first_snapshot_fails():
             done = await restored_host.adopt_when_served(cold.mount)
         (found,) = done.disks
@@ -142,6 +143,7 @@ async def test_a_later_rollback_is_swapped_in(world, cold):
     async with mounted(world, cold):
         await world.wait_whole()
         (found,) = (await adopt(cold.mount)).disks
+        assert await keep_contents(cold.mount, DISK)
         async with cold.attached():
             with pytest.raises(HeldElsewhereError):
                 await swap_contents(cold.mount, DISK, found.name)
@@ -211,6 +213,8 @@ async def test_writers_and_the_release_wait_for_a_complete_adoption(world, cold)
             ):
                 await release_with_yes(cold)
             await adopt(cold.mount, force=True)
+        for name in cold.content:
+            assert await keep_contents(cold.mount, name)
         await cold.write(0, noise(3))
         assert (await adopt(cold.mount)).extended == ["empty.raw"]
         await assert_all_stays(world, cold)
@@ -242,9 +246,4 @@ async def test_a_failed_adoption_says_what_it_has_found(monkeypatch, capsys):
     monkeypatch.setattr(restored_host, "SERVING_S", -1)
     with pytest.raises(TerminalError):
         await restored_host.adopt_when_served(None)
-    assert f"--swap {DISK} found-1.raw" in capsys.readouterr().err
-
-
-def test_an_empty_disk_is_named_if_a_found_snapshot_may_have_its_data():
-    done = Adoption(snapshots=["template@found-1.raw"], empty=["copy.raw"])
-    assert "These disks are empty: copy.raw" in restored_host.describe_adoption(done)
+    assert "found-1.raw: a later disk" in capsys.readouterr().err

@@ -31,6 +31,7 @@ class MapSummary:
         objects: the number of its entries.
         last: the id of its last data object; 0 if it has none.
         is_settled: all its replicas have the same version, as those of a snapshot must.
+        digest: of its entries. Maps with the same digest have the same contents.
     """
 
     id: int
@@ -39,6 +40,7 @@ class MapSummary:
     objects: int = 0
     last: int = 0
     is_settled: bool = True
+    digest: bytes = b""
 
     @property
     def pool(self) -> int:
@@ -74,14 +76,12 @@ class LaterMap:
     Attributes:
         relative: the disk with which it shares its youngest data.
         is_snapshot: it becomes a snapshot of that disk.
-        origins: the known disks whose newest data it may have.
     """
 
     summary: MapSummary
     family: int
     relative: int = 0
     is_snapshot: bool = False
-    origins: tuple[int, ...] = ()
 
 
 def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
@@ -98,18 +98,11 @@ def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
         owners = [disk for disk in relatives if pool_of_layer(disk) == summary.pool]
         is_snapshot = bool(owners) and summary.may_be_snapshot
         relative = next(iter(owners or relatives), 0)
-        origins = () if is_snapshot else _origins(relative, known)
-        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot, origins))
+        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot))
         if not is_snapshot:
             for layer in summary.layers:
                 users.setdefault(layer, []).append(summary.id)
     return found
-
-
-def _origins(relative: int, known: Known) -> tuple[int, ...]:
-    """A rolled-back disk shares data with its new map. A moved one has usually lost its old map."""
-    sharing = {relative} & known.disks.keys()
-    return tuple(sorted((known.disks.keys() - known.stored.keys()) | sharing))
 
 
 def _users(known: Known) -> dict[int, list[int]]:

@@ -5,12 +5,14 @@ Always holds: only `sync` members count, since an outdated node may have maps th
 
 from __future__ import annotations
 
+import hashlib
 from collections import defaultdict
 from contextlib import suppress
 
 from sheepfs.api.analysis.later_maps import MapSummary
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UnreachableError
 from sheepfs.core.geometry import (
+    BLOCK_SIZE,
     MAP_ENTRIES_PER_BLOCK,
     MAP_ENTRY_SIZE,
     OBJECT_SIZE,
@@ -36,6 +38,7 @@ class MapSurvey:
 
     Attributes:
         stored: each map's layer -> a bit for each of its map objects.
+        with_data: the layers that have data objects.
     """
 
     def __init__(self, router: Router) -> None:
@@ -44,6 +47,7 @@ class MapSurvey:
         self._reader.compares = True  # The disks' last holders may have crashed.
         self._unsettled: set[int] = set()
         self.stored: dict[int, int] = {}
+        self.with_data: set[int] = set()
 
     async def list_maps(self) -> None:
         """Fill `stored`. Raises SheepError: a group has no member, or a member does not answer."""
@@ -59,7 +63,9 @@ class MapSurvey:
         async def ask(node: int) -> None:
             async for rows in usage_of(self._router, node, (), FLAG_UNCHARGED):
                 for oid, version, _, _ in USAGE.iter_unpack(rows):
-                    if is_map_object(oid) and node in cluster_map.group(oid).sync:
+                    if not is_map_object(oid):
+                        self.with_data.add(layer_of(oid))
+                    elif node in cluster_map.group(oid).sync:
                         versions[oid].append(version)
 
         await gather(ask, sorted(set[int]().union(*members)))
@@ -74,17 +80,21 @@ class MapSurvey:
         maps = recorded | self.stored.get(layer, 0)
         layers: set[int] = set()
         objects = last = 0
+        digest = hashlib.sha256()
         for number in set_bits(maps):
             for first, count in await page_runs(self._reader, layer, number):
                 data = await read_pages(self._reader, layer, first, count)
                 # No loop over the entries: hourly snapshots of large disks have many millions.
                 if owners := list(filter(None, parse_pages(data))):
                     layers.update(owners)
+                    digest.update(_numbered_pages(first, data))
                     objects += len(owners)
                     within = (len(data.rstrip(b"\0")) - 1) // MAP_ENTRY_SIZE
                     last = data_object(owners[-1], first * MAP_ENTRIES_PER_BLOCK + within)
         is_settled = layer not in self._unsettled
-        return MapSummary(layer, maps, frozenset(layers), objects, last, is_settled)
+        return MapSummary(
+            layer, maps, frozenset(layers), objects, last, is_settled, digest.digest()
+        )
 
     async def size_for(self, summary: MapSummary, size: int) -> int:
         """Return `size` if a map has no data beyond it, and else the end of its last object."""
@@ -97,3 +107,11 @@ class MapSurvey:
             if tail.count(0) == len(tail):
                 return size
         return max(size, end)
+
+
+def _numbered_pages(first: int, data: bytes | bytearray) -> bytes:
+    """Return the pages that have entries. A copy of a map may leave out the empty ones."""
+    pages = (data[at : at + BLOCK_SIZE] for at in range(0, len(data), BLOCK_SIZE))
+    return b"".join(
+        b"%d:%b" % (number, page) for number, page in enumerate(pages, first) if page.strip(b"\0")
+    )

@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from sheepfs.api import doubts
 from sheepfs.api.backups import catalogue, locking, metadata_copies, pins, retention
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
@@ -46,6 +47,7 @@ from sheepfs.api.backups.store import (
     in_thread,
 )
 from sheepfs.api.backups.versions import is_overwritten
+from sheepfs.api.client import Client
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
 from sheepfs.feedback import note, progress
@@ -89,6 +91,7 @@ async def prune(
     patient: bool = False,
     interval_s: float = 0.0,
     deleted_s: float | None = None,
+    spared: Collection[tuple[str, int]] = (),
 ) -> Pruned:
     """Forget each disk's points that `keep` does not keep; then free space.
 
@@ -102,6 +105,7 @@ async def prune(
         patient: spare a backup that can be resumed for `RESUMABLE_S`, even if it is silent.
         interval_s: the time between two points, which says how far `keep.last` reaches back.
         deleted_s: instead, all points of a disk expire this long after its deletion.
+        spared: the cluster id and the id of each disk that keeps all its points.
 
     Raises:
         DamagedError: a point that should stay is damaged; the disk's older ones are kept.
@@ -118,6 +122,8 @@ async def prune(
     overwritten = await _find_overwritten(repository)
     failure: SheepError | None = overwritten
     for group in by_disk(arrivals):
+        if (group[-1].cluster, group[-1].vdi) in spared:
+            continue
         old = _surplus(group, keep, arrivals, period)
         old = _with_expired(group, old, expired, also_manual=deleted_s is not None)
         old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
@@ -135,6 +141,16 @@ async def prune(
     if failure is not None:
         raise failure
     return Pruned(tuple(forgotten), 0, 0)
+
+
+async def disks_to_spare(client: Client) -> dict[tuple[str, int], str]:
+    """Return the names of the doubtful disks, under the keys that `prune` takes as `spared`.
+
+    Raises TerminalError: a restored cluster awaits the adoption.
+    """
+    await doubts.check_adopted(client.catalog)
+    cluster, marked = client.session.config.cluster, await doubts.marked_disks(client.catalog)
+    return {(cluster, record.id): name for name, record in marked.items()}
 
 
 def _surplus(

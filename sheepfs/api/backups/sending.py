@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from sheepfs.api import snapshots
+from sheepfs.api import doubts, snapshots
 from sheepfs.api.backups import history, in_use, targets
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
 from sheepfs.api.backups.lineage import original_of
@@ -24,9 +24,11 @@ from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import OWN_TAG, Access, ImageInfo, image_info
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
+from sheepfs.core.doubt import found_name
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
+    UsageError,
     VdiNotFoundError,
 )
 from sheepfs.core.names import INTERNAL, LOSS
@@ -83,6 +85,7 @@ async def run(
     found = await snapshots.get_either(client, item)
     if isinstance(found, SnapshotInfo):
         return await back_up(client, repository, found.id, full=full, inventory=inventory)
+    await doubts.check_may_back_up(client.catalog, found.id)
     tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
     birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name, OWN_TAG: tag})
     async with client.connected() as client, client.connect() as cluster:
@@ -132,6 +135,12 @@ async def back_up(
         inventory: lets the backups of several disks share one listing.
     """
     info = await snapshots.get(client, snapshot)
+    await doubts.check_may_back_up(client.catalog, info.vdi_id)
+    if info.tag == found_name(info.record.map):
+        raise UsageError(
+            f"{info.name} has the date of its adoption, so it would pass for the newest backup of"
+            f" {info.vdi_name}. Clone it, and back up the clone"
+        )
     async with _noting_failure(client, repository.name, info.vdi_id), client.connect() as cluster:
         access = Access(cluster, exact_names=True)
         found = await access.find(info.vdi_name, info.tag)

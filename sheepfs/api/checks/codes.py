@@ -76,6 +76,7 @@ CODES: dict[str, Code] = {
     "etcd-few-descriptors": Code(DEGRADED),
     "counter-ends": Code(DEGRADED, "see docs/reference/limits.md"),
     "restore-holds-space": Code(DEGRADED),
+    "disk-doubtful": Code(DEGRADED),
     # Damage, and repairs that do not get on.
     "replicas-unrepairable": Code(DEGRADED),
     "blocks-corrupt": Code(DEGRADED),

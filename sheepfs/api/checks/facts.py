@@ -46,6 +46,7 @@ class Facts:
         drives: by node. Their places are known only while some drive is not `ok`.
         export_failures: host -> why its last export of the metadata has failed.
         schedules_over_quota: schedule -> a disk for which a quota has refused its last run.
+        doubts: disk -> why it may show former contents after a restore.
         planned_members: how many hosts this program's endpoints of etcd name.
         own_host: where this program runs.
         now: in seconds since 1970.
@@ -60,6 +61,7 @@ class Facts:
     losses: Sequence[Loss] = ()
     export_failures: Mapping[str, str] = field(default_factory=dict)
     schedules_over_quota: Mapping[str, str] = field(default_factory=dict)
+    doubts: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     planned_members: int = 0
     own_host: str = ""
     # Looked up late, because the simulation replaces the clock.

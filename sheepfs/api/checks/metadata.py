@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.export_record import OWN_DIRECTORY
 from sheepfs.core.restore import RELEASE
 from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
@@ -53,6 +54,13 @@ def check_restore(facts: Facts) -> Iterator[Finding]:
         yield finding("restore-waits", "", text, remedy)
     else:
         yield finding("restore-waits", "", "the metadata was restored, and the nodes are starting")
+
+
+def check_doubts(facts: Facts) -> Iterator[Finding]:
+    """Name the disks that await a decision after a restore."""
+    for name, reason in facts.doubts.items():
+        text = f"{name} is doubtful, so it takes no writes and is not backed up: {reason}"
+        yield finding("disk-doubtful", name, text, f"decide with a command that `{ADOPT}` prints")
 
 
 def check_hold(facts: Facts) -> Iterator[Finding]:

@@ -53,6 +53,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     groups.check_recovery,
     hardware.check_pauses,
     hardware.check_wear,
+    metadata.check_doubts,
     metadata.check_failed_exports,
     metadata.check_hold,
     metadata.check_newest_export,

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 import trio
 
-from sheepfs.api import attachments, vdis
+from sheepfs.api import attachments, doubts, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
@@ -31,6 +31,7 @@ from sheepfs.api.schedules.records import (
     ScheduleKeys,
     ScheduleRecord,
 )
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import plain_errors
 
@@ -54,7 +55,9 @@ async def run_now(client: Client, name: str) -> RunRecord:
         ClaimedError: it is running.
         VdiNotFoundError: there is no such schedule.
         UsageError: it is a standby that was promoted.
+        TerminalError: a restored cluster awaits the adoption.
     """
+    await doubts.check_adopted(client.catalog)
     tags = await _tags(client, name)
 
     def plan(schedule: ScheduleRecord, run: RunRecord) -> RunRecord:
@@ -178,6 +181,7 @@ class _Runs:
 
     async def _run(self, client: Client, held: Claim, nursery: trio.Nursery) -> None:
         with self.outcome.step("cluster"):
+            await doubts.check_adopted(client.catalog)  # A recovery may come between two runs.
             if held.schedule.standby:
                 await offsite.apply(client, held.schedule, self.outcome, name=held.name)
             else:
@@ -200,6 +204,10 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
         outcome.errors["patterns"] = "no disk matches " + schedule.patterns.replace("\n", " ")
     if schedule.backup:
         await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
+    for disk in disks:
+        if disk.record.doubt:
+            outcome.errors[disk.name] = f"it is doubtful, and was skipped. To decide: {ADOPT}"
+    disks = [disk for disk in disks if not disk.record.doubt]
     has_all = trio.Event()
     async with trio.open_nursery() as nursery:
         if schedule.backup:

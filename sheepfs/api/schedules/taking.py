@@ -16,7 +16,7 @@ from itertools import takewhile
 
 import trio
 
-from sheepfs.api import snapshots
+from sheepfs.api import doubts, snapshots
 from sheepfs.api.backups import in_use
 from sheepfs.api.backups.retention import surplus
 from sheepfs.api.client import Client
@@ -195,6 +195,9 @@ async def expire(
         trashed, bases = {item.id for item, _ in await client.catalog.trash.all()}, _bases(made)
         old = [each for each in old if not (each.vdi_id in trashed and each.id in bases)]
     old += expired(made, schedule)
+    if old:
+        doubtful = {disk.id for disk in (await doubts.marked_disks(client.catalog)).values()}
+        old = [each for each in old if each.vdi_id not in doubtful]
     for each in {each.id: each for each in old}.values():
         if each.id not in outcome.busy and not await in_use.is_marked(client.catalog, each.id):
             # Not by its id alone, which would list all snapshots for each.

@@ -148,7 +148,8 @@ class Upkeep:
             is_sent = each.record.attributes.get(taking.BACKED_UP) == self._schedule.backup
             if is_sent and ending in named:
                 disks[each.vdi_id][named[ending]] = each.created
-        return list(disks.values())
+        spared = await pruning.disks_to_spare(self._client)
+        return [made for vdi, made in disks.items() if (self._cluster, vdi) not in spared]
 
     async def _prune(self, listing: Listing) -> float:
         """Prune, and return for how many seconds light runs need not."""
@@ -158,6 +159,7 @@ class Upkeep:
                 done = await pruning.prune(
                     self._repository, keep, schedule=self._name, cluster=self._cluster,
                     period=period, patient=True, interval_s=self._schedule.calendar().interval_s,
+                    spared=await pruning.disks_to_spare(self._client),
                 )  # fmt: skip
                 if done.locked_until:
                     return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)

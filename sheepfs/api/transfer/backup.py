@@ -17,6 +17,7 @@ from functools import partial
 
 import trio
 
+from sheepfs.api import doubts
 from sheepfs.api.text import command, printable
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import (
@@ -120,6 +121,7 @@ async def backup(
         VdiNotFoundError, UsageError, SheepError: no file was made.
     """
     found = await _find_snapshot(access, source)
+    await doubts.check_may_back_up(access.connection.catalog, found.vdi)
     base = await _find_base_snapshot(access, found, since) if since is not None else None
     if base is not None and (base.vdi != found.vdi or base.snapshot == found.snapshot):
         raise UsageError(f"--since {base}: this is not another snapshot of {found.name}")

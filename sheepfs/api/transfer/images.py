@@ -54,6 +54,7 @@ from sheepfs.feedback import Moved, note, progress
 from sheepfs.tasks import in_order
 from sheepfs.units import format_size
 from sheepfs.volume.stored_image import Change
+from sheepfs.volume.volume import Volume
 
 _ZEROS = bytes(1 << 20)
 _IMPORT_IN_FLIGHT_BYTES = 16 << 20
@@ -335,7 +336,10 @@ async def held(access: Access, found: ImageInfo) -> AsyncIterator[OpenImage]:
     """
     async with access.open(found.name) as volume:
         try:
-            await volume.attach()
+            if isinstance(volume, Volume) and volume.record.doubt:
+                await volume.borrow()  # It cannot be attached for use, but may be inspected.
+            else:
+                await volume.attach()
         except HeldElsewhereError as error:
             raise HeldElsewhereError(f"{error}; make a snapshot and export that") from error
         yield OpenImage(volume)

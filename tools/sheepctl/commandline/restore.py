@@ -85,11 +85,13 @@ ADOPT = Command(
 
       sheepctl metadata adopt
       sheepctl metadata adopt --swap vm1 found-8a13
+      sheepctl metadata adopt --keep vm2
 
     Disks get their later data, and later disks and snapshots get names with
-    `found-`. So does the data of a disk that was rolled back, or has changed its
-    class or copies: give it back to that disk with --swap. No data is copied or
-    deleted, and the command may be repeated. Run it before you start the VMs.
+    `found-`. A disk that may have been rolled back, moved or replaced becomes
+    doubtful: it takes no writes, and its backups are neither made nor pruned,
+    until you decide with --swap or --keep, or delete it. No data is copied or
+    deleted. Run it before you start the VMs, and again to see the open doubts.
     After `sheepctl cluster restore`, the last host that joins runs it for you.
     Until it has succeeded, no disk takes writes and no schedule runs.
     """,
@@ -98,9 +100,17 @@ ADOPT = Command(
         metavar="VDI",
         nargs=2,
         completer=VDIS,
-        help="instead, exchange the data of two disks; each keeps its name and snapshots",
+        help="instead, exchange the data of two disks; the second may be a found snapshot",
     ),
-    flag("--force", "let VMs and schedules go on although something is NOT DONE"),
+    Argument(
+        "--keep",
+        metavar="VDI",
+        nargs="+",
+        action="extend",
+        completer=VDIS,
+        help="instead, decide that these doubtful disks have the right data",
+    ),
+    flag("--force", "make the disks doubtful that are NOT DONE, and let the others go on"),
     flag("--dry-run", "show what would come back, and change nothing"),
     module="metadata_restore",
 )

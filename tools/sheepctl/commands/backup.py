@@ -35,6 +35,7 @@ from sheepfs.api.names import is_temporary, mount_name
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import offsite
 from sheepfs.api.text import command, moment, printable
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
 from sheepfs.service import keep_freed_memory, share_one_heap
 from sheepfs.units import format_size, parse_since
@@ -294,6 +295,10 @@ async def backup_verify(arguments: Namespace) -> int:
 async def backup_prune(arguments: Namespace) -> int:
     keep = Keep(*(getattr(arguments, f"keep_{rule}") for rule in KEEP_RULES))
     deleted_days = getattr(arguments, "keep_deleted", None)
+    spared = {}
+    if not targets.is_url(arguments.target):
+        async with open_client(arguments) as client:
+            spared = await pruning.disks_to_spare(client)
     async with _opened(arguments) as repository:
         with repository.caching_manifests():
             done = await pruning.prune(
@@ -305,9 +310,11 @@ async def backup_prune(arguments: Namespace) -> int:
                 dry_run=arguments.dry_run,
                 within_s=arguments.keep_within * 86400,
                 deleted_s=None if deleted_days is None else deleted_days * 86400,
+                spared=spared,
             )
     verb = "Would forget" if arguments.dry_run else "Forgot"
     lines = [f"{verb} {point.id} ({point}, {moment(point.created)})" for point in done.forgotten]
+    lines += [f"Skipped {name}, which is doubtful. To decide: {ADOPT}" for name in spared.values()]
     if not arguments.dry_run:
         lines.append(f"Freed {format_size(done.freed)} in {done.objects} objects")
     if done.retained:
@@ -319,6 +326,8 @@ async def backup_prune(arguments: Namespace) -> int:
         lines.append(f"All that the points need is locked until {moment(done.locked_until)}")
     facts = {name: getattr(done, name) for name in ("objects", "freed", "retained", "locked_until")}
     content = {"forgotten": [_facts(point) for point in done.forgotten], **facts}
+    if spared:
+        content["doubtful"] = list(spared.values())
     answer(arguments, content, *(lines or ["Nothing to forget"]))
     if arguments.require_lock and not (done.locked_until or arguments.dry_run):
         complain(

@@ -19,9 +19,9 @@ from pathlib import Path
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
+from sheepctl.setup.adoption_report import at_stake
 from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
-from sheepctl.setup.restored_host import at_stake
 from sheepctl.setup.steps import Step
 from sheepfs.api.checks import etcd as etcd_checks
 from sheepfs.api.client import Client, open_client
@@ -238,7 +238,7 @@ async def metadata_release(arguments: Namespace) -> int:
 
 
 async def _plan_release(client: Client, hold: Hold) -> Plan:
-    stakes = await at_stake(client) or ["All later data has a name by now."]
+    stakes = await at_stake(client) or ["No disk is doubtful, and no map lacks a name."]
     reasons = [f"held because {reason}" for reason in hold.reasons]
     is_early = await awaits_adoption(client.session.store, client.session.keys)
     return Plan(

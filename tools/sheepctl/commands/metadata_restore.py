@@ -6,19 +6,24 @@ from argparse import Namespace
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
-from sheepctl.setup.restored_host import adopt_when_served, describe_adoption
+from sheepctl.setup.adoption_report import describe_adoption, describe_doubts
+from sheepctl.setup.restored_host import adopt_when_served
 from sheepfs import durable
 from sheepfs.api.adoption import Adoption, swap_contents
 from sheepfs.api.backups import metadata_copies, targets
 from sheepfs.api.backups.store import in_thread
-from sheepfs.api.client import open_client
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.doubts import doubtful_disks, keep_contents
 from sheepfs.api.metadata_backups import SECRETS, secrets_in
+from sheepfs.api.names import find_vdi
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.files import check_target, file_errors, write_file
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import UsageError
 
 
@@ -49,14 +54,43 @@ async def metadata_fetch(arguments: Namespace) -> int:
 async def metadata_adopt(arguments: Namespace) -> int:
     if arguments.swap and arguments.dry_run:
         raise UsageError("--swap has no dry run: a second swap undoes the first")
+    keep = getattr(arguments, "keep", None)
+    if keep and (arguments.swap or arguments.dry_run):
+        raise UsageError("--keep works neither with --swap nor with --dry-run")
     async with open_client(arguments) as client:
         if arguments.swap:
-            await swap_contents(client, *arguments.swap)
-            text = f"{' and '.join(arguments.swap)} have swapped their data"
-            return answer(arguments, {"swapped": arguments.swap}, text)
+            disk, found = arguments.swap
+            former = await swap_contents(client, disk, found)
+            text = f"{disk} now has the data of {found}, and its former data is in {former}"
+            facts = {"swapped": arguments.swap, "former": former}
+            return await _answer_with_doubts(arguments, client, facts, text)
+        if keep:
+            lines = await _keep(client, keep)
+            return await _answer_with_doubts(arguments, client, {"kept": keep}, *lines)
         if (await client.session.cluster_map()).restore is None:
-            return answer(arguments, asdict(Adoption()), "No restore is under way: nothing to do")
+            text = "No restore is under way: nothing to adopt"
+            return await _answer_with_doubts(arguments, client, asdict(Adoption()), text)
         dry_run, force = arguments.dry_run, arguments.force
         done = await adopt_when_served(client, dry_run=dry_run, force=force)
     answer(arguments, asdict(done), *describe_adoption(done, dry_run=dry_run, force=force))
     return 1 if done.problems and not force else 0
+
+
+async def _keep(client: Client, texts: list[str]) -> list[str]:
+    # All are looked up first, so that a mistyped name changes nothing.
+    names, lines = [(await find_vdi(client.catalog, text))[0] for text in texts], []
+    for name in names:
+        was_doubtful = await keep_contents(client, name)
+        lines.append(f"{name} keeps its data" if was_doubtful else f"{name} was not doubtful")
+    return lines
+
+
+async def _answer_with_doubts(
+    arguments: Namespace, client: Client, facts: dict[str, Any], *lines: str
+) -> int:
+    doubtful = await doubtful_disks(client)
+    is_held = (await client.session.cluster_map()).restore is not None
+    rest = list(describe_doubts(doubtful, is_held=is_held))
+    if is_held and not doubtful:
+        rest = [f"No disk is marked as doubtful. For the next step, run: {ADOPT}"]
+    return answer(arguments, facts | {"doubtful": list(map(asdict, doubtful))}, *lines, *rest)

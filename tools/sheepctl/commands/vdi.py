@@ -36,6 +36,7 @@ from sheepfs.api.names import snapshot_name, tag_in
 from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, VdiCold, VdiInfo
 from sheepfs.api.text import command, moment, printable
 from sheepfs.api.vdis import Ref
+from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_tag, check_vdi_name, full_name
 from sheepfs.core.pools import ANY, describe_pool
@@ -71,17 +72,22 @@ async def vdi_list(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         found = await vdis.list_all(client, folder, wanted)
     has_class = any(vdi.device_class != ANY for vdi in found)
+    has_doubt = any(vdi.record.doubt for vdi in found)
     first = command("sheepctl vdi create", f"{folder}/vm1" if folder else "vm1", "20G")
     return print_list(
         arguments,
         [_facts(vdi) for vdi in found],
         "name" if arguments.names else None,
         "No disk has these attributes" if wanted else f"No disks yet. Create one: {first}",
-        ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", *["CLASS"] * has_class, "MODIFIED", "HELD BY"),
+        (
+            *("NAME", ">SIZE", ">ALLOCATED", ">COPIES", *["CLASS"] * has_class),
+            *("MODIFIED", "HELD BY", *["STATE"] * has_doubt),
+        ),
         lambda vdi: (
             *(vdi["name"], format_size(vdi["size"]), format_size(vdi["allocated"])),
             *(vdi["copies"], *[_say_class(vdi)] * has_class),
             *(moment(vdi["modified"]), vdi["held_by"] or ""),
+            *["doubtful" if vdi.get("doubt") else ""] * has_doubt,
         ),
     )
 
@@ -121,6 +127,7 @@ async def vdi_info(arguments: Namespace) -> int:
             ("limits", say_limits(record) or "none"),
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
             ("snapshots", ", ".join(found.snapshots) or "none"),
+            *([("doubtful", f"{record.doubt}. To decide: {ADOPT}")] if record.doubt else []),
             ("held by", vdi.held_by or "nobody"),
             *(("open for writing on", one.owner) for one in openers if one.writable),
             *(("locked against writers on", one.owner) for one in openers if one.denies_writers),

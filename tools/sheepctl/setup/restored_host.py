@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import trio
 
 from sheepctl.output import say
 from sheepctl.setup import departure, host_disks, host_plan
+from sheepctl.setup.adoption_report import describe_adoption, describe_findings
 from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.metadata_copies import copy_to_drives
@@ -16,11 +15,9 @@ from sheepfs.api.adoption import Adoption, adopt
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Where, open_store
-from sheepfs.api.text import printable, some_of
-from sheepfs.core.errors import RetryableError, SheepError, TerminalError
-from sheepfs.core.quoting import command
+from sheepfs.api.text import printable
+from sheepfs.core.errors import RetryableError, TerminalError
 from sheepfs.metadata import restore_hold
-from sheepfs.units import format_size
 
 SERVING_S = 120.0
 """How long the groups may take to serve, once their nodes run."""
@@ -103,61 +100,6 @@ async def adopt_when_served(
             await trio.sleep(POLL_S)
     except BaseException:
         # The next run takes the found disks for known ones, and would not mention them.
-        for line in _findings(so_far):
+        for line in describe_findings(so_far):
             say(line)
         raise
-
-
-def describe_adoption(
-    done: Adoption, *, dry_run: bool = False, force: bool = False
-) -> Iterator[str]:
-    """Yield what was found, and what is left to do."""
-    yield from _findings(done)
-    if dry_run:
-        yield "This was a dry run: nothing was changed."
-    elif not done.problems:
-        yield "Once each disk has its data, start the VMs, and run: sheepctl metadata release"
-    elif force:
-        yield "Start the other VMs. Rescue what is NOT DONE before you write to it or release."
-    else:
-        yield f"Start no VM yet. Mend that, and run again: {_ADOPT}"
-        yield "If it cannot be mended, add --force, so that VMs and schedules can go on."
-
-
-def _findings(done: Adoption) -> Iterator[str]:
-    yield from (f"{name}: gets the data that was written later" for name in done.extended)
-    for name in done.half_moved:
-        yield f"{name}: its change of class or copies was interrupted, so repeat that"
-    yield from (
-        f"{name}: a later snapshot, or an unused clone or rollback" for name in done.snapshots
-    )
-    yield from (f"{name}: UNREADABLE, since it was deleted or moved later" for name in done.gone)
-    for disk in done.disks:
-        yield f"{disk.name}: a later disk, of at least {format_size(disk.size)}"
-        if disk.origins:
-            origin = disk.origins[0] if len(disk.origins) == 1 else "DISK"
-            swap = command(f"{_ADOPT} --swap", origin, disk.name)
-            yield f"  If it has the newest data of {' or '.join(disk.origins)}: {swap}"
-    if done.empty and (done.disks or done.snapshots):
-        yield f"These disks are empty: {some_of(done.empty)}"
-        yield "  If one was filled later, as by `cp`, a found disk or snapshot has its data."
-        yield f"  Clone it if it is a snapshot, and run: {_ADOPT} --swap DISK FOUND"
-    if done.trashed:
-        yield f"These disks are in the trash, even if they left it later: {some_of(done.trashed)}"
-    yield from (f"NOT DONE: {problem}" for problem in done.problems)
-
-
-async def at_stake(client: Client) -> list[str]:
-    """Say what a release would give up, or why that is not known."""
-    try:
-        found = await adopt(client, dry_run=True)
-    except SheepError as error:
-        return [f"It is not known which data has no name: {error}"]
-    unnamed = [*(disk.name for disk in found.disks), *found.snapshots]
-    lists = {
-        "Later data is not adopted for": [*found.extended, *found.half_moved],
-        "Not adopted, or deleted since": unnamed,
-        "Unreadable, since they were deleted or moved later": found.gone,
-        "These disks will expire in the trash": found.trashed,
-    }
-    return [f"{what}: {some_of(names)}" for what, names in lists.items() if names] + found.problems
