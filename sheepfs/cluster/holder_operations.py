@@ -176,6 +176,7 @@ class HolderOperations:
 async def _grow(volume: Volume, size: int) -> None:
     check_vdi_size(size)
     if volume.size < size:
+        check_not_doubtful(volume.name, volume.record)
         await volume.as_holder(lambda held: held.resize(max(size, held.live.size)))
 
 

@@ -143,8 +143,10 @@ async def test_a_later_rollback_is_swapped_in(world, cold):
     async with mounted(world, cold):
         await world.wait_whole()
         (found,) = (await adopt(cold.mount)).disks
-        assert await keep_contents(cold.mount, DISK)
-        async with cold.attached():
+        async with cold.mount.opened(await id_of(cold)) as volume:
+            await volume.borrow()
+            assert await keep_contents(cold.mount, DISK)
+            await volume.attach()
             with pytest.raises(HeldElsewhereError):
                 await swap_contents(cold.mount, DISK, found.name)
         await swap_contents(cold.mount, DISK, found.name)

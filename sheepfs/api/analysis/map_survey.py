@@ -113,5 +113,7 @@ def _numbered_pages(first: int, data: bytes | bytearray) -> bytes:
     """Return the pages that have entries. A copy of a map may leave out the empty ones."""
     pages = (data[at : at + BLOCK_SIZE] for at in range(0, len(data), BLOCK_SIZE))
     return b"".join(
-        b"%d:%b" % (number, page) for number, page in enumerate(pages, first) if page.strip(b"\0")
+        b"%d:%b" % (number, bytes(page))
+        for number, page in enumerate(pages, first)
+        if page.strip(b"\0")
     )

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from sheepfs.api.analysis.later_maps import LaterMap, MapSummary
 from sheepfs.core.geometry import (
@@ -74,8 +74,8 @@ class Evidence:
         self._with_data = set(layers.with_data).union(*(each.summary.layers for each in later))
         self._seen = sorted(self._with_data.union(layers.with_maps))
         self._later: dict[int, list[LaterMap]] = defaultdict(list)
-        """By tag."""
-        for each in later:
+        """By tag, youngest first."""
+        for each in sorted(later, key=lambda each: each.summary.id, reverse=True):
             self._later[tag_of(each.summary.id)].append(each)
         self._new_families = {each.family for each in later if self._is_first(each.summary)}
         # The first map of a known family may have lost its record, and still await reclaim.
@@ -87,7 +87,11 @@ class Evidence:
         for disk in disks:
             if disk.summary:
                 self._learn_from(disk.record, disk.summary)
-        self._possible = [each for each in later if not self._is_plain_snapshot(each)]
+        snapshots = set(self._taken_of)
+        for each in later:
+            if not each.is_snapshot:
+                snapshots.update(self._snapshots_of(each.summary))
+        self._possible = [each for each in later if each.summary.id not in snapshots]
         """The later maps that a disk may have had last."""
 
     def _learn_from(self, record: VdiRecord, own: MapSummary) -> None:
@@ -95,9 +99,8 @@ class Evidence:
             # After a swap, the records of its own layers name another disk.
             if layer not in self._layers.recorded or layer >= own.id:
                 self._writers.setdefault(layer, set()).add(record.id)
-        for each in self._later[tag_of(own.id)]:
-            if self._is_snapshot_of(own, each.summary):
-                self._taken_of[each.summary.id].add(record.id)
+        for snapshot in self._snapshots_of(own):
+            self._taken_of[snapshot].add(record.id)
 
     def doubt_about(self, disk: KnownDisk) -> Doubt | None:
         """Return why a disk's record may lead to former contents, or None if it does not."""
@@ -180,13 +183,12 @@ class Evidence:
             and tag_of(summary.id) == first_tag(serial_of(summary.id), summary.pool)
         )
 
-    def _is_plain_snapshot(self, found: LaterMap) -> bool:
-        """Return whether a map is only an earlier state of a known or a found disk."""
-        summary = found.summary
-        if self._taken_of[summary.id]:
-            return True
-        disks = (each.summary for each in self._later[tag_of(summary.id)] if not each.is_snapshot)
-        return any(self._is_snapshot_of(disk, summary) for disk in disks)
+    def _snapshots_of(self, disk: MapSummary) -> Iterator[int]:
+        """Yield the later maps that are earlier states of a disk, going back one by one."""
+        for each in self._later[tag_of(disk.id)]:
+            if self._is_snapshot_of(disk, each.summary):
+                yield each.summary.id
+                disk = replace(disk, layers=each.summary.layers)
 
     def _is_snapshot_of(self, disk: MapSummary, later: MapSummary) -> bool:
         """Return whether a disk went on in a layer that was opened together with a later map."""
