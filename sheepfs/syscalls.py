@@ -16,6 +16,7 @@ from ctypes import byref, c_int64, c_size_t
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
 F_ADD_SEALS, F_GET_SEALS, F_SEAL_SHRINK = 1033, 1034, 2
 RWF_NOWAIT = 8
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -28,6 +29,12 @@ def _call(name: str, returns: type, *arguments: object) -> int:
         if (code := ctypes.get_errno()) != errno.EINTR:
             raise OSError(code, os.strerror(code))
     return result
+
+
+def exchange(one: os.PathLike[str], other: os.PathLike[str]) -> None:
+    """Swap two names of one file system atomically. No Python has this call. Raises OSError."""
+    names = _AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other)
+    _call("renameat2", ctypes.c_int, *names, _RENAME_EXCHANGE)
 
 
 def _memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:

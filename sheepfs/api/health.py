@@ -32,6 +32,7 @@ from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
+from sheepfs.recovery import admission, hold, sources
 
 if TYPE_CHECKING:
     from sheepfs.api.analysis.cluster_check import CheckFindings
@@ -145,12 +146,25 @@ async def health_with(
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
     )
-    health = judge(facts)
+    health = judge(await _with_recovery(session, facts))
     muted = []
     if health.findings:
         with suppress(ProtocolError):  # An unreadable record must not hide the findings.
             muted = await mutes.list_all(session)
     return replace(health, findings=mutes.apply_mutes(health.findings, muted))
+
+
+async def _with_recovery(session: Session, facts: Facts) -> Facts:
+    """Add what a recovery has left open. A whole cluster that never had one reads nothing."""
+    store, keys = session.store, session.keys
+    if not (facts.map.chain or facts.map.restore or len(facts.answers) < len(facts.map.nodes)):
+        return facts
+    return replace(
+        facts,
+        diverged=await admission.diverged(store, keys),
+        newer_copies=await sources.newer_copies(store, keys, facts.map),
+        awaits_adoption=bool(facts.map.restore) and await hold.awaits_adoption(store, keys),
+    )
 
 
 async def _export_failures(session: Session) -> Mapping[str, str]:

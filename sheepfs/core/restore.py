@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from sheepfs.core.geometry import serial_of
 from sheepfs.core.seen import HighestSeen
 
+STATUS = "sheepctl metadata status"
 RELEASE = "sheepctl metadata release"
 HELD = f"unused data is not freed, because the metadata was restored: {RELEASE}"
 

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 
 FORMAT = 1
 EVERY_EPOCH = 1 << 63
+UNKNOWN = "?"
+"""Stands for the id of a timeline whose nodes refuse to talk to this host."""
 MEMBER, OLDER_ETCD, EXPORT = "member", "etcd", "export"
 """The kinds of `Origin`."""
 
@@ -98,7 +100,8 @@ def id_of(chain: Chain) -> str:
 
 def describe(timeline: str) -> str:
     """Name a timeline for people, by its id."""
-    return f"timeline {timeline[:8]}" if timeline else "the original timeline"
+    names = {"": "the original timeline", UNKNOWN: "another timeline"}
+    return names.get(timeline, f"timeline {timeline[:8]}")
 
 
 def descends(chain: Chain, ancestors: Chain) -> bool:

@@ -92,6 +92,6 @@ async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemo
 def _refusal(who: str, finding: str) -> UsageError:
     return UsageError(
         f"etcd knows less than {who}: {finding}. It was restored from older data, or belongs to"
-        " another cluster. Bring newer data back, or stop all storage daemons, accept the older"
-        " metadata with: sheepctl metadata accept, and restart daemons and mounts"
+        " another cluster. `sheepctl metadata status` compares it with the copies on the drives,"
+        " and advises `sheepctl cluster restore` or `sheepctl metadata accept`"
     )

@@ -133,3 +133,9 @@ async def stop_waiting(store: Store, keys: Keys) -> None:
         if not current.awaits_saved_maps:
             return
         await write_map(store, keys, found, current.with_changes())
+
+
+def unheard(cluster_map: ClusterMap) -> list[int]:
+    """Return the nodes that may have writes which an unfinished recovery knows nothing of."""
+    nodes = cluster_map.nodes.values() if cluster_map.restore else ()
+    return sorted(node.id for node in nodes if node.state is NodeState.DOWN)

@@ -24,6 +24,7 @@ from sheepfs.core.records import Record
 from sheepfs.core.timeline import EXPORT, Origin, Past, descends, shared_epoch
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.transfer import export_metadata
 
 
 @dataclass(frozen=True)
@@ -95,16 +96,23 @@ def newest(copies: Iterable[Copy], drives: Sequence[Past] = ()) -> list[Copy]:
     return best
 
 
-def last_active(export: Export) -> float:
-    """Return when the cluster last recorded an event or its traffic; 0 if it never did.
+async def of_etcd(store: Store, keys: Keys, place: str) -> Copy:
+    """Return what an etcd holds, with the date of its last use. Raises SheepError."""
+    export = await export_metadata(store, keys, 0.0)
+    # Unlike the revision, this is not raised by a restore with `--bump-revision`.
+    last_write = await store.last_write()
+    revision = last_write.revision if last_write and last_write.revision else export.revision
+    return Copy(replace(export, created=last_active(export), revision=revision), place)
 
-    This dates the data of an etcd, which has no time of its own.
-    """
+
+def last_active(export: Export) -> float:
+    """Return the time of the newest event, traffic figure or layer; 0 if there is none."""
     times = [0.0]
     for key, value in export.keys.items():
-        if key.startswith(("events/", "curves/hour/")):
+        if key.startswith(("events/", "curves/hour/", "layers/")):
             with suppress(*MALFORMED):
-                times.append(float(json.loads(value)["at"]))
+                record = json.loads(value)
+                times.append(float(record.get("at") or record["created"]))
     return max(times)
 
 

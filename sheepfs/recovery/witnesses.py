@@ -23,6 +23,7 @@ class Testimony(NamedTuple):
     seen: HighestSeen
     memory: EtcdMemory
     timeline: str | None
+    is_running: bool = False
 
 
 class Witnesses(NamedTuple):
@@ -73,7 +74,7 @@ async def ask(
     async def greet(node: Node) -> None:
         with suppress(SheepError):
             async with connect(node.address, current.cluster) as link:
-                heard[link.node] = Testimony(link.seen, link.etcd_memory, link.timeline)
+                heard[link.node] = Testimony(link.seen, link.etcd_memory, link.timeline, True)
 
     await gather(greet, list(current.nodes.values()))
     ahead = [node for node in sorted(heard) if await _is_ahead(store, keys, current, heard[node])]
@@ -89,7 +90,8 @@ async def ask(
 
 async def _is_ahead(store: Store, keys: Keys, current: ClusterMap, node: Testimony) -> bool:
     if node.timeline is not None and node.timeline != current.timeline:
-        return not current.includes(node.timeline, node.seen.epoch)
+        stays_away = node.is_running and node.memory.is_refused
+        return stays_away or not current.includes(node.timeline, node.seen.epoch)
     try:
         await refuse_restored(store, keys, [("a node", node.seen)])
         await refuse_lost_write(store, keys, "a node", node.memory)

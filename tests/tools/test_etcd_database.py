@@ -9,6 +9,7 @@ from sheepctl.setup import etcd_alone, etcd_database, host_etcd
 from sheepfs.api.session import open_store
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import ClusterConfig, FencingRecord
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import Identity
 from sheepfs.identity.roles import Role
@@ -47,7 +48,7 @@ async def test_a_database_alone_becomes_a_member_with_the_same_revisions(data, m
     running = etcd_alone._running(data, identity, "test")
     async with running as where, open_store(where) as (store, keys):
         assert not etcd_database.has_cluster(data, "test")
-        await store.commit(Transaction([], [Put(keys.config, b"{}")]))
+        await store.commit(Transaction([], [Put(keys.config, ClusterConfig("c" * 32).encode())]))
         before = await store.get(keys.config)
         await store.make_room()  # This has etcd write its database.
     shutil.rmtree(data / "member/wal")
@@ -63,4 +64,8 @@ async def test_a_database_alone_becomes_a_member_with_the_same_revisions(data, m
             await etcd_alone.drop_other_members(identity, "test")
     assert not host_etcd.HostEtcd.has_data()
     await etcd_alone.drop_other_members(identity, "test")
-    assert await read_config(etcd_alone._running(data, identity, "test")) == before
+    assert (data / "former-1/snap/db").read_bytes() == content
+    running = etcd_alone._running(data, identity, "test")
+    async with running as where, open_store(where) as (store, keys):
+        assert await store.get(keys.config) == before
+        assert FencingRecord.decode((await store.get(keys.fencing)).value).timeline

@@ -9,6 +9,7 @@ import subprocess
 from argparse import Namespace
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -200,6 +201,8 @@ async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monk
     host.members = {1, 2, 3, 4, 5}
     monkeypatch.setattr(metadata_members, "look_at_members", look)
     monkeypatch.setattr(metadata_members, "open_session", nullcontext)
+    no_drives = AsyncMock(side_effect=lambda plan, _: plan)
+    monkeypatch.setattr(metadata_members.other_side, "with_drives", no_drives)
     where = Namespace(etcd="https://h1:2379", cluster="default")
     remove, join, _ = (await metadata_members._plan_rejoin(where, make_member())).steps
     remove.do()

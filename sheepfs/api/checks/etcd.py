@@ -10,6 +10,7 @@ from sheepfs.api.checks.resources import FEW_FILES_LEFT, few_files, is_above
 from sheepfs.core.node_status import (
     Reports,
 )
+from sheepfs.core.restore import STATUS
 from sheepfs.metadata.etcd_identity import RUNBOOK, EtcdMember, describe_difference
 from sheepfs.metadata.store import MAKE_ROOM
 from sheepfs.units import format_size
@@ -20,7 +21,7 @@ ETCD_NEARLY_FULL = 0.8
 
 def check_etcd(facts: Facts) -> Iterator[Finding]:
     """Say why etcd takes no changes, or soon may not."""
-    yield from refusals(facts.reports)
+    yield from refusals({n: one for n, one in facts.reports.items() if n not in facts.elsewhere})
     yield from alarms(facts.members)
     yield from _quorum(facts)
     yield from shortages(facts.members)
@@ -33,9 +34,7 @@ def refusals(reports: Reports) -> Iterator[Finding]:
             f"etcd was restored from older data, and is refused by {count} of {len(reports)} nodes."
             " If a node stops now, writes to it wait, and it cannot start again"
         )
-        remedy = (
-            "stop all mounts and nodes, then bring newer data back or run: sheepctl metadata accept"
-        )
+        remedy = "before any `sheepctl metadata accept`, look for newer data: " + STATUS
         yield finding("etcd-restored", "", text, remedy)
 
 

@@ -14,10 +14,14 @@ from sheepfs.api.analysis.lost_mounts import LostMount
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports, answering, portions_of
 from sheepfs.core.room import Room
+from sheepfs.core.timeline import UNKNOWN
+from sheepfs.identity.roles import REVOKED
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 if TYPE_CHECKING:
     from sheepfs.metadata.loss_records import Loss
+    from sheepfs.recovery.admission import DivergedRecord
+    from sheepfs.recovery.sources import NewerCopyRecord
 
 
 class PolicyUse(NamedTuple):
@@ -66,6 +70,21 @@ class Facts:
     own_host: str = ""
     # Looked up late, because the simulation replaces the clock.
     now: float = field(default_factory=lambda: time.time())
+    diverged: Sequence[DivergedRecord] = ()
+    newer_copies: Sequence[NewerCopyRecord] = ()
+    awaits_adoption: bool = False
+
+    @cached_property
+    def elsewhere(self) -> Mapping[int, str]:
+        """The nodes that run on another timeline, or wait with its writes -> that timeline."""
+        timelines = {drive.node: drive.timeline for drive in self.diverged}
+        for node, report in self.reports.items():
+            if report.timeline is not None and report.timeline != self.map.timeline:
+                if report.refuses_etcd or not self.map.includes(report.timeline, report.epoch or 0):
+                    timelines[node] = report.timeline
+            elif self.answers and REVOKED in (report.problem or ""):
+                timelines[node] = UNKNOWN  # Only another etcd can have told it so.
+        return timelines
 
     @cached_property
     def answers(self) -> Reports:

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.api.text import moment
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.export_record import FOLLOWER, OWN_DIRECTORY
 from sheepfs.core.restore import RELEASE
+from sheepfs.core.timeline import describe
 from sheepfs.recovery.hold import awaited, reasons_to_hold
 from sheepfs.units import format_duration
 
@@ -71,6 +73,22 @@ def check_doubts(facts: Facts) -> Iterator[Finding]:
     for name, reason in facts.doubts.items():
         text = f"{name} is doubtful, so it takes no writes and is not backed up: {reason}"
         yield finding("disk-doubtful", name, text, f"decide with a command that `{ADOPT}` prints")
+
+
+def check_timelines(facts: Facts) -> Iterator[Finding]:
+    """Name what a recovery has missed."""
+    for node, timeline in sorted(facts.elsewhere.items()):
+        text = (
+            f"a recovery has left two sides: node {node} has gone on with {describe(timeline)},"
+            f" but etcd is on {describe(facts.map.timeline)}"
+        )
+        yield finding("other-timeline", node, text)
+    for copy in facts.newer_copies:
+        text = f"{copy.host} has newer metadata than the recovery used, of {moment(copy.created)}"
+        yield finding("newer-metadata", copy.host, text)
+    if facts.awaits_adoption and not facts.map.awaits_saved_maps:
+        text = "no VM can start, because the drives have data that the recovered metadata lacks"
+        yield finding("adoption-due", "", text)
 
 
 def check_hold(facts: Facts) -> Iterator[Finding]:

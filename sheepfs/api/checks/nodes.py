@@ -43,6 +43,8 @@ def check_nodes(facts: Facts) -> Iterator[Finding]:
     copies = _copies_by_node(facts.map) if facts.map.sick else {}
     for n, node in facts.map.nodes.items():
         report, drive = facts.reports.get(n, NOT_ASKED), facts.drives.get(n)
+        if n in facts.elsewhere:
+            continue  # `check_timelines` names it, and starting it again would not help.
         if drive and drive.state == FAILED:
             text = f"{_who(node)} is down because its drive has failed: {drive.label}"
             yield finding("drive-failed", n, text, _if_replaced(n, report, drive) or drive.remedy)

@@ -58,6 +58,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     metadata.check_hold,
     metadata.check_newest_export,
     metadata.check_restore,
+    metadata.check_timelines,
     nodes.check_mounts,
     nodes.check_nodes,
     nodes.check_troubles,

@@ -7,11 +7,25 @@ from sheepctl.commandline.join import DRY_RUN, YES
 from sheepctl.commandline.restore import ADOPT, FETCH
 
 DATA = data_directories("data directories to compare with")
-_REPAIR = (DRY_RUN, YES, flag("--accept-loss", "go on even if nodes have seen newer metadata"))
+_REPAIR = (DRY_RUN, YES, flag("--accept-loss", "go on even if this gives up newer changes"))
 
 AREA = Area(
     "metadata",
     "back up and restore the metadata in etcd",
+    Command(
+        "status",
+        """
+        After trouble with etcd, show what is left and what to run next.
+
+          sheepctl metadata status
+          sheepctl metadata status --json
+
+        It compares etcd, this host's member and this host's copies with what
+        the nodes have seen, and changes nothing. Run it again after each step.
+        The exit code is 1 while a step is left.
+        """,
+        module="metadata_status",
+    ),
     Command(
         "export",
         """
@@ -96,6 +110,10 @@ AREA = Area(
         The old data is set aside, and VMs keep running. A member that works and
         agrees with the others is left alone. If the command is interrupted, run
         it again.
+
+        After a mistaken recovery, this host may be on another timeline than the
+        cluster. Then shut its VMs down. With --accept-loss, the command gives up
+        what was written here, and the drives resync from the other hosts.
         """,
         *_REPAIR,
         module="metadata_members",
@@ -175,7 +193,7 @@ AREA = Area(
         """,
         DRY_RUN,
         flag("--yes", "do not ask"),
-        flag("--accept-loss", "after `cluster restore`, give up the data that is not adopted"),
+        flag("--accept-loss", "give up the data that is not adopted"),
     ),
     Command(
         "compact",

@@ -50,7 +50,7 @@ RESTORE = Command(
         dest="export",
         metavar="FILE",
         completer=files,
-        help="an export to use instead of the copies on this host",
+        help="an export, or the id of one of this host's copies (default: the newest)",
     ),
     *HOST_SETTINGS,
     YES,

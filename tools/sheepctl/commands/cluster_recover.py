@@ -17,6 +17,7 @@ from sheepfs.api.losses import token_of as token_of
 from sheepfs.api.text import moment
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.recovery.hold import unheard
 from sheepfs.service import go_first_without_memory
 from sheepfs.units import format_size
 
@@ -26,10 +27,16 @@ async def cluster_recover(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         cluster_map, losses = await assess_loss(client)
     if not (waiting_groups(cluster_map) or losses.stripes):
+        verdict = "no group waits for nodes that are down: nothing to give up"
+        if nodes := ", ".join(map(str, unheard(cluster_map))):
+            verdict = (
+                "no group waits for nodes that are down. But the metadata was recovered, and node"
+                f" {nodes} may have the only current copies: bring those drives back if you can"
+            )
         return answer(
             arguments,
             {**asdict(losses), "done": False},
-            "no group waits for nodes that are down: nothing to give up",
+            verdict,
             "For data that is lost already, see sheepctl cluster damage",
         )
     if not arguments.json:

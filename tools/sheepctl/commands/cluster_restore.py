@@ -10,6 +10,7 @@ Always holds:
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from argparse import Namespace
@@ -23,19 +24,27 @@ import trio
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.commands.cluster_setup import make_token, metadata_hosts
 from sheepctl.commands.metadata import read_export
-from sheepctl.setup import departure, host_disks, host_plan, restore_source, restored_host
+from sheepctl.setup import (
+    departure,
+    etcd_alone,
+    host_disks,
+    host_plan,
+    restore_source,
+    restored_host,
+)
 from sheepctl.setup.enrollment import addresses, host_name, read_key, revoke_host
 from sheepctl.setup.guard import Plan, guarded
 from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, Ports
 from sheepctl.setup.host_plan import IDENTITY, HostPlan
+from sheepctl.setup.host_sources import HostSources, hosts_of
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER
 from sheepctl.setup.restore_source import Source
 from sheepctl.setup.sealing import SAVE_THE_KEY
-from sheepctl.setup.steps import Step
+from sheepctl.setup.steps import Step, exclusively
 from sheepfs.api.session import open_session, open_store
 from sheepfs.api.text import moment
 from sheepfs.core.clustermap import SECURE, ClusterMap
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.metadata_export import Export, imported, named_maps
 from sheepfs.identity import files
 from sheepfs.identity.authority import new_id
@@ -45,8 +54,9 @@ from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
-from sheepfs.recovery.hold import require_adoption
 from sheepfs.recovery.procedure import import_metadata
+from sheepfs.recovery.sources import Copy
+from sheepfs.recovery.sources import newest as newest_of
 from sheepfs.storage_network import address_in
 from sheepfs.tasks import gather
 
@@ -56,9 +66,9 @@ _STOP = "systemctl stop 'sheepfs-*' etcd"
 
 async def cluster_restore(arguments: Namespace) -> int:
     host_plan.check_host(runs_etcd=True)
-    source = await _source(arguments)
+    source, found = await _source(arguments)
     plan, address = _host_plan(arguments, source)
-    await guarded(arguments, partial(_plan_restore, source, plan, address, arguments.drives))
+    await guarded(arguments, partial(_plan_restore, source, found, plan, address, arguments.drives))
     if arguments.dry_run:
         return 0
     token = await make_token(plan.etcd, plan.cluster, Role.NODE)
@@ -74,19 +84,31 @@ async def cluster_restore(arguments: Namespace) -> int:
     return 0
 
 
-async def _source(arguments: Namespace) -> Source:
+async def _source(arguments: Namespace) -> tuple[Source, HostSources]:
     if arguments.key and arguments.without_key:
         raise UsageError("--key and --without-key: choose one")
     begun = restore_source.unfinished()
-    given = await read_export(arguments.export) if arguments.export else None
+    given = await _given(arguments) if arguments.export else None
     if begun and given and begun.position() != given.position():
         raise UsageError("a restore from another copy has begun here: finish it without --from")
     key = read_cluster_key(arguments.key) if arguments.key else None
-    newest = restore_source.newest_copy(arguments.drives, begun or given, key)
+    found = restore_source.sources_on(arguments.drives, begun or given)
+    newest = restore_source.choose(found, begun or given, key)
     imported(newest)  # This refuses a copy whose ids are used up, before anything is changed.
     if arguments.without_key:
-        return restore_source.without_secrets(begun or newest)
-    return restore_source.with_secrets(begun or newest, key)
+        return restore_source.without_secrets(begun or newest), found
+    return restore_source.with_secrets(begun or newest, key), found
+
+
+async def _given(arguments: Namespace) -> Export:
+    """Return what --from names: a file, or the id of one of this host's copies."""
+    name = arguments.export
+    if not re.fullmatch("[0-9a-f]{8}", name) or await trio.Path(name).exists():
+        return await read_export(name)
+    for copy in restore_source.sources_on(arguments.drives).copies:
+        if copy.id == name:
+            return copy.export
+    raise UsageError(f"this host has no copy {name}: --dry-run without --from lists its copies")
 
 
 def _former_etcd(export: Export) -> list[tuple[str, int]]:
@@ -122,7 +144,7 @@ def _host_plan(arguments: Namespace, source: Source) -> tuple[HostPlan, str]:
 
 
 async def _plan_restore(
-    source: Source, plan: HostPlan, address: str, drives: Sequence[Path]
+    source: Source, found: HostSources, plan: HostPlan, address: str, drives: Sequence[Path]
 ) -> Plan:
     export = source.export
     items = [each for each in named_maps(export) if not each.trashed]
@@ -130,20 +152,32 @@ async def _plan_restore(
     notes = [
         f"Cluster {export.name} is restored from its metadata of {moment(export.created)}"
         f" (disks: {len(items) - snapshots}, snapshots: {snapshots}).",
-        "If other hosts ran for hours after that, restore on one of those instead.",
     ]
+    if unread := sorted(set(hosts_of(export, export.cluster_map().nodes)) - {socket.gethostname()}):
+        notes.append(f"The copies of {', '.join(unread)} are compared when those drives join.")
     steps = list(_steps(source, plan, address, drives))
     is_new = restore_source.unfinished() is None
     refusals = list(_local_refusals()) if is_new else []
     others = await _other_hosts(export, plan)
     warnings = list(others.warnings)
-    if is_new and HostEtcd.is_ours() and HostEtcd.has_data():
-        warnings.append(
-            "This host's etcd has data, which will be set aside. If that data is intact, it is"
-            " usually newer than any copy: try `sheepctl metadata recover` instead."
-        )
     refusals = refusals or list(others.refusals)
+    member: list[Copy] = []
+    if is_new and not refusals and HostEtcd.is_ours() and HostEtcd.has_data():
+        with suppress(SheepError, OSError), exclusively():
+            TCP.use_identity(IDENTITY)
+            member.append((await etcd_alone.examine(IDENTITY, export.name))[0])
+        warnings.append(_about_member(Copy(export), member, found))
+    notes = [*found.describe(*member), *notes]
     return Plan(steps, warnings=warnings, notes=notes, refusals=refusals, asks_at_terminal=True)
+
+
+def _about_member(chosen: Copy, member: Sequence[Copy], found: HostSources) -> str:
+    text = "This host's etcd has data, which will be set aside."
+    if not member:
+        return f"{text} It could not be read."
+    if member[0] in newest_of([chosen, *member], found.drives) and not chosen.has_all_of(member[0]):
+        return f"{text} It has NEWER names or maps: use `sheepctl metadata recover` instead."
+    return f"{text} The restore does not need it."
 
 
 def _local_refusals() -> Iterator[str]:
@@ -178,7 +212,7 @@ async def _other_hosts(export: Export, plan: HostPlan) -> Plan:
         refusal = (
             f"etcd or a node still runs on {', '.join(running)}. If the cluster works there, or was"
             " restored there, join it: `sheepctl cluster token` prints the command. If one member"
-            " of etcd has its data, run `sheepctl metadata recover` on its host. Otherwise shut"
+            " of etcd has its data, run `sheepctl metadata status` on its host. Otherwise shut"
             f" the VMs down, and run on each host: {_STOP}"
         )
         return Plan(refusals=[refusal])
@@ -255,7 +289,6 @@ async def _fill_etcd(source: Source, plan: HostPlan) -> None:
             key = source.key or await identities.secrets.key() or ClusterKey.generate()
             await identities.secrets.install(key, source.secrets)
             await import_metadata(store, keys, source.export, time.time(), lambda _: None)
-        await require_adoption(store, keys)
         await identities.register(me.id, me.name, me.until, me.authority, source.security.trusted)
         await identities.limit_etcd()
     async with open_session(plan) as session:

@@ -12,19 +12,22 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
-from sheepctl.output import answer, confirm
+from sheepctl.output import answer, confirm, say
 from sheepctl.progress_bar import progress
+from sheepctl.setup import host_disks
 from sheepctl.setup.adoption_report import at_stake
 from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
+from sheepctl.setup.host_sources import HostSources, describe_unheard
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
 from sheepctl.setup.steps import Step
 from sheepfs.api.checks import etcd as etcd_checks
 from sheepfs.api.client import Client, open_client
+from sheepfs.api.export_directory import with_increments
 from sheepfs.api.metadata_backups import back_up, expect_no_exports
 from sheepfs.api.restored_metadata import Hold, get_hold, release, resume
 from sheepfs.api.session import Session, open_session, open_store
@@ -40,6 +43,7 @@ from sheepfs.api.transfer.foreign_files import (
 from sheepfs.core.errors import ProtocolError, SheepError, TerminalError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
 from sheepfs.metadata.transfer import export_metadata
+from sheepfs.recovery import sources
 from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
 from sheepfs.units import format_size
@@ -50,7 +54,7 @@ _MEANING = """\
 The cluster will go on with that. Disks and snapshots made later lose their names; their data
 stays until sheepctl metadata release. Before that, run sheepctl metadata adopt: it also finds the
 newest data of older disks. Ids, tokens and epochs continue beyond all that may have been used."""
-_HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
+_HELD = "No space is freed until all nodes are accounted for. Then run: sheepctl metadata status"
 _RELEASING = """\
 A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
 after the restored metadata, and of disks that were moved, copied into or rolled back after it.
@@ -132,7 +136,8 @@ async def read_export(path: str) -> Export:
                 parts = [await anext(stream, b"")]
                 check_start(parts[0])
                 parts += [data async for data in stream]
-        return Export.decode(b"".join(parts))
+        export = Export.decode(b"".join(parts))
+        return export if path == STREAM else with_increments(Path(path), export)
     except ProtocolError as error:
         raise SheepError(f"{path}: {error}") from error
 
@@ -151,6 +156,7 @@ async def metadata_import(arguments: Namespace) -> int:
     export = await read_export(arguments.file)
     with open_directories(arguments.data) as directories:
         refuse_older(export, Salvage(directories))
+    _compare(arguments, sources.Copy(export, arguments.file))
     async with open_store(arguments) as (store, keys):
         total = sum(map(len, export.keys.values()))
         with progress("import", total) as moved:
@@ -182,6 +188,7 @@ async def metadata_accept(arguments: Namespace) -> int:
         reasons = _reasons(export, arguments.data)
         if not arguments.json:
             _print(export, reasons, bool(arguments.data))
+        _compare(arguments, await sources.of_etcd(session.store, session.keys, "etcd"))
         if not arguments.yes:
             confirm(
                 "Continue with the metadata in etcd, and give up all later changes to it for good?",
@@ -204,6 +211,20 @@ async def metadata_accept(arguments: Namespace) -> int:
     )
 
 
+def _compare(arguments: Namespace, chosen: sources.Copy) -> None:
+    """Show the metadata that is about to be used beside this host's copies."""
+    export = chosen.export
+    found = HostSources(export.cluster, [*host_disks.all_places(), *map(Path, arguments.data)])
+    unheard = chosen.map.nodes.keys() - found.nodes
+    if not arguments.json:
+        for line in (*found.describe(chosen), *describe_unheard(export, unheard)):
+            print(printable(line))
+    for copy in found.newer_than(chosen):
+        say(
+            f"a NEWER copy is in {copy.place}. To use it: sheepctl cluster restore --from {copy.id}"
+        )
+
+
 async def metadata_resume(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         awaited = (await get_hold(session)).awaited
@@ -221,7 +242,9 @@ async def metadata_release(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         hold = await get_hold(client)
         facts = {"released": hold.is_held, "reasons": hold.reasons}
-        if not hold.is_held:
+        session = client.session
+        newer = await sources.newer_copies(session.store, session.keys, await session.cluster_map())
+        if not (hold.is_held or newer):
             return answer(
                 arguments, facts, "Unused data is already being freed: nothing to release"
             )
@@ -229,7 +252,8 @@ async def metadata_release(arguments: Namespace) -> int:
             raise TerminalError(f"nothing was released: {hold.obstacle}")
         if arguments.json and not (arguments.yes or has_flag(arguments, "dry_run")):
             raise UsageError("nothing was changed: with --json, add --yes")
-        plan = await _plan_release(client, hold)
+        plan = await _plan_release(client, hold) if hold.is_held else Plan()
+        plan = _without_newer(plan, session, newer)
         get_consent(arguments, plan)
         await execute(arguments, plan, is_quiet=True)
     facts |= plan.content()
@@ -248,6 +272,19 @@ async def _plan_release(client: Client, hold: Hold) -> Plan:
         last_copies=["the data that still awaits `sheepctl metadata adopt`"] if is_early else [],
         remedy="Run `sheepctl metadata adopt` first",
     )
+
+
+def _without_newer(plan: Plan, session: Session, newer: Sequence[sources.NewerCopyRecord]) -> Plan:
+    """Add the decision to go on without the newer copies that hosts have reported."""
+    if not newer:
+        return plan
+    dismiss = partial(sources.dismiss, session.store, session.keys, newer)
+    unused = [
+        f"The NEWER metadata on {one.host}, of {moment(one.created)}, stays unused."
+        for one in newer
+    ]
+    steps = [*plan.steps, Step("go on without the newer metadata", dismiss)]
+    return replace(plan, steps=steps, warnings=[*plan.warnings, *unused])
 
 
 def _confirm(arguments: Namespace, question: str) -> None:
@@ -293,6 +330,6 @@ def _print(export: Export, reasons: list[str], looked: bool) -> None:
         print("Rescue that first (sheepctl rescue --list).")
         print("Or go on, and bring it back with `sheepctl metadata adopt`.")
     elif looked:
-        print("These data directories show no changes that etcd lacks.")
+        print("These data directories show no changes that etcd lacks. Other drives may.")
     else:
         print("Add --data DIR... to check data directories for changes that etcd lacks.")

@@ -16,23 +16,31 @@ from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
-from sheepctl.output import answer
-from sheepctl.setup import etcd_alone, etcd_database
+import trio
+
+from sheepctl.output import answer, say
+from sheepctl.setup import etcd_alone, etcd_database, other_side
 from sheepctl.setup.enrollment import refuse_expired
 from sheepctl.setup.etcd_states import Members, hosts_in, look_at_members
 from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
 from sheepctl.setup.guard import UNCHANGED, Plan, guarded
 from sheepctl.setup.host_etcd import DATA, HostEtcd, check_room, endpoints, place_for_former_data
 from sheepctl.setup.host_plan import IDENTITY, check_address, own_address
+from sheepctl.setup.host_sources import HostSources, describe_unheard
 from sheepctl.setup.steps import Step, exclusively
-from sheepfs.api.session import Address, open_session
-from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.api.session import Address, Where, open_session
+from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
+from sheepfs.core.restore import STATUS
+from sheepfs.core.timeline import MEMBER
 from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.metadata.etcd_probe import State
+from sheepfs.recovery import hold
 
-_ACCEPT = (
-    'The nodes refuse older metadata: see "Accept an older etcd" in docs/operation/metadata.md.'
-)
+CHECK_IN_S = 10.0
+"""Daemons that were waiting for etcd get this long to bring their maps."""
+POLL_S = 0.5
+_NEWEST = "the newest changes to the metadata"
+_NEXT = f"Next, on this host: {STATUS}"
 _WITHOUT_LOG = (
     "This member has lost its log, so its database becomes a new etcd. Prefer a member that has"
     " both. The former members will not stop by themselves: keep them off until they rejoin."
@@ -45,10 +53,19 @@ _AFTER_RECOVERY = (
 
 
 async def metadata_rejoin(arguments: Namespace) -> int:
+    if HostEtcd.here(IDENTITY) is None and await _has_drives_elsewhere(arguments):
+        plan = await guarded(arguments, partial(other_side.with_drives, Plan(), arguments))
+        return _report(arguments, plan, "This host's nodes have joined.")
     etcd = _own_member()
     with exclusively():
         plan = await guarded(arguments, partial(_plan_rejoin, arguments, etcd))
     return _report(arguments, plan, "This host's member of etcd works, and agrees with the others.")
+
+
+async def _has_drives_elsewhere(where: Where) -> bool:
+    with suppress(UnreachableError):
+        return bool((await other_side.with_drives(Plan(), where)).steps)
+    return False
 
 
 async def metadata_recover(arguments: Namespace) -> int:
@@ -63,7 +80,7 @@ def _report(arguments: Namespace, plan: Plan, *lines: str) -> int:
     content = {"changed": bool(plan.steps) and not arguments.dry_run, **plan.content()}
     if arguments.dry_run:
         return answer(arguments, content)
-    return answer(arguments, content, *lines, *([_ACCEPT] if plan.last_copies else []))
+    return answer(arguments, content, *lines, _NEXT)
 
 
 def _own_member() -> HostEtcd:
@@ -110,11 +127,16 @@ async def _plan_rejoin(arguments: Namespace, etcd: HostEtcd) -> Plan:
     members, voters = await _look(arguments, etcd)
     sources = members.sources
     down = [host for host in members.others if host in voters and host not in sources]
-    if members.works_here and sources and not down:
-        return Plan(notes=[*members.describe(), "There is nothing to replace on this host."])
+    if members.works_here:
+        plan = await other_side.with_drives(Plan(notes=members.describe()), _here(arguments, etcd))
+        if plan.steps:
+            return plan
+        if sources and not down:
+            return Plan(notes=[*members.describe(), "There is nothing to replace on this host."])
     _refuse(members.why_not_rejoin(voters), members)
     if etcd.address not in voters and len(voters) >= len(hosts_in(arguments)):
         _refuse("etcd has all its members: another host has taken this one's place", members)
+    etcd.check_version(sources)
     check_room()
     notes, warnings, witnesses = members.describe(), [], Witnesses()
     others = Address(endpoints(sources, etcd.ports.clients), arguments.cluster)
@@ -125,8 +147,6 @@ async def _plan_rejoin(arguments: Namespace, etcd: HostEtcd) -> Plan:
             warnings.append(f"This host's member of etcd is replaced. Its data moves to {place}.")
             witnesses = await ask_witnesses(session)
     notes += witnesses.describe()
-    if witnesses.ahead:
-        notes.append(f"This member may be the right one, and the others wrong: see {RUNBOOK}")
     blockers = [host for host in down if members.states[host] is not State.DIFFERS]
     if blockers:
         notes.append(f"The new member cannot join while etcd on {', '.join(blockers)} is down.")
@@ -135,13 +155,18 @@ async def _plan_rejoin(arguments: Namespace, etcd: HostEtcd) -> Plan:
         Step("start a new member with the others' data", partial(_join, etcd, sources, blockers)),
         Step("compare it with the others", partial(_compare, arguments, etcd)),
     ]
-    return Plan(
+    plan = Plan(
         steps,
         warnings=warnings,
         notes=notes,
         last_copies=_lost_changes(witnesses),
-        remedy="First find out which member has the right data",
+        remedy=f"First see which side to keep: {STATUS}",
     )
+    return await other_side.with_drives(plan, others)
+
+
+def _here(arguments: Namespace, etcd: HostEtcd) -> Address:
+    return Address(endpoints([etcd.address], etcd.ports.clients), arguments.cluster)
 
 
 async def _compare(arguments: Namespace, etcd: HostEtcd) -> None:
@@ -164,36 +189,57 @@ def _join(etcd: HostEtcd, sources: Sequence[str], down: Sequence[str]) -> None:
 async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
     lost = [check_address(text) for text in arguments.lost]
     members, voters = await _look(arguments, etcd)
+    go_on = Step("wait for the nodes", partial(_go_on, _here(arguments, etcd)))
     if members.works_here and voters == [etcd.address]:
+        async with open_session(_here(arguments, etcd)) as session:
+            found = await session.cluster_map()
+        if found.awaits_saved_maps and found.chain and found.chain[-1].origin.kind == MEMBER:
+            return Plan([go_on])
         return Plan(notes=["There is nothing left to recover."])
     cluster = arguments.cluster
     lacks_log = not etcd.has_data() and etcd_database.has_cluster(DATA, cluster)
     _refuse(members.why_not_recover(has_data=etcd.has_data() or lacks_log), members)
     if lost or not arguments.dry_run:
         _refuse(members.why_unconfirmed(lost), members)
-    async with etcd_alone.trial(IDENTITY, cluster) as where, open_session(where) as session:
-        _, revision = await session.store.list(session.keys.config)
-        disks = len(await session.catalog.vdis.all())
-        witnesses = await ask_witnesses(session)
-    notes = [*members.describe(), f"This member is at revision {revision}. Disks: {disks}"]
-    notes += witnesses.describe()
-    if witnesses.ahead:
+    member, witnesses = await etcd_alone.examine(IDENTITY, cluster)
+    copies = HostSources(member.export.cluster)
+    notes = [*members.describe(), *copies.describe(member)]
+    notes += [f"This member is at revision {member.export.revision}.", *witnesses.describe()]
+    notes += describe_unheard(member.export, witnesses.silent)
+    last_copies, remedy = _lost_changes(witnesses), "Try the member of another host first"
+    if copies.newer_than(member):
+        last_copies, remedy = (
+            [_NEWEST],
+            "This host has a newer copy: use `sheepctl cluster restore`",
+        )
+    if last_copies:
         notes.append("This member is outdated.")
     drop_others = partial(etcd_alone.drop_other_members, IDENTITY, cluster)
     steps = [
-        Step(f"stop etcd, and copy its data to {place_for_former_data()}", etcd_alone.keep_copy),
-        Step("remove the other members", drop_others),
+        Step("stop etcd", etcd.stop),
+        Step(
+            f"remove the other members; the old data goes to {place_for_former_data()}", drop_others
+        ),
         Step("start etcd", etcd.start_alone),
+        go_on,
     ]
     warning = "All other members of etcd are removed for good, with any change that only they have."
-    return Plan(
-        steps,
-        warnings=[warning, _WITHOUT_LOG] if lacks_log else [warning],
-        notes=notes,
-        last_copies=_lost_changes(witnesses),
-        remedy="Try the member of another host first",
-    )
+    warnings = [warning, _WITHOUT_LOG] if lacks_log else [warning]
+    return Plan(steps, warnings=warnings, notes=notes, last_copies=last_copies, remedy=remedy)
+
+
+async def _go_on(where: Where) -> None:
+    """Serve without the nodes that stay silent, unless a running one has yet to add its map."""
+    async with open_session(where) as session:
+        with trio.move_on_after(CHECK_IN_S):
+            while (await session.cluster_map()).awaits_saved_maps:  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+            return
+        if (await ask_witnesses(session)).ahead:
+            say("no VM can start until the nodes that know more than this etcd have restarted")
+        else:
+            await hold.stop_waiting(session.store, session.keys)
 
 
 def _lost_changes(witnesses: Witnesses) -> list[str]:
-    return ["the newest changes to the metadata"] if witnesses.ahead else []
+    return [_NEWEST] if witnesses.ahead else []

@@ -21,6 +21,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in, describe_pool
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.recovery.hold import unheard
 
 METADATA = "the cluster's metadata, without which no disk can be read"
 
@@ -107,6 +108,11 @@ class ClusterView:
         members = [member for member in self.members if not (host and is_at(member, host))]
         left = {number: node for number, node in self.map.nodes.items() if number not in nodes}
         last_copies = await self._last_data(dropped) + await self._last_metadata(members)
+        last_copies += [
+            f"writes on node {node} that are newer than the recovered metadata"
+            for node in unheard(self.map)
+            if node in dropped
+        ]
         return Plan(
             refusals=refusals,
             last_copies=last_copies,

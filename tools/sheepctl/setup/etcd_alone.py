@@ -6,6 +6,8 @@ stops as soon as it reaches a current one, instead of forming a second etcd with
 Only a member without its log needs a restore first (`etcd_database`), and so gets a new id.
 
 Always holds:
+- All work is done on a copy. So no interruption leaves an etcd that runs alone, but has not begun
+  its timeline.
 - The option is never in etcd's settings, where it would drop the members again at each start.
 - The etcd that runs here reaches no other member, no other host reaches it, and it ends with this
   process.
@@ -18,6 +20,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -26,19 +29,21 @@ from typing import IO
 import trio
 
 from sheepctl.setup.etcd_database import add_missing_log
+from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
 from sheepctl.setup.host_etcd import (
     DATA,
     READY_S,
-    HostEtcd,
     check_room,
     endpoints,
     place_for_former_data,
 )
 from sheepctl.setup.steps import run, sync
-from sheepfs.api.session import Address, open_store
+from sheepfs.api.session import Address, open_session, open_store
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_identity import RUNBOOK
+from sheepfs.recovery import procedure, sources
+from sheepfs.syscalls import exchange
 
 _AS_ETCD = ("setpriv", "--reuid=etcd", "--regid=etcd", "--init-groups", "--pdeathsig=KILL")
 _QUOTA_BYTES = 8 << 30
@@ -57,33 +62,56 @@ async def trial(identity: Path, cluster: str) -> AsyncIterator[Address]:
         shutil.rmtree(DATA / "copy", ignore_errors=True)
 
 
-def keep_copy() -> None:
-    """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
-    HostEtcd.stop()
-    copy = _copy()
-    sync(*copy.rglob("*"))
-    run("mv", "--no-target-directory", copy / "member", place_for_former_data())
-    copy.rmdir()
-    sync(DATA)
+async def examine(identity: Path, cluster: str) -> tuple[sources.Copy, Witnesses]:
+    """Return what this host's member holds, and what the nodes say of it. Raises SheepError."""
+    async with trial(identity, cluster) as where, open_session(where) as session:
+        held = await sources.of_etcd(session.store, session.keys, "this host's member of etcd")
+        return held, await ask_witnesses(session)
 
 
 async def drop_other_members(identity: Path, cluster: str) -> None:
-    """Make this host's stopped member the only one. It can be repeated. Raises TerminalError."""
-    add_missing_log(DATA, identity)
-    async with _running(DATA, identity, cluster) as where, open_store(where) as (store, _):
+    """Make this host's stopped member the only one, and keep its former data. Raises SheepError."""
+    try:
+        copy = _copy()
+        add_missing_log(copy, identity)
+        async with _running(copy, identity, cluster) as where:
+            async with open_session(where) as session:
+                witnesses = await ask_witnesses(session)
+                await procedure.continue_member(session.store, session.keys, witnesses, time.time())
+            await _take_snapshot(where, copy)
+        sync(*(copy / "member").rglob("*"), copy / "member")
+        former = place_for_former_data()
+        run("mv", "--no-target-directory", copy / "member", former)
+        _swap_in(former)
+    finally:
+        shutil.rmtree(DATA / "copy", ignore_errors=True)
+
+
+def _swap_in(prepared: Path) -> None:
+    try:
+        exchange(prepared, DATA / "member")
+    except OSError:
+        # The file system cannot swap names. A crash in between leaves no member, which is safe.
+        run("mv", "--no-target-directory", DATA / "member", place_for_former_data())
+        run("mv", "--no-target-directory", prepared, DATA / "member")
+    sync(DATA)
+
+
+async def _take_snapshot(where: Address, data: Path) -> None:
+    async with open_store(where) as (store, _):
         # After a crash, the database can have a last change that etcd has now cut from its log.
         # With a snapshot after that point, new members get the database, and not the log.
-        before = _last_snapshot()
+        before = _last_snapshot(data)
         with trio.move_on_after(READY_S):
-            while _last_snapshot() == before:
+            while _last_snapshot(data) == before:
                 await store.grant(1)  # This adds an entry to the log, and changes no key.
             await store.grant(1)  # etcd syncs its log only for a new entry.
             return
         raise TerminalError("etcd has taken no snapshot: run this command again")
 
 
-def _last_snapshot() -> str:
-    return max((file.name for file in DATA.glob("member/snap/*.snap")), default="")
+def _last_snapshot(data: Path) -> str:
+    return max((file.name for file in data.glob("member/snap/*.snap")), default="")
 
 
 def _copy() -> Path:

@@ -13,14 +13,15 @@ import trio
 from sheepctl.setup.host_etcd import DATA, LOG_FILE_BYTES, HostEtcd, endpoints
 from sheepfs.api.session import Where
 from sheepfs.core.keys import Keys
+from sheepfs.core.restore import STATUS
 from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.metadata.etcd_probe import State, probe
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
 
 _WITHOUT_MAJORITY = (
-    "Start etcd's other hosts, and mend the network. Only if most members are lost for good, run"
-    f" `sheepctl metadata recover` on a host that still has etcd's data. See {RUNBOOK}"
+    "Start etcd's other hosts, and mend the network. If most members are lost for good,"
+    f" `{STATUS}` says what to do. See {RUNBOOK}"
 )
 
 
@@ -64,11 +65,14 @@ class Members(NamedTuple):
             voters: the addresses of the voting members, as the sources know them.
         """
         if self.works_here:
-            return "this host's member of etcd works. Run this on the host whose member is lost"
+            return (
+                "this host's member of etcd works. Run this on the host whose member is lost. To"
+                " give up a mistaken recovery instead, first run `systemctl stop etcd` here"
+            )
         if not self.sources and State.DENIES in self.states.values():
             return (
                 "this host's certificate is revoked. If the host was removed, erase it with"
-                " `sheepctl host reset`, and join again"
+                f" `sheepctl host reset`, and join again. If that was a mistake, see: {STATUS}"
             )
         if 2 * len(self.sources) <= len(voters):
             return f"the other members have no majority that agrees. {_WITHOUT_MAJORITY}"
@@ -117,6 +121,11 @@ def hosts_in(where: Where) -> list[str]:
     return [endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)]
 
 
+def is_set_up_by_sheepctl(where: Where) -> bool:
+    """Return whether etcd's endpoints are as `cluster init` writes them."""
+    return where.etcd == endpoints(hosts_in(where), parse_endpoints(where.etcd)[0].port)
+
+
 async def look_at_members(where: Where, hosts: Sequence[str], own: str) -> Members:
     """Probe etcd on some hosts, at the cluster's port."""
     asked = parse_endpoints(endpoints(hosts, parse_endpoints(where.etcd)[0].port))
@@ -130,11 +139,12 @@ async def look_at_members(where: Where, hosts: Sequence[str], own: str) -> Membe
 async def explain_outage(where: Where) -> list[str]:
     """Say what each member does, and what to do; nothing for an etcd that the operator set up."""
     hosts = hosts_in(where)
-    is_ours = where.etcd == endpoints(hosts, parse_endpoints(where.etcd)[0].port)
-    if not is_ours or TCP.identity is None or TCP.identity.me.is_over:
+    if not is_set_up_by_sheepctl(where) or TCP.identity is None or TCP.identity.me.is_over:
         return []
     etcd = HostEtcd.here(TCP.identity.directory)
     members = await look_at_members(where, hosts, etcd.address if etcd else "")
+    if etcd and State.DENIES in members.states.values():
+        return [f"If etcd was recovered on another host while this one ran on, see: {STATUS}"]
     if {State.WORKS, State.DENIES} & set(members.states.values()):
         return []  # etcd is not down, and the error says what else is wrong.
     lines = members.describe()

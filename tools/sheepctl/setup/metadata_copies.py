@@ -21,6 +21,8 @@ import trio
 from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.host_etcd import HostEtcd
+from sheepctl.setup.host_sources import ON_DRIVE as ON_DRIVE
+from sheepctl.setup.host_sources import report_newer_copies
 from sheepfs import durable
 from sheepfs.api import export_directory, export_tip, metadata_backups
 from sheepfs.api.backups import metadata_copies, targets
@@ -39,8 +41,6 @@ from sheepfs.tasks import gather
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 
-ON_DRIVE = "metadata"
-"""The directory of the copies, within a data directory."""
 PATIENCE_S = 120.0
 FOLLOWING = Path("/run/sheepfs-follow/following")
 """Exists while sheepfs-follow.service copies changes. systemd removes it when the service ends."""
@@ -63,6 +63,7 @@ async def back_up_everywhere(
 ) -> tuple[MetadataBackup, Copies]:
     """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
     site = site_settings(etcd)
+    await report_newer_copies(client.session)
     async with metadata_backups.noting_outcome(client.session):
         try:
             made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)

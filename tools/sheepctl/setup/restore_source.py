@@ -6,28 +6,28 @@ Always holds: once a restore has begun, it goes on with the same copy and the sa
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
-from sheepctl.setup.drive_content import content_of, opened
+from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.enrollment import trusted_in
-from sheepctl.setup.metadata_copies import ON_DRIVE
+from sheepctl.setup.host_sources import HostSources, key_of
 from sheepctl.setup.steps import sync
 from sheepfs import durable
-from sheepfs.api import export_directory, metadata_backups
 from sheepfs.api.metadata_backups import SECRETS, TRUSTED, secrets_in
 from sheepfs.api.text import moment
-from sheepfs.core.errors import ProtocolError, UsageError
+from sheepfs.core.errors import UsageError
 from sheepfs.core.metadata_export import Export
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity import files
 from sheepfs.identity.authority import Authority
-from sheepfs.identity.cluster_key import ClusterKey, sealed_by
+from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.key_holder import KeyHolder
+from sheepfs.recovery.sources import Copy
 
 _SECURITY = "settings/security"
 _NEW_AUTHORITY = "new_authority"
@@ -107,6 +107,11 @@ def newest_copy(
     drives: Sequence[Path], given: Export | None = None, key: ClusterKey | None = None
 ) -> Export:
     """Return `given`, or the newest copy on this host and these drives. Raises UsageError."""
+    return choose(sources_on(drives, given), given, key)
+
+
+def sources_on(drives: Sequence[Path], given: Export | None = None) -> HostSources:
+    """Read this host's copies, and those on further drives. Raises UsageError: a wrong drive."""
     clusters = own_drives()
     for drive in drives:
         if (found := content_of(drive)) is None:
@@ -121,66 +126,45 @@ def newest_copy(
     for drive, other in clusters.items():
         if other != cluster:
             raise UsageError(f"{drive} belongs to cluster {other}, not to {cluster}")
-    copies = _copies(list(clusters), cluster)
-    if not (given or copies):
+    return HostSources(cluster, list(clusters))
+
+
+def choose(found: HostSources, given: Export | None, key: ClusterKey | None) -> Export:
+    """Return `given` or else the newest copy, with the newest secrets. Raises UsageError."""
+    best = found.newest()
+    if not (given or best):
         raise UsageError(
             "this host and its drives have no copy of the metadata. Restore on another host, or"
             " give an export with --from. `sheepctl metadata fetch` gets one from a backup target"
         )
-    chosen = given or copies[-1]
-    if copies and copies[-1].position() > chosen.position():
-        say(f"this host has a NEWER copy than the one in use, of {moment(copies[-1].created)}")
-    return _completed(chosen, copies, key)
+    if not given and len(best) > 1:
+        options = " or ".join(f"--from {copy.id}" for copy in best)
+        error = UsageError(f"each of these copies has changes that another lacks: add {options}")
+        for line in found.describe():
+            error.add_note(line)
+        raise error
+    chosen = given or best[0].export
+    for copy in found.newer_than(Copy(chosen)):
+        say(f"this host has a NEWER copy than the one in use, of {moment(copy.export.created)}")
+    return _completed(chosen, [copy.export for copy in found.copies], key)
 
 
 def _completed(chosen: Export, copies: Sequence[Export], key: ClusterKey | None) -> Export:
     """Take from other copies what one lacks: `metadata export` writes no secrets, for example."""
     site = {name: text for copy in (*copies, chosen) for name, text in copy.site.items()}
     site.pop(_NEW_AUTHORITY, None)
-    usable = [copy for copy in copies if key and _key_of(copy) == key.id]
-    if key and usable and _key_of(chosen) != key.id:
+    usable = [copy for copy in copies if key and key_of(copy) == key.id]
+    if key and usable and key_of(chosen) != key.id:
         say(f"the newest secrets that this key opens are of {moment(usable[-1].created)}")
         site[SECRETS] = usable[-1].site[SECRETS]
     return replace(chosen, site=site)
-
-
-def _key_of(export: Export) -> str:
-    return sealed_by(export.site.get(SECRETS, "").encode())
-
-
-def _copies(drives: Sequence[Path], cluster: str) -> list[Export]:
-    """Return the newest intact copy under each cluster key, and without one; oldest first."""
-    newest: dict[str, Export] = {}
-
-    def read(directory: Path) -> None:
-        for copy in _intact_in(directory):
-            if copy.cluster == cluster:
-                rival = newest.get(_key_of(copy), copy)
-                newest[_key_of(copy)] = max(copy, rival, key=Export.position)
-
-    read(metadata_backups.DIRECTORY / cluster)
-    for drive in drives:
-        with opened(drive) as directory:
-            read(directory / ON_DRIVE)
-    return sorted(newest.values(), key=Export.position)
-
-
-def _intact_in(directory: Path) -> Iterator[Export]:
-    paths: list[Path] = []
-    with suppress(OSError):  # Most likely it has never got a copy.
-        paths = export_directory.generations(directory)
-    for path in paths:
-        try:
-            yield Export.decode(path.read_bytes())
-        except (ProtocolError, OSError) as error:
-            say(f"the copy {path.name} is damaged, and skipped: {error}")
 
 
 def with_secrets(export: Export, key: ClusterKey | None) -> Source:
     """Open a copy's secrets with a saved key, or else with this host's. Raises UsageError."""
     if _NEW_AUTHORITY in export.site:
         raise UsageError("a restore with --without-key has begun here: finish it with that option")
-    needed = _key_of(export)
+    needed = key_of(export)
     if not needed:
         raise UsageError(f"this copy of the metadata has no secrets. {_WITHOUT}")
     if key is None and host_plan.has_identity():

@@ -9,7 +9,9 @@ from sheepctl.setup import departure, host_disks, host_plan
 from sheepctl.setup.adoption_report import describe_adoption, describe_findings
 from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.host_etcd import HostEtcd
+from sheepctl.setup.host_sources import report_newer_copies
 from sheepctl.setup.metadata_copies import copy_to_drives
+from sheepctl.setup.recovery_advice import HERE, Advice, use_newer
 from sheepctl.setup.steps import run
 from sheepfs.api.adoption import Adoption, adopt
 from sheepfs.api.client import Client, open_client
@@ -17,6 +19,10 @@ from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Where, open_store
 from sheepfs.api.text import printable
 from sheepfs.core.errors import RetryableError, TerminalError
+from sheepfs.core.keys import Keys
+from sheepfs.core.restore import STATUS
+from sheepfs.metadata.store import Store
+from sheepfs.recovery import admission, sources
 from sheepfs.recovery import hold as restore_hold
 
 SERVING_S = 120.0
@@ -29,12 +35,17 @@ _ADOPT = "sheepctl metadata adopt"
 
 def stop_all() -> None:
     """Stop sheepfs and its etcd on this host. The units stay enabled. Raises TerminalError."""
+    stop_services()
+    if HostEtcd.is_ours():
+        HostEtcd.stop()
+
+
+def stop_services() -> None:
+    """Like `stop_all`, but leave etcd running."""
     if programs := departure.programs_with_disks():
         raise TerminalError(f"shut this host's VMs down first: {programs}")
     run("systemctl", "stop", "sheepfs-mount@*")
     run("systemctl", "stop", "sheepfs-*")
-    if HostEtcd.is_ours():
-        HostEtcd.stop()
 
 
 def start_services() -> None:
@@ -54,33 +65,45 @@ async def update_addresses(where: Where) -> None:
     async with open_store(where) as (store, keys):
         with trio.move_on_after(ANNOUNCED_S):
             async with store.watch(keys.alive, poll_s=POLL_S) as hints:
-                while not all([await store.get(keys.alive_node(node)) for node in nodes]):
+                while not all([await _has_arrived(store, keys, node) for node in nodes]):
                     await hints.receive()
         await restore_hold.update_addresses(store, keys)
 
 
+async def _has_arrived(store: Store, keys: Keys, node: int) -> bool:
+    return bool(await store.get(keys.alive_node(node)) or await store.get(f"{keys.diverged}{node}"))
+
+
 async def continue_restore(where: Where) -> None:
-    """Say which drives the restore still needs. After the last one, adopt the later data."""
+    """Say what the restore still needs. After the last drive, adopt the later data."""
     await update_addresses(where)
     async with open_client(where) as client:
-        session = client.session
-        found = await session.cluster_map()
-        running = {
-            each.id for each in await restore_hold.running_nodes(session.store, session.keys)
-        }
-        drives = await drives_with(session, found, {})
-        absent = sorted(found.nodes.keys() - running)
-        for node in absent:
-            print(printable(f"Node {node} is not back yet: {drives[node].label}"))
-        is_due = await restore_hold.awaits_adoption(session.store, session.keys)
-        if is_due and absent:
-            print("Start no VM yet. Join each host, and give it further drives with `drive add`.")
-            print(f"If one is lost for good, bring back all others, and then run: {_ADOPT}")
-        elif is_due:
-            print("Looking for data that is newer than the restored metadata ...", flush=True)
-            for line in describe_adoption(await adopt_when_served(client)):
-                print(printable(line))
+        await report_newer_copies(client.session)
+        for line in await _next_step(client):
+            print(printable(line))
     await copy_to_drives(where)
+
+
+async def _next_step(client: Client) -> list[str]:
+    session, store, keys = client.session, client.session.store, client.session.keys
+    found = await session.cluster_map()
+    if waiting := await admission.diverged(store, keys):
+        nodes = ", ".join(str(drive.node) for drive in waiting)
+        why = f"Node {nodes} has writes that this recovery lacks, and stays out."
+        return Advice(STATUS, [HERE], [why]).describe()
+    running = {each.id for each in await restore_hold.running_nodes(store, keys)}
+    drives = await drives_with(session, found, {})
+    absent = sorted(found.nodes.keys() - running)
+    lines = [f"Node {node} is not back yet: {drives[node].label}" for node in absent]
+    if absent and await restore_hold.awaits_adoption(store, keys):
+        lines.append("Start no VM yet. Join each host, and add further drives with `drive add`.")
+        lines.append(f"If one is lost for good, bring back all others, and then run: {STATUS}")
+    elif newer := await sources.newer_copies(store, keys, found):
+        lines += use_newer(newer[0]).describe()
+    elif not absent and await restore_hold.unadopted(store, keys):
+        print("Looking for data that is newer than the restored metadata ...", flush=True)
+        lines += describe_adoption(await adopt_when_served(client))
+    return lines
 
 
 async def adopt_when_served(

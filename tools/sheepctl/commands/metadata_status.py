@@ -1,0 +1,114 @@
+"""`sheepctl metadata status`: compare all metadata within reach, and advise the next command."""
+
+from __future__ import annotations
+
+import os
+import socket
+from argparse import Namespace
+from collections.abc import Mapping
+
+from sheepctl.output import answer
+from sheepctl.setup import etcd_alone, etcd_database, recovery_advice, restore_source
+from sheepctl.setup.etcd_states import Members, hosts_in, is_set_up_by_sheepctl, look_at_members
+from sheepctl.setup.etcd_witnesses import ask_witnesses
+from sheepctl.setup.host_etcd import DATA, HostEtcd, endpoints
+from sheepctl.setup.host_plan import IDENTITY
+from sheepctl.setup.host_sources import HostSources, describe_unheard, hosts_of
+from sheepctl.setup.other_side import drives_elsewhere
+from sheepctl.setup.recovery_advice import Advice, Outage, Situation
+from sheepctl.setup.steps import exclusively
+from sheepfs.api.doubts import doubtful_disks
+from sheepfs.api.session import Address, Session, Where, open_session
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.node_status import NodeReport
+from sheepfs.core.timeline import UNKNOWN, id_of
+from sheepfs.identity.roles import REVOKED
+from sheepfs.metadata.etcd_probe import State
+from sheepfs.metadata.store import parse_endpoints
+from sheepfs.recovery import admission, hold, sources
+from sheepfs.recovery.sources import Copy
+
+
+async def metadata_status(arguments: Namespace) -> int:
+    members, where = Members({}), Address(arguments.etcd, arguments.cluster)
+    if is_set_up_by_sheepctl(arguments):
+        own = HostEtcd.here(IDENTITY)
+        if own and os.geteuid() != 0:
+            raise UsageError("only root can read this host's copies of the metadata")
+        members = await look_at_members(arguments, hosts_in(arguments), own.address if own else "")
+        working = [host for host, state in members.states.items() if state is State.WORKS]
+        where = where._replace(etcd=endpoints(working, parse_endpoints(arguments.etcd)[0].port))
+    if where.etcd:
+        async with open_session(where) as session:
+            lines, advice = await _with_etcd(session, members)
+    else:
+        lines, advice = await _without_etcd(arguments, members)
+    content = {
+        "members": {host: state.name.lower() for host, state in members.states.items()},
+        "found": lines,
+        "next": advice._asdict() if advice.command else None,
+    }
+    answer(arguments, content, *members.describe(), *lines, "", *advice.describe())
+    return 1 if advice.command else 0
+
+
+async def _without_etcd(where: Where, members: Members) -> tuple[list[str], Advice]:
+    lines, member = [], None
+    if members.own and (HostEtcd.has_data() or etcd_database.has_cluster(DATA, where.cluster)):
+        try:
+            with exclusively():
+                member, witnesses = await etcd_alone.examine(IDENTITY, where.cluster)
+            lines += [*witnesses.describe(), *describe_unheard(member.export, witnesses.silent)]
+        except SheepError as error:
+            lines.append(f"This host's member cannot be used: {error}")
+    if member is None:
+        found = HostSources(next(iter(restore_source.own_drives().values()), ""))
+        return [*found.describe(), *lines], recovery_advice.without_etcd(Outage(members))
+    found = HostSources(member.export.cluster)
+    seen = Outage(members, has_member=True, is_member_outdated=bool(found.newer_than(member)))
+    return [*found.describe(member), *lines], recovery_advice.without_etcd(seen)
+
+
+async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Advice]:
+    store, keys = session.store, session.keys
+    # The copies and the nodes come first, so that a delay can only make etcd look newer.
+    found, witnesses = HostSources(session.config.cluster), await ask_witnesses(session)
+    etcd = await sources.of_etcd(store, keys, "etcd")
+    current = etcd.map
+    reports = await session.reports(current)
+    running = _running_elsewhere(etcd, reports, witnesses.ahead)
+    diverged = {one.host: one.timeline for one in await admission.diverged(store, keys)}
+    diverged |= {socket.gethostname(): id_of(one.past.chain) for one in drives_elsewhere(current)}
+    absent = [node for node, report in reports.items() if not report.answers]
+    is_settled = not (running or diverged or current.awaits_saved_maps)
+    doubtful = await doubtful_disks(session.catalog)
+    seen = Situation(
+        members,
+        current.timeline,
+        ["", *(timeline.id for timeline in current.chain)][:-1],
+        running,
+        diverged,
+        is_rolled_back=is_settled and bool(witnesses.ahead),
+        is_outdated=bool(found.newer_than(etcd)),
+        is_open=current.awaits_saved_maps,
+        absent=hosts_of(etcd.export, absent),
+        newer=await sources.newer_copies(store, keys, current),
+        needs_adoption=bool(doubtful) or await hold.awaits_adoption(store, keys),
+        is_held=current.restore is not None,
+    )
+    lines = [*found.describe(etcd), *describe_unheard(etcd.export, witnesses.silent)]
+    return lines, recovery_advice.with_etcd(seen)
+
+
+def _running_elsewhere(
+    etcd: Copy, reports: Mapping[int, NodeReport], ahead: tuple[int, ...]
+) -> dict[str, str]:
+    """Return host -> timeline, for the nodes that serve another side."""
+    timelines = {}
+    for node, report in reports.items():
+        (host,) = hosts_of(etcd.export, [node])
+        if REVOKED in (report.problem or ""):
+            timelines[host] = UNKNOWN
+        elif node in ahead and report.timeline not in (None, etcd.map.timeline):
+            timelines[host] = report.timeline or ""
+    return timelines
