@@ -9,6 +9,8 @@ import pytest
 from monitoring.scraping import parse
 
 from fakes.health_facts import NOW, cluster, facts, members
+from sheepfs.recovery.admission import DivergedRecord
+from sheepfs.recovery.sources import NewerCopyRecord
 from sheepctl.findings import exit_code, print_health
 from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
@@ -68,6 +70,9 @@ CASES = {
     "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
     "disk-doubtful": facts(cluster(), doubts={"vm1.raw": "it may have been rolled back"}),
     "restore-unfinished": facts(cluster(restore=RESTORE)),
+    "other-timeline": facts(ONE_DOWN, diverged=[DivergedRecord(3, "ab12", 9, "host3")]),
+    "newer-metadata": facts(newer_copies=[NewerCopyRecord("host2", "ab12", "cd34", 9, NOW)]),
+    "adoption-due": facts(awaits_adoption=True),
     "etcd-restored": facts(says={"refuses_etcd": True}),
     "etcd-differs": facts(members=members(differs=True)),
     "etcd-full": facts(members=members(alarms=("NOSPACE",))),

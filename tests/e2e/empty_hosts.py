@@ -44,9 +44,9 @@ class Site:
         self._directory = Path(SCRATCH, f"sheepfs-empty-hosts-{os.getpid()}")
         self._directory.mkdir()
         cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
-        self._network = Hosts(names, "10.0.0")
-        cleanup.callback(self._network.remove)
-        self._network.make()
+        self.network = Hosts(names, "10.0.0")
+        cleanup.callback(self.network.remove)
+        self.network.make()
         self._drives = {name: {d: self._loop(f"{name}-{d}") for d in DRIVES} for name in names}
         self._installations = 0
         self.systems: dict[str, System] = {}
@@ -67,9 +67,15 @@ class Site:
         (units / "drives.service").write_text(_UNIT)
         (units / "local-fs.target.wants").mkdir(exist_ok=True)
         (units / "local-fs.target.wants/drives.service").symlink_to("../drives.service")
-        system = self.systems[name] = System(name, layer.root, self._network.network(name), None)
+        system = self.systems[name] = System(name, layer.root, self.network.network(name), None)
         self._cleanup.callback(system.switch_off)
         return system
+
+    def move_drives(self, source: str, target: str) -> System:
+        """Switch a host off for good, and put its drives into another with a fresh system."""
+        self.systems[source].switch_off()
+        self._drives[target] = self._drives.pop(source)
+        return self.install(target)
 
     def break_drive(self, name: str, drive: str) -> None:
         """Have a mounted drive fail every request, and vanish from its host for good."""

@@ -163,12 +163,12 @@ def give_up_members_that_come_back(data, first, second, third):
     data.assert_whole(first, second, third)
 
 
-def remove_host(survivor, dead):
+def remove_host(survivor, dead, flags=""):
     """Return the line with which its successor joins."""
     command = f"sheepctl host remove {dead.name}"
     wait_until(survivor, f"{command} --dry-run")
     typed(survivor, "sheepctl host list")
-    return typed(survivor, f"{command} --yes").splitlines()[-1]
+    return typed(survivor, f"{command} --yes {flags}").splitlines()[-1]
 
 
 def replace_one_host(data, first, third, spare):
@@ -186,7 +186,7 @@ def replace_two_hosts(data, site, second, third, spare):
     heirs = [site.install(system.name) for system in (second, spare)]
     typed(third, f"{RECOVER} {lost(second, spare)} --yes")
     wait_until(third, "sheepctl node list | grep -c ' down ' | grep 2")
-    joins = [remove_host(third, dead) for dead in (second, spare)]
+    joins = [remove_host(third, dead, "--accept-loss") for dead in (second, spare)]
     data.writer.wait_commits()
     power_on(heirs)
     init = "sheepctl cluster init 10.0.0.2 10.0.0.3 10.0.0.4 --drive /dev/sdc"

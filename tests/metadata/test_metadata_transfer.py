@@ -10,6 +10,9 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
+from sheepfs.core.records import FencingRecord
+from sheepfs.core.timeline import OLDER_ETCD
+from sheepfs.recovery import procedure
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
     OutcomeUnknownError,
@@ -94,7 +97,7 @@ async def test_an_imported_cluster_has_all_that_hangs_on_no_lease(
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     counters = {KEYS.counter(what) for what in ("node", "vdi", "layer")}
     disks = {KEYS.vdi(f"vm{number}.raw") for number in range(300)}
-    assert changed == counters | disks | {KEYS.map, KEYS.fencing}
+    assert changed == counters | disks | {KEYS.map, KEYS.fencing, KEYS.unadopted}
     # They may have been written since the export, so backup tools must see a later time.
     for key in disks:
         assert VdiRecord.decode(after[key]) == replace(VdiRecord.decode(before[key]), modified=2e9)
@@ -174,6 +177,12 @@ async def test_new_ids_are_none_that_were_given_out_after_the_export(
     assert await register(new, KEYS, "v" * 32, node) == node
 
 
+@pytest.fixture
+def same_timeline(monkeypatch):
+    monkeypatch.setattr(procedure, "_new_timeline", lambda: "ab12")
+
+
+@pytest.mark.usefixtures("same_timeline")
 async def test_an_import_that_breaks_off_anywhere_is_completed_by_the_next(
     autojump_clock: MockClock,
 ) -> None:
@@ -293,7 +302,9 @@ async def test_accepting_lets_all_numbers_go_on_as_an_import_does(
     assert acceptance.export.keys == export.keys
     assert etcd.server.keys == before
     await accept(etcd, acceptance)
-    wanted = {KEYS.root + key: value for key, value in imported(export).items()}
+    timeline = FencingRecord.decode(kept(etcd)[KEYS.fencing]).timeline
+    values = imported(export, timeline, 2e9, OLDER_ETCD)
+    wanted = {KEYS.root + key: value for key, value in values.items()}
     for key in (KEYS.vdi(f"vm{number}.raw") for number in range(3)):
         wanted[key] = replace(VdiRecord.decode(wanted[key]), modified=2e9).encode()
     assert kept(etcd) == wanted

@@ -147,7 +147,7 @@ def _between_sides(seen: Situation) -> Advice:
     why.append(f"The recovery lacks their writes. To give those up, run there: {REJOIN}")
     working = _in_state(seen.members, State.WORKS)
     if seen.running_elsewhere and 2 * len(working) < len(seen.members.states):
-        why.append("To keep them, stop the recovered etcd, so that their own can start again.")
+        why.append(f"To keep them, stop this etcd. Then run on the other hosts: {_START_ETCD}")
         return Advice("systemctl stop etcd", working, why)
     return Advice(RESTORE, ran_on[:1], [*why, f"To keep them, restore from there. {STOP_ALL}"])
 

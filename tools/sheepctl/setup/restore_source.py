@@ -153,6 +153,9 @@ def _completed(chosen: Export, copies: Sequence[Export], key: ClusterKey | None)
     """Take from other copies what one lacks: `metadata export` writes no secrets, for example."""
     site = {name: text for copy in (*copies, chosen) for name, text in copy.site.items()}
     site.pop(_NEW_AUTHORITY, None)
+    if copies and copies[-1].position() > chosen.position():
+        # The hosts may have got new addresses since an older copy.
+        site |= {name: text for name, text in copies[-1].site.items() if name != SECRETS}
     usable = [copy for copy in copies if key and key_of(copy) == key.id]
     if key and usable and key_of(chosen) != key.id:
         say(f"the newest secrets that this key opens are of {moment(usable[-1].created)}")
