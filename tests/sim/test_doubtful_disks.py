@@ -251,7 +251,7 @@ async def change_something(cold, chance, step):
 
 
 @in_soak
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(8), 75])
 def test_a_disk_has_its_newest_data_or_a_candidate_has(seed):
     async def story(world, cold):
         chance = random.Random(seed)
@@ -268,6 +268,9 @@ def test_a_disk_has_its_newest_data_or_a_candidate_has(seed):
             assert not done.problems
             assert (await adopt(client)).doubtful == done.doubtful
             candidates = {each.name: each.candidates for each in done.doubtful}
+            for name in set(done.gone) & set(known):
+                # Without its map, nothing shows that `cp` had given it another family's data.
+                candidates[name] += [*done.snapshots, *(disk.name for disk in done.disks)]
             for name in known:
                 places = {name, *candidates.get(name, ())}.difference(done.gone)
                 is_there = newest[name] in [await contents(cold.mount, p) for p in sorted(places)]

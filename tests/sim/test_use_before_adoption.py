@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api.adoption import adopt, swap_contents
+from sheepfs.api.adoption import adopt, keep_contents, swap_contents
 from sheepfs.api.transfer.access import Access
 from sheepfs.callbacks import read_bytes
 from sheepfs.cluster import restored_maps
@@ -92,7 +92,8 @@ async def test_a_write_spares_the_new_map_of_a_disk_that_changed_its_class(world
         assert "sheepctl metadata adopt" in said.call_args.args[0]
         await change(cold.mount, "empty.raw", 0, noise(1))
         for found in (await adopt(cold.mount)).disks:
-            (name,) = found.origins
+            assert "empty.raw" in found.origins, "`cp` may have filled it from any disk"
+            name = DISK if DISK in found.origins else "empty.raw"
             await swap_contents(cold.mount, name, found.name)
             await cold.mount.catalog.vdis.delete(found.name, 0)
         await assert_all_stays(world, cold)
@@ -113,6 +114,7 @@ async def test_a_write_after_a_forced_unlock_spares_a_later_snapshot(world, cold
         await world.wait_whole()
         await trio.sleep(5)
         (found,) = (await adopt(cold.mount)).snapshots
+        assert await keep_contents(cold.mount, DISK), "after the write, it may be a rollback"
         cold.content[found] = snapshot
         await assert_all_stays(world, cold)
 

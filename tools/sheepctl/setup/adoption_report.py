@@ -56,6 +56,7 @@ def describe_doubts(disks: Sequence[DoubtfulDisk], *, is_held: bool = True) -> I
     if disks:
         yield "A doubtful disk takes no writes, and its backups are neither made nor pruned."
         yield "To decide, read it and its candidates in the mount."
+        yield "If none fits, try the other disks and snapshots with `found-` in their names."
 
 
 def describe_findings(done: Adoption) -> Iterator[str]:
