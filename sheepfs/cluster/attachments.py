@@ -467,7 +467,8 @@ class Attachments:
         if self.is_leaving:
             await self._catalog.store.keep_alive(self._keeper.lease)
         else:
-            await self._catalog.store.revoke(self._keeper.lease)
+            with suppress(WentBackError):  # The lease was in the former etcd.
+                await self._catalog.store.revoke(self._keeper.lease)
 
 
 def _updated(ours: VdiRecord, found: VdiRecord) -> VdiRecord:

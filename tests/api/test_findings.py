@@ -9,8 +9,6 @@ import pytest
 from monitoring.scraping import parse
 
 from fakes.health_facts import NOW, cluster, facts, members
-from sheepfs.recovery.admission import DivergedRecord
-from sheepfs.recovery.sources import NewerCopyRecord
 from sheepctl.findings import exit_code, print_health
 from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
@@ -36,6 +34,8 @@ from sheepfs.core.restore import Restore
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 from sheepfs.metadata.loss_records import Loss, LossRecord
+from sheepfs.recovery.admission import DivergedRecord
+from sheepfs.recovery.sources import NewerCopyRecord
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/operation/troubleshooting.md").read_text()

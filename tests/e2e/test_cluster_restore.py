@@ -1,4 +1,4 @@
-"""docs/operation/runbooks/restore-cluster.md on booted hosts: every byte comes back.
+"""docs/operation/runbooks/lost-etcd.md on booted hosts: every byte comes back.
 
 The cluster loses all its systems, then all of etcd's data, and then a system and the key as well.
 """

@@ -10,9 +10,6 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
-from sheepfs.core.records import FencingRecord
-from sheepfs.core.timeline import OLDER_ETCD
-from sheepfs.recovery import procedure
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
     OutcomeUnknownError,
@@ -24,12 +21,14 @@ from sheepfs.core.errors import (
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, imported
-from sheepfs.core.records import ClusterConfig, VdiRecord
+from sheepfs.core.records import ClusterConfig, FencingRecord, VdiRecord
+from sheepfs.core.timeline import OLDER_ETCD
 from sheepfs.metadata.attach import attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import PATIENCE_S, LeaseKeeper
 from sheepfs.metadata.transfer import export_metadata
 from sheepfs.metadata.unlock import force_unlock
+from sheepfs.recovery import procedure
 from sheepfs.recovery.procedure import ImportResult, accept, import_metadata, propose_acceptance
 from storaged.membership.membership import ensure_config, register
 

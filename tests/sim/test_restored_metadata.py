@@ -11,14 +11,16 @@ from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.health import check_consistency
 from sheepfs.cluster.connecting import join
 from sheepfs.core.cold_records import ColdPoolRecord
-from sheepfs.core.errors import UnreachableError
+from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.metadata.transfer import export_metadata
+from sheepfs.recovery.admission import diverged, give_up
 from sheepfs.recovery.hold import release, stop_waiting
 from sheepfs.recovery.procedure import import_metadata
 from sim.full_drives import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
+from sim.stories import change
 from sim.world import CLUSTER, SimNode, down
 from storaged.store import saved_map
 
@@ -131,6 +133,16 @@ def test_a_node_that_missed_later_writes_does_not_serve_by_itself(is_resumed):
                 await stop_waiting(etcd(world), world.keys)
                 await cold.until("it is let in", lambda: cold.at(stale).replica.gate.is_known)
                 assert "must be started" in str(hold_lines(world.map())[0])
+        if is_resumed:
+            await trio.sleep(10)
+            assert len(await diverged(etcd(world), world.keys)) == 2
+            with down(stale):
+                await restore(world, cold, export)
+                await trio.sleep(10)
+            # It was killed, so it cannot prove that it has written nothing.
+            await trio.sleep(10)
+            (drive,) = await diverged(etcd(world), world.keys)
+            await give_up(etcd(world), world.keys, drive)
         async with mounted(world, cold):
             await world.wait_whole()
             await cold.check_reads()
@@ -167,6 +179,9 @@ async def test_later_disks_stay_until_they_are_given_up(world, cold):
     before = files(world, "objects/", "packs/")
     async with mounted(world, cold):
         await world.wait_whole()
+        with pytest.raises(TerminalError, match="metadata adopt"):
+            await change(cold.mount, DISK, 0, noise(2))
+        world.etcd.commit(Transaction([], [Delete(world.keys.unadopted)]))
         await cold.write(4096, noise(2, 2))
         await cold.check_reads()
         assert "not freed" in str((await check_consistency(cold.mount, repair=True)).left_alone)

@@ -54,6 +54,7 @@ _MEANING = """\
 The cluster will go on with that. Disks and snapshots made later lose their names; their data
 stays until sheepctl metadata release. Before that, run sheepctl metadata adopt: it also finds the
 newest data of older disks. Ids, tokens and epochs continue beyond all that may have been used."""
+_START_ALL = "systemctl start --no-block $(basename -a /etc/systemd/system/*.wants/sheepfs-*)"
 _HELD = "No space is freed until all nodes are accounted for. Then run: sheepctl metadata status"
 _RELEASING = """\
 A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
@@ -207,6 +208,7 @@ async def metadata_accept(arguments: Namespace) -> int:
         facts,
         f"Accepted. Start the storage daemons of cluster {export.name} now. Then start all mounts"
         " again: running mounts may hold disks that etcd does not know.",
+        f"With systemd, run on each host: {_START_ALL}",
         _HELD,
     )
 

@@ -27,7 +27,7 @@ from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.superblock import Superblock
 
-_START_OVER = "docs/operation/runbooks/restore-cluster.md#start-anew-instead"
+_START_OVER = "docs/operation/runbooks/lost-etcd.md#start-anew-instead"
 
 
 def content_of(drive: Path) -> Superblock | None:
