@@ -41,6 +41,12 @@ async def add_unchanging_object(cold):
     await cold.write(4 << 20, noise("unchanging"))
 
 
+async def add_later_map(cold):
+    """Without one, nothing waits for the adoption."""
+    await cold.create("later.raw", 1)
+    del cold.content["later.raw"]
+
+
 def first_snapshot_fails():
     real = _Adopter._add_snapshot
 
@@ -178,6 +184,7 @@ async def test_an_interrupted_move_keeps_its_pool(world, cold):
 async def test_schedules_wait_for_the_adoption(world, cold):
     export = await exported(world)
     await cold.write(0, noise(1))
+    await add_later_map(cold)
     await restore(world, cold, export)
     await require_adoption(etcd(world), world.keys)
     async with mounted(world, cold):
@@ -198,6 +205,7 @@ async def test_writers_and_the_release_wait_for_a_complete_adoption(world, cold)
     cold.content["empty.raw"] = bytearray()
     export = await exported(world)
     await cold.write(0, noise(1, 2), "empty.raw")
+    await add_later_map(cold)
     await restore(world, cold, export)
     await require_adoption(etcd(world), world.keys)
     async with mounted(world, cold):

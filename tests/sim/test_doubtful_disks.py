@@ -35,7 +35,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, TerminalError, UnreachableError, UsageError
 from sheepfs.core.kv import Transaction
-from sheepfs.metadata import transfer
+from sheepfs.recovery import procedure
 from sheepfs.recovery.hold import release_if_settled, require_adoption, stop_waiting
 from sim.packed_cluster import DISK, noise, told, with_packs
 from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of
@@ -192,8 +192,8 @@ async def test_a_holder_runs_through_the_adoption_and_the_release(world, cold):
         await cold.write_to(volume, OBJECT, noise(1))
         # As on a member of etcd that had not yet learnt of the growth.
         await cold.mount.catalog.vdis.update(DISK, lambda record: replace(record, size=OBJECT))
-        with mock.patch.object(transfer, "_running", return_value=""):
-            acceptance = await transfer.propose_acceptance(etcd(world), world.keys, 0.0)
+        with mock.patch.object(procedure, "_running", return_value=""):
+            acceptance = await procedure.propose_acceptance(etcd(world), world.keys, 0.0)
         world.etcd.commit(Transaction([], acceptance.change.changes))
         await require_adoption(etcd(world), world.keys)
         await stop_waiting(etcd(world), world.keys)
