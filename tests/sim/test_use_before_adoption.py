@@ -11,6 +11,7 @@ from sheepfs.api.transfer.access import Access
 from sheepfs.callbacks import read_bytes
 from sheepfs.cluster import restored_maps
 from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import HolderRecord
 from sheepfs.volume import stored_reads
 from sim.packed_cluster import DISK, noise, told
@@ -28,6 +29,11 @@ async def create_empty(cold, *names):
     for name in names:
         await cold.mount.catalog.vdis.create(name, 1 << 20, 3)
         cold.content[name] = bytearray()
+
+
+def let_writers_in(world):
+    """As after the import of an older release, which did not make them wait for the adoption."""
+    world.etcd.commit(Transaction([], [Delete(world.keys.unadopted)]))
 
 
 @told()
@@ -87,6 +93,7 @@ async def test_a_write_spares_the_new_map_of_a_disk_that_changed_its_class(world
     await restore(world, cold, export)
     async with mounted(world, cold):
         await world.wait_whole()
+        let_writers_in(world)
         with mock.patch.object(restored_maps.log, "error") as said, pytest.raises(SheepError):
             await change(cold.mount, DISK, 0, noise(1))
         assert "sheepctl metadata adopt" in said.call_args.args[0]
@@ -109,6 +116,7 @@ async def test_a_write_after_a_forced_unlock_spares_a_later_snapshot(world, cold
     await restore(world, cold, export)
     cold.set(world.keys.holder(record.id), HolderRecord(record.generation, "lost", "client"))
     async with mounted(world, cold):
+        let_writers_in(world)
         assert await cold.mount.attachments.take_from_holder(record.id)
         await cold.write(0, noise(1))
         await world.wait_whole()
