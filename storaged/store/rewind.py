@@ -11,6 +11,8 @@ from array import array
 from collections.abc import Callable
 from itertools import chain
 
+import trio
+
 from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -29,6 +31,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import format_pages, parse_pages
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.timeline import Numbers
+from sheepfs.tasks import plain_errors
 from sheepfs.turns import Turn
 from storaged.store import rows
 from storaged.store.store import Store
@@ -43,6 +46,16 @@ async def drop_layers(store: Store, first: Numbers) -> None:
 
     Durability: all is durable on return.
     """
+    with plain_errors():
+        async with trio.open_nursery() as nursery:
+            # Without this task, nobody hears that a direct write of the log has ended.
+            # A failure of the drive needs no handler here, because the next change raises it.
+            nursery.start_soon(store.run, lambda error: None)
+            await _drop(store, first)
+            nursery.cancel_scope.cancel()
+
+
+async def _drop(store: Store, first: Numbers) -> None:
 
     def is_abandoned(layer: int) -> bool:
         return serial_of(layer) > first.layer

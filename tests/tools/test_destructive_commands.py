@@ -35,6 +35,7 @@ from sheepctl.setup import (
     node_files,
 )
 from sheepctl.setup.host_etcd import HostEtcd
+from sheepctl.setup.host_sources import HostSources
 from sheepctl.setup.restore_source import Source
 from sheepctl.setup.token import Token
 from sheepfs.api import losses, nodes, session
@@ -110,7 +111,7 @@ HARMLESS = {
     "ebs key": "create list delete",
     "ebs region": "add list remove",
     "identity": "authority adopt save issue renew rotate list revoke show",
-    "metadata": "export backup follow compact adopt fetch",
+    "metadata": "status export backup follow compact adopt fetch",
 }
 """They erase no drive, and drop a copy only after another has taken its place."""
 DESTROYERS = {
@@ -238,7 +239,9 @@ class Site:
         self.monkeypatch.setattr(cluster_restore, "_is_open", is_open)
 
     def await_adoption(self):
-        restored = replace(self.map, epoch=2, restore=Restore(1, 1, HighestSeen()))
+        restored = replace(
+            self.map, epoch=2, restore=Restore(1, 1, HighestSeen(), HighestSeen(layer=9))
+        )
         self.sheepctl.put(KEYS.map, restored.encoded)
         self.sheepctl.put(KEYS.unadopted, b"1")
         self.monkeypatch.setattr("sheepctl.commands.metadata.at_stake", AsyncMock(return_value=[]))
@@ -333,7 +336,9 @@ def site(sheepctl, parser, commands, tmp_path, monkeypatch):
     monkeypatch.setattr(cluster_recover, "assess_loss", assess)
     export = Export(CLUSTER, "test", 0.0, 1, {}, {"etcd": ETCD})
     monkeypatch.setattr(
-        cluster_restore, "_source", AsyncMock(return_value=Source(export, None, {}))
+        cluster_restore,
+        "_source",
+        AsyncMock(return_value=(Source(export, None, {}), HostSources(CLUSTER, []))),
     )
     voters = [{"peerURLs": [url]} for url in ETCD.split(",")]
     monkeypatch.setattr(HostEtcd, "list", lambda *_: voters)
