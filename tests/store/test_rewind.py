@@ -30,7 +30,7 @@ async def test_older_data_stays_and_no_map_names_an_abandoned_layer(tmp_path, po
     old, later = (make_layer(next_serial(last, pool, 1), 5, pool) for last in (5, FIRST.layer))
     page = format_pages(array("Q", [old, later])).ljust(BLOCK_SIZE, b"\0")
     the_map, kept, gone = map_object(old, 0), data_object(old, 0), data_object(later, 1)
-    store = open_store(tmp_path / "node", create=True)
+    store = open_store(tmp_path / "node", "c", 4)
     for oid in the_map, kept, gone:
         store.write(rows.Write(oid, 0, page, 0, 1))
     store.keep_copy(gone)
@@ -38,7 +38,7 @@ async def test_older_data_stays_and_no_map_names_an_abandoned_layer(tmp_path, po
         with trio.fail_after(DEADLINE_S):
             await drop_layers(store, FIRST)
         store.close(clean=False)
-        store = open_store(tmp_path / "node")
+        store = open_store(tmp_path / "node", "c", 4)
     assert (store.has(kept), store.has(gone), await store.quarantined()) == (True, False, [])
     assert store.last_layer == serial_of(old)
     first, void, hole, *_ = parse_pages(await store.read(the_map, 0, BLOCK_SIZE))
