@@ -1,6 +1,7 @@
 """Compare the cost of operations among few and many disks: `tools/bench catalog`.
 
-It uses real etcd, daemons and a mount; the disks are empty. It takes about two minutes.
+It uses real etcd, daemons and a mount; the disks are empty. It takes about six minutes.
+Among the many disks, it also measures the copying of the metadata to a host's three drives.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any
 import trio
 
 import sheepfs
-from benchmarks import many_records
+from benchmarks import copy_costs, many_records
 from benchmarks.machine_counters import peak_mib, processor_s
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
@@ -27,6 +28,7 @@ from sheepfs.metadata.etcd import Etcd
 SIZES = (500, 5000)
 SNAPSHOTS = 24
 PATIENCE_S = 300.0
+COPIES = "copies of the metadata"
 
 
 async def _fill(cluster: LocalCluster, disks: int, as_clones: bool) -> None:
@@ -79,6 +81,10 @@ def _among(directory: Path, disks: int, as_clones: bool) -> dict[str, dict[str, 
             client.delete_snapshot(f"many{number}@day1.raw", now=True)
             trio.run(_reclaimed, cluster)
 
+        def rotate(number: int) -> None:
+            client.vdi(f"many{number}.raw").snapshot("hourly")
+            client.delete_snapshot(f"many{number}@day2.raw", now=True)
+
         steps: dict[str, tuple[Callable[[int], object], int]] = {
             "a leader's first reclaim": (lambda _: delete(disks - 1), 1),
             "lookup": (lambda n: (mount / f"many{n}@day2.raw").stat(), min(SIZES)),
@@ -89,16 +95,19 @@ def _among(directory: Path, disks: int, as_clones: bool) -> dict[str, dict[str, 
         }
         results = {title: _cost(pids, *step) for title, step in steps.items()}
         say(f"the leader's peak memory: {max(map(peak_mib, pids['daemons'])):.0f} MiB")
+        if disks == max(SIZES):
+            say(COPIES)
+            results[COPIES] = copy_costs.measure(cluster, directory / "data", disks, rotate)
         return results
 
 
 def measure(as_clones: bool, directory: Path) -> dict[str, Any]:
-    """Return number of disks -> operation -> program -> milliseconds."""
+    """Return number of disks -> operation -> program -> milliseconds; `COPIES` has other units."""
     return {str(disks): _among(directory / str(disks), disks, as_clones) for disks in SIZES}
 
 
 def table(results: dict[str, Any]) -> str:
-    """Return the results as a Markdown table."""
+    """Return the results as Markdown tables."""
     few, many = results.values()
     names = list(next(iter(few.values())))
     rows = [[f"ms among {SIZES[1]} : {SIZES[0]} disks", *names], ["---"] * (1 + len(names))]
@@ -106,6 +115,12 @@ def table(results: dict[str, Any]) -> str:
         pairs = ((many[title][name], few[title][name]) for name in names)
         cells = (f"{a:.1f} : {b:.1f}" + (f" = {a / b:.1f}" if b else "") for a, b in pairs)
         rows.append([title, *cells])
+    copies = [[f"{COPIES} among {SIZES[1]} disks", "measured"], ["---", "---"]]
+    copies += [[title, f"{figure:.1f}"] for title, figure in many[COPIES].items()]
+    return f"{_markdown(rows)}\n\n{_markdown(copies)}"
+
+
+def _markdown(rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
