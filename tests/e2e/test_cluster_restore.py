@@ -56,8 +56,8 @@ def set_up(first, second, third):
     for disk in "vm1", "vm2":
         write(first, disk)
     for system in first, second, third:
-        system.type("systemctl stop sheepfs-export.timer")
-    first.type("exec 3<>/mnt/vdis/vm1.raw; echo boot >&3; systemctl start sheepfs-export")
+        system.type("systemctl stop sheepfs-export.timer sheepfs-follow")
+    first.type("exec 3<>/mnt/vdis/vm1.raw; echo boot >&3; sheepctl metadata backup")
     first.type("sheepctl cluster key --out /root/cluster.key")
     typed(first, "sheepctl metadata fetch /srv/backups /root/fetched --key /root/cluster.key")
     first.type("sheepctl backup list /srv/backups --key-file /root/fetched/offsite.key")

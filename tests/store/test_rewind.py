@@ -32,7 +32,7 @@ async def test_older_data_stays_and_no_map_names_an_abandoned_layer(tmp_path, po
     the_map, kept, gone = map_object(old, 0), data_object(old, 0), data_object(later, 1)
     store = open_store(tmp_path / "node", "c", 4)
     for oid in the_map, kept, gone:
-        store.write(rows.Write(oid, 0, page, 0, 1))
+        store.write(rows.Write(oid, 0, page, 0, 1, rows.NOTHING))
     store.keep_copy(gone)
     for _ in "first time", "again":
         with trio.fail_after(DEADLINE_S):

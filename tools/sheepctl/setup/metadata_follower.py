@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import trio
 
+from sheepctl.setup.host_sources import report_newer_copies
 from sheepctl.setup import metadata_copies
 from sheepfs import durable
 from sheepfs.api import export_directory, export_tip, metadata_backups
@@ -283,7 +284,9 @@ class Follower:
     async def _start_generation(self, place: _Place) -> None:
         await place.call(export_directory.check_room, place.tip.export_bytes if place.tip else 0)
         async with self._listing:
-            await place.call(_add_generation, place.tip, await self._export_for(place))
+            export = await self._export_for(place)
+            await report_newer_copies(self._session)  # The drive may have missed a recovery.
+            await place.call(_add_generation, place.tip, export)
 
     async def _export_for(self, place: _Place) -> Export:
         if trio.current_time() < place.next_listing:
