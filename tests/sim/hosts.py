@@ -132,6 +132,11 @@ class Host:
         self._scopes.append(trio.CancelScope())
         self._site.nursery.start_soon(until_off, self._scopes[-1])
 
+    def end_tasks(self) -> None:
+        """Cancel all that `run` has started."""
+        while self._scopes:
+            self._scopes.pop().cancel()
+
     async def start_mount(self) -> None:
         """Do what the mount's unit does."""
         await self.mount.start()
@@ -179,8 +184,7 @@ class Host:
         self.is_on, self.is_ready = False, trio.Event()
         self.etcd_clients.clear()
         self._site.count_etcd_members()
-        while self._scopes:
-            self._scopes.pop().cancel()
+        self.end_tasks()
         for program in self.programs:
             program.die(silent=True)
             program.is_off = True
