@@ -35,7 +35,7 @@ class Administrator:
         self._ledger = ledger
         self._users = users
         self._rng = rng
-        self._found = []
+        self._rewound: list[Drive] = []
         self._unfinished: dict[Host, EtcdCluster] = {}
         self.restored_from: dict[EtcdCluster, Copy] = {}
 
@@ -51,7 +51,7 @@ class Administrator:
         if member is None or site.etcds_at(host.name):
             return
         with site.command(host, "recover", limit_s):
-            etcd = site.new_etcd(member.etcd, member.data())
+            etcd = site.copy_etcd(member.etcd, member.data())
             await product.recover(self._private_client(etcd), host.drives)
             site.run_members(etcd, host)
 
@@ -67,9 +67,9 @@ class Administrator:
         if not (source or own):
             return
         if source or host not in self._unfinished:
-            chosen = source.export if source else product.choose([copy.export for copy in own])
-            source = source or next(copy for copy in own if copy.export is chosen)
-            self._unfinished[host] = site.new_etcd(source.etcd)
+            offered = product.choices([copy.export for copy in own], host.drives)
+            source = source or self._rng.choice([copy for copy in own if copy.export in offered])
+            self._unfinished[host] = site.new_etcd(source.etcd, source.export.revision)
             self.restored_from[self._unfinished[host]] = source
         etcd = self._unfinished[host]
         export, origin = self.restored_from[etcd]
@@ -128,9 +128,12 @@ class Administrator:
         if report.survivors:
             # The report counts only the copies on nodes that are up.
             down = [n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN]
-            stamps = self._ledger.only_on(self.drives_of({*report.waits_for, *down}))
-            why = f"the loss of nodes {report.waits_for} is accepted"
-            self._ledger.give_up(stamps, why, client.session.store.server)
+            self._ledger.give_up_drives(
+                f"the loss of nodes {report.waits_for} is accepted",
+                lost=self.drives_of(down),
+                rewound=self.drives_of(report.waits_for),
+                etcd=client.session.store.server,
+            )
             await losses.accept_loss(client, cluster_map, report)
 
     async def _remove_nodes(self, host: Host, client: Client) -> None:
@@ -140,27 +143,31 @@ class Administrator:
 
     async def _give_up(self, host: Host, client: Client) -> None:
         if waiting := await product.diverged(client.session):
-            stamps = self._ledger.only_on(self.drives_of(waiting))
-            self._ledger.give_up(stamps, f"the writes of nodes {waiting} are given up")
+            ids = [each.node for each in waiting]
+            for drive in self.drives_of(ids):
+                is_behind = self._site.is_merely_behind(drive, client.session.store.server)
+                assert not is_behind, f"{drive.name} merely fell behind, but waits for a decision"
+            # Drives that were given up before may not have dropped their copies yet.
+            self._rewound += self.drives_of(ids)
+            self._ledger.give_up_drives(f"nodes {ids} are rewound", rewound=self._rewound)
             await product.give_up(client.session, waiting)
 
     async def _adopt(self, host: Host, client: Client) -> None:
         done = await adoption.adopt(client, force=True)
         self._site.history.say("admin", f"  {done}")
-        self._found += done.disks
 
     async def _decide(self, host: Host, client: Client) -> None:
         """Look into each doubtful disk and its candidates, and take the one with the last write."""
-        for name, candidates in (await product.doubts(client, self._found)).items():
-            last_writes = {}
-            for each in (name, *candidates):
+        for disk in await adoption.doubtful_disks(client):
+            name, last_writes = disk.name, {}
+            for each in (name, *disk.candidates):
                 stamps = await self._users.read(client, each)
                 own = [stamp.number for stamp in stamps if stamp.disk == disk_called(name)]
-                last_writes[each] = max(own, default=-1)
+                last_writes[each] = max(own, default=-1), len(own)
             best = max(last_writes, key=last_writes.get)
             self._site.history.say("admin", f"  {name} gets the data of {best}: {last_writes}")
             if best == name:
-                await product.keep(client, name)
+                await adoption.keep_contents(client, name)
             else:
                 await adoption.swap_contents(client, name, best)
 

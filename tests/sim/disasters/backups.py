@@ -40,7 +40,7 @@ class Backups:
             async with product.client() as client:
                 # The simulated copies of the metadata have no secrets.
                 await targets.add(client, NAME, self._url, self._key_file)
-                if await product.may_schedules_run(client.session):
+                if not await product.awaits_adoption(client.session):
                     run = await running.run_now(client, NAME)
                     self._site.history.say("admin", f"  errors: {run.errors}")
         key = await targets.read_key(self._key_file)

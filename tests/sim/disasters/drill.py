@@ -29,7 +29,7 @@ from storaged.store.segments.audit import Audit
 
 PEER_WAIT_S = 5.0
 LOOK_EVERY_S = 2.0
-LOOKS = 50
+LOOKS = 30
 RECLAIM_S = 8.0
 
 
@@ -52,7 +52,7 @@ class Drill:
         """Put an empty drive in the place of one."""
         with down(drive):
             await drive.kill(power=False)
-            self.ledger.give_up(self.ledger.only_on([drive]), f"{drive.name} {why}")
+            self.ledger.give_up_drives(f"{drive.name} {why}", lost=[drive])
             capacity, drive.disk = drive.disk.capacity, FaultyDisk()
             drive.disk.capacity, drive.last_words = capacity, ""
             self.site.metadata_copies[drive].clear()
@@ -78,17 +78,37 @@ class Drill:
         """Do what the product reports until the cluster is whole; then adopt, decide, release."""
         site, host = self.site, self.rng.choice(self.site.hosts)
         self.users.may_vms_run = False
-        await self._restart(site.hosts)
+        await self._consider_newer_source()
+        await self._restart_refusing()
         for _ in range(LOOKS):
             await trio.sleep(LOOK_EVERY_S)
             if not await self._follow_reports(host) and await self._finish(host):
                 return
         raise AssertionError(f"the administrator finds no way out: {site.lacks()}")
 
-    async def _restart(self, hosts: list[Host]) -> None:
-        async with self.site.stopped(hosts):
-            for drive in self.site.nodes:
+    async def _restart_refusing(self) -> None:
+        """Restart the hosts on which a program refuses etcd, because it has seen another side."""
+        site = self.site
+        async with site.stopped([host for host in site.hosts if site.refuses_etcd(host)]):
+            for drive in site.nodes:
                 drive.last_words = ""
+
+    async def _consider_newer_source(self) -> None:
+        """If the product reports a newer copy of the metadata, perhaps restore from it."""
+        site, admin = self.site, self.admin
+        exports = {h.name: [copy.export for copy in admin.copies_on(h)] for h in site.hosts}
+        async with product.client() as client:
+            reported = await product.newer_sources(client.session, exports)
+        copies = admin.copies_on(*site.hosts)
+        if not reported:
+            used = admin.restored_from.get(site.etcd)
+            is_missed = used and any(copy.is_newer_than(used) for copy in copies)
+            assert not is_missed, "a newer copy of the metadata is neither chosen nor reported"
+        if not reported or self.rng.random() < 0.5:
+            return
+        source = next(copy for copy in copies if copy.export is reported[0])
+        await admin.restore(site.hosts[0], source=source)
+        self.keep(site.etcds[-1])
 
     async def _follow_reports(self, host: Host) -> bool:
         """Take the next step towards a whole cluster; return whether any was left."""
@@ -111,9 +131,11 @@ class Drill:
             await admin.run(host, "give_up")
         elif hold.awaited and present.isdisjoint(hold.awaited):
             await admin.run(host, "resume")
-        elif absent and present.isdisjoint(absent):
+        elif waiting_groups(cluster_map) and present.isdisjoint(absent):
             await trio.sleep(PEER_WAIT_S)
-            await admin.run(host, "accept_loss" if waiting_groups(site.map()) else "remove_nodes")
+            await admin.run(host, "accept_loss")
+        elif absent and present.isdisjoint(absent):
+            await admin.run(host, "remove_nodes")
         else:
             return bool(site.lacks() or cluster_map.awaits_saved_maps)
         return True
@@ -137,20 +159,23 @@ class Drill:
             files = [*await vdis.list_all(client), *await snapshots.list_all(client)]
             served = {each.name: await self.users.read(client, each.name) for each in files}
         site.history.say("-", f"served: {served}")
-        lost = self.ledger.owed().difference(*served.values())
-        assert not lost, f"I19: nobody gave up {sorted(lost)}, but no disk or snapshot has them"
+        self._check_served(served)
         self.backups.check(self.ledger.owed())
-        self._check_source()
         await site.wait_whole()
         maps = {map_object(each.record.map, 0) for each in files}
         held = [holdings_of(drive).named for drive in site.nodes]
         await site.check_replicas(maps.union(*(on.get(oid, ()) for on in held for oid in maps)))
 
-    def _check_source(self) -> None:
-        if used := self.admin.restored_from.get(self.site.etcd):
-            for copy in self.admin.copies_on(*self.site.hosts):
-                is_newer = copy.etcd is used.etcd and copy.export.revision > used.export.revision
-                assert not (is_newer and copy.export.keys.keys() - used.export.keys.keys()), "a newer copy of the metadata is ignored"
+    def _check_served(self, served: dict[str, set[Stamp]]) -> None:
+        owed = self.ledger.owed()
+        lost = owed.difference(*served.values())
+        assert not lost, f"I19: nobody gave up {sorted(lost)}, but no disk or snapshot has them"
+        for name, stamps in served.items():
+            disk = disk_called(name)
+            # If a disk's own map is lost, its data may be left only under another name.
+            if "@" not in name and disk not in self.ledger.damaged:
+                lacking = sorted(stamp for stamp in owed - stamps if stamp.disk == disk)
+                assert not lacking, f"{name} shows former contents, without {lacking}"
 
 
 @asynccontextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
@@ -11,7 +12,7 @@ import trio
 
 from fakes.memory_etcd import FIRST_LEASE, Saved
 from sheepfs.core.errors import UnreachableError
-from sheepfs.metadata.history import History, RevisionGuard
+from sheepfs.metadata.history import RevisionGuard, WentBackError
 from sim.machine import SimEtcd, SimEtcdServer
 from sim.network import SimHost
 
@@ -22,21 +23,24 @@ class EtcdCluster(SimEtcdServer):
     """One etcd. Each recovery, restore or rollback makes another.
 
     Attributes:
-        ancestry: this etcd, and those that its data came from.
+        ancestry: this etcd and those that its data came from, with the last revision of each
+            that it has.
+        shown: the last revision that each host was able to see.
         voters: the hosts that count for its majority.
         quorum: those of them that serve now.
     """
 
-    def __init__(self, number: int, parent: EtcdCluster | None, state: Saved | None) -> None:
+    def __init__(self, number: int, parent: EtcdCluster | None, revision: int) -> None:
         super().__init__()
         self.name = f"etcd{number}"
-        self.ancestry: list[EtcdCluster] = [self, *(parent.ancestry if parent else ())]
+        self.ancestry: dict[EtcdCluster, float] = {self: math.inf}
+        if parent:
+            self.ancestry |= parent.ancestry | {parent: revision}
+        self.shown: dict[str, float] = {}
         self.voters: set[str] = set()
         self.quorum: list[str] = []
         # A lease's id is a daemon's incarnation, and real clusters never issue the same one.
         self._ids = count(FIRST_LEASE + (number << 24))
-        if state:
-            self.restore(state)
 
 
 @dataclass
@@ -58,7 +62,6 @@ class RoamingClient(SimEtcd):
     ) -> None:
         super().__init__(SimEtcdServer(), host, rng)
         self._reachable = reachable
-        self._history = History()
         self._guards: dict[EtcdCluster, RevisionGuard] = {}
         self._watches: list[trio.CancelScope] = []
         self.reconnect()
@@ -79,6 +82,13 @@ class RoamingClient(SimEtcd):
                 watch.cancel()
         if self._is_partitioned:
             self.heal()
+
+    def is_refusing(self) -> bool:
+        try:
+            self._look()
+        except WentBackError:
+            return True
+        return False
 
     async def _call(self) -> None:
         await trio.sleep(self._host.network.latency())

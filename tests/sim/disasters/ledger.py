@@ -107,15 +107,20 @@ class Ledger:
 
     Attributes:
         flushed: the writes that a VM has seen flushed.
+        changed: the disks that users have worked on since the first fault.
+        damaged: the disks of which a loss was allowed because of a drive.
     """
 
     def __init__(self, site: DisasterSite) -> None:
         self.flushed: set[Stamp] = set()
+        self.changed: set[int] = set()
+        self.damaged: set[int] = set()
         self._site = site
         self._writes = Counter[int]()
         self._given_up: list[tuple[set[Stamp], EtcdCluster | None]] = []
 
     def next_stamp(self, disk: int) -> Stamp:
+        self.changed.add(disk)
         self._writes[disk] += 1
         return Stamp(disk, self._writes[disk] - 1)
 
@@ -142,11 +147,29 @@ class Ledger:
             if not is_refused:
                 self.give_up(stamps, why)
 
-    def only_on(self, drives: Collection[Drive]) -> set[Stamp]:
-        """Return the writes that some map leads to only with the help of these drives."""
+    def give_up_drives(
+        self,
+        why: str,
+        *,
+        lost: Collection[Drive] = (),
+        rewound: Collection[Drive] = (),
+        etcd: EtcdCluster | None = None,
+    ) -> None:
+        """Allow the loss of what some map leads to only with the help of some drives.
+
+        Args:
+            rewound: these drives only lose their writes on another side. That is no excuse for
+                losing a disk which nobody has changed on any side.
+        """
         held = {drive: holdings_of(drive) for drive in self._site.nodes}
-        others = [holdings for drive, holdings in held.items() if drive not in drives]
-        return {stamp for _, stamp in _paths(held.values()) - _paths(others)}
+
+        def only_on(drives: Collection[Drive]) -> set[Stamp]:
+            others = [holdings for drive, holdings in held.items() if drive not in drives]
+            return {stamp for _, stamp in _paths(held.values()) - _paths(others)}
+
+        stamps = only_on(lost) | {s for s in only_on([*lost, *rewound]) if s.disk in self.changed}
+        self.damaged |= {stamp.disk for stamp in stamps}
+        self.give_up(stamps, why, etcd)
 
     def owed(self) -> set[Stamp]:
         """Return the writes that the site must serve."""

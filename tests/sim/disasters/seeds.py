@@ -88,6 +88,7 @@ class Chance:
         drill, rng = self._drill, self._rng
         await self.work(4)
         await drill.backups.run(rng.choice(self._running()))
+        drill.ledger.changed.clear()
         if rng.random() < 0.25:
             await rng.choice(self._running()).cut_power()
             await trio.sleep(VOTE_S)
@@ -141,7 +142,7 @@ class Chance:
         await trio.sleep(2)  # Nodes take a second to note etcd's last write.
         hosts = site.side_of(self._rng.choice(self._running()))
         site.lose_members(*hosts)
-        site.run_members(site.new_etcd(*self._snapshot), *hosts[: len(site.etcd_hosts)])
+        site.run_members(site.copy_etcd(*self._snapshot), *hosts[: len(site.etcd_hosts)])
 
     async def lose_drive(self) -> None:
         """A drive dies, and so do most members of etcd."""

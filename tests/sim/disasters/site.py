@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -29,6 +30,12 @@ class Copy(NamedTuple):
 
     export: Export
     etcd: EtcdCluster
+
+    def is_newer_than(self, other: Copy) -> bool:
+        """Return whether it is a later copy of the same etcd, in which users' disks differ."""
+        is_later = self.etcd is other.etcd and self.export.revision > other.export.revision
+        differing = self.export.keys.keys() ^ other.export.keys.keys()
+        return is_later and any(key.startswith("vdis/d") for key in differing)
 
 
 def node_on(drive: Drive) -> int | None:
@@ -78,10 +85,16 @@ class DisasterSite(Site):
     def etcd_hosts(self) -> list[Host]:
         return self.hosts[:ETCD_MEMBERS]
 
-    def new_etcd(self, parent: EtcdCluster | None = None, data: Saved | None = None) -> EtcdCluster:
-        """Return an etcd that has no members yet, so that no program reaches it."""
-        self.etcds.append(EtcdCluster(len(self.etcds) + 1, parent, data))
+    def new_etcd(self, parent: EtcdCluster | None = None, revision: int = 0) -> EtcdCluster:
+        """Return an empty etcd that has no members yet, so that no program reaches it."""
+        self.etcds.append(EtcdCluster(len(self.etcds) + 1, parent, revision))
         return self.etcds[-1]
+
+    def copy_etcd(self, parent: EtcdCluster, data: Saved) -> EtcdCluster:
+        """Like `new_etcd`, with the data of a member or a snapshot, leases included."""
+        etcd = self.new_etcd(parent, data.revision)
+        etcd.restore(data)
+        return etcd
 
     def run_members(self, etcd: EtcdCluster, *hosts: Host) -> None:
         """Give hosts a member of an etcd, in place of the one that they have."""
@@ -104,13 +117,20 @@ class DisasterSite(Site):
         """See World."""
         client = RoamingClient(partial(self.etcds_at, host.host_name), host, self._etcd_rng)
         self._roaming.append(client)
+        self.clients[host.name] = client
         return client
+
+    def refuses_etcd(self, host: Host) -> bool:
+        """Return whether a host's mount or one of its daemons logs that it refuses etcd."""
+        clients = [self.clients.get(program.name) for program in host.programs]
+        return any(client.is_refusing() for client in clients if client)
 
     def count_etcd_members(self) -> None:
         """See Site. An election takes no time here."""
         for etcd in self.etcds:
             if etcd.voters:
                 self._find_quorum(etcd)
+                self._note_readers(etcd)
         for client in self._roaming:
             client.reconnect()
 
@@ -129,6 +149,18 @@ class DisasterSite(Site):
             etcd.is_down = True
         elif etcd.is_down:
             etcd.elect()
+
+    def _note_readers(self, etcd: EtcdCluster) -> None:
+        for host in self.hosts:
+            if host.is_on and etcd in self.etcds_at(host.name):
+                etcd.shown[host.name] = math.inf
+            elif etcd.shown.get(host.name) == math.inf:
+                etcd.shown[host.name] = etcd.revision
+
+    def is_merely_behind(self, drive: Drive, kept: EtcdCluster) -> bool:
+        """Return whether an etcd has all the metadata that a drive's host ever could see."""
+        host = drive.host.host_name
+        return all(e.shown.get(host, 0) <= kept.ancestry.get(e, 0) for e in self.etcds)
 
     # -- programs ---------------------------------------------------------------------------
 

@@ -48,6 +48,7 @@ class Users:
                 if names:
                     name = self._rng.choice(names)
                     self._site.history.say(host.name, f"{chore} {name}")
+                    self._ledger.changed.add(disk_called(name))
                     await getattr(self, f"_{chore}")(host, client, name)
 
     async def read(self, client: Client, name: str) -> set[Stamp]:
