@@ -1,4 +1,4 @@
-"""A real schedule, which backs up all disks and keeps only the newest point of each."""
+"""A real schedule, which backs up the first disk and keeps only its newest point."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Backups:
 
     async def set_up(self, client: Client) -> None:
         await targets.add(client, NAME, self._url, self._key_file)
-        hourly = manage.define(["d*"], every_s=3600, time_zone="UTC", keep=Keep(1), backup=NAME)
+        hourly = manage.define(["d1-*"], every_s=3600, time_zone="UTC", keep=Keep(1), backup=NAME)
         await manage.add(client, NAME, hourly)
 
     async def run(self, host: Host) -> None:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import trio
 
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.api import restored_metadata, snapshots, vdis
+from sheepfs.api import restored_metadata, session, snapshots, vdis
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.geometry import map_object
@@ -23,14 +23,16 @@ from sim.disasters.ledger import Ledger, Stamp, disk_called, holdings_of
 from sim.disasters.site import DisasterSite, node_on
 from sim.disasters.users import Users
 from sim.hosts import Drive, Host
+from sim.machine import HOST
 from sim.site_admin import SiteAdmin
 from sim.world import down
+from storaged.space import reclaim
 from storaged.store.segments.audit import Audit
 
 PEER_WAIT_S = 5.0
 LOOK_EVERY_S = 2.0
 LOOKS = 30
-RECLAIM_S = 8.0
+RECLAIM_S = reclaim.LOOK_EVERY_S + 1
 
 
 class Drill:
@@ -184,6 +186,7 @@ async def at_work(site: DisasterSite, rng: Random, *copies: int) -> AsyncIterato
     with (
         SiteAdmin(site).installed(),
         tempfile.TemporaryDirectory() as directory,
+        patch.object(session, "owner_name", lambda _: f"{HOST.get().host_name}:2:sheepctl"),
         patch.object(Audit, "is_enabled", False),  # It is costly, and the other seeds run it.
     ):
         site.after_mounting = trio.lowlevel.checkpoint

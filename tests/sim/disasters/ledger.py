@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Collection, Iterable
+from contextlib import closing
 from typing import NamedTuple
 
 from fakes.drive import SegmentView
-from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, is_map_object
 from sim.directories import copy_of
 from sim.disasters.etcds import EtcdCluster
@@ -133,19 +132,6 @@ class Ledger:
         """Allow the loss of some writes; with `etcd`, only if the site goes on from that etcd."""
         self._given_up.append((set(stamps), etcd))
         self._site.history.say("ledger", f"{why}: {sorted(self._given_up[-1][0])} may be lost")
-
-    @contextmanager
-    def giving_up(self, stamps: Iterable[Stamp], why: str) -> Iterator[None]:
-        """Like `give_up`, unless the block is refused. An interrupted one may have taken effect."""
-        is_refused = False
-        try:
-            yield
-        except (UsageError, TerminalError):
-            is_refused = True
-            raise
-        finally:
-            if not is_refused:
-                self.give_up(stamps, why)
 
     def give_up_drives(
         self,

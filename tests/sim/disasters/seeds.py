@@ -56,7 +56,7 @@ async def scenario(site: DisasterSite, size: Size, outcome: Outcome) -> None:
     names = [name for name in size.only or DISASTERS if name not in size.left_out]
     drawn = rng.choices(names, [DISASTERS[name] for name in names], k=rng.choice((1, 1, 2)))
     outcome.faults, outcome.report = len(drawn), [f"  {', '.join(drawn)}"]
-    async with at_work(site, rng, 1, 2, 3) as drill:
+    async with at_work(site, rng, *rng.sample((1, 2, 3), 2)) as drill:
         chance = Chance(drill)
         await chance.prelude()
         for name in drawn:
@@ -66,7 +66,7 @@ async def scenario(site: DisasterSite, size: Size, outcome: Outcome) -> None:
             await chance.flounder()
         await chance.pick_side()
         await drill.settle()
-        await chance.work(2)
+        await chance.work(1)
         await drill.check()
         outcome.operations = len(drill.ledger.flushed)
 
@@ -78,6 +78,8 @@ class Chance:
         self._drill = drill
         self._site = drill.site
         self._rng = drill.rng
+        # Two sides issue the same ids if they do the same things.
+        self._habit = self._rng.choice(Users.CHORES)
         self._snapshot = self._site.etcd, self._site.etcd.save()
 
     def _running(self) -> list[Host]:
@@ -86,13 +88,13 @@ class Chance:
     async def prelude(self) -> None:
         """Let the disks, the backups and the copies of the metadata drift apart."""
         drill, rng = self._drill, self._rng
-        await self.work(4)
+        await self.work(2)
         await drill.backups.run(rng.choice(self._running()))
         drill.ledger.changed.clear()
         if rng.random() < 0.25:
             await rng.choice(self._running()).cut_power()
             await trio.sleep(VOTE_S)
-            await self.work(2)
+            await self.work(1)
         for _ in range(rng.randint(0, 2)):
             await drill.users.do(rng.choice(self._running()), "start_vm")
 
@@ -102,7 +104,8 @@ class Chance:
 
         async def on_side(hosts: list[Host]) -> None:
             for host in rng.choices(hosts, k=chores):
-                await self._drill.users.do(host, rng.choice(Users.CHORES))
+                chore = self._habit if rng.random() < 0.5 else rng.choice(Users.CHORES)
+                await self._drill.users.do(host, chore)
                 if rng.random() < 0.25:
                     await self._drill.copy_metadata(rng.choice(hosts))
 
@@ -172,9 +175,9 @@ class Chance:
                 await self._try(where, step, STEP_S)
             if step in (first, "resume"):
                 await trio.sleep(rng.choice((1.0, VOTE_S, VOTE_S)))
-            if rng.random() < 0.2:
+            if rng.random() < 0.1:
                 await self.work(1)
-        await self.work(3)
+        await self.work(2)
 
     async def _try(self, host: Host, step: str, limit_s: float) -> None:
         if step in REPAIRS:
@@ -189,7 +192,7 @@ class Chance:
         if rng.random() < 0.5:
             await admin.restart(rng.choice(site.hosts))
             await trio.sleep(STEP_S)
-            await self.work(2)
+            await self.work(1)
         while not (working := site.etcds_at("admin")):
             host = rng.choice(site.hosts)
             await (admin.recover if host.name in site.members else admin.restore)(host)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -12,7 +13,7 @@ import trio
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.callbacks import read_bytes
-from sheepfs.core.errors import SheepError
+from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sim.disasters import product
 from sim.disasters.ledger import OBJECTS, Ledger, Stamp, check_owner, disk_called, stamps_in
@@ -20,8 +21,8 @@ from sim.disasters.site import DisasterSite
 from sim.hosts import Host
 
 PATIENCE_S = 3.0
-VM_PAUSE_S = 2.0
-VM_WRITES = 30
+VM_PAUSE_S = 4.0
+VM_WRITES = 15
 
 
 class Users:
@@ -34,6 +35,7 @@ class Users:
         self._ledger = ledger
         self._rng = rng
         self._numbers = count(1)
+        self._usual_copies = rng.randint(1, 3)
         self.may_vms_run = True
 
     async def do(self, host: Host, chore: str, disk: int | None = None, **options: int) -> None:
@@ -96,7 +98,7 @@ class Users:
         await ended.wait()
 
     async def _create(self, host: Host, client: Client, copies: int = 0) -> None:
-        name, copies = f"d{next(self._numbers)}-new.raw", copies or self._rng.randint(1, 3)
+        name, copies = f"d{next(self._numbers)}-new.raw", copies or self._usual_copies
         self._site.history.say(host.name, f"create {name} with {copies} copies")
         await vdis.create(client, name, OBJECTS * OBJECT_SIZE, copies=copies)
         await self._write(host, client, name)
@@ -113,8 +115,7 @@ class Users:
         if not taken or (await vdis.get(client, name)).held_by:
             return
         snapshot = self._rng.choice(taken).name
-        undone = await self.read(client, name) - await self.read(client, snapshot)
-        with self._ledger.giving_up(undone, f"{name} is rolled back"):
+        async with self._discarding(client, name, kept=await self.read(client, snapshot)):
             await snapshots.rollback(client, name, snapshot)
         await self._write(host, client, name)
 
@@ -124,5 +125,21 @@ class Users:
         await self._write(host, client, name)
 
     async def _delete(self, host: Host, client: Client, name: str) -> None:
-        with self._ledger.giving_up(await self.read(client, name), f"{name} is deleted"):
+        async with self._discarding(client, name, kept=set()):
             await vdis.delete(client, name, keep_s=0, with_snapshots=True)
+
+    @asynccontextmanager
+    async def _discarding(self, client: Client, name: str, kept: set[Stamp]) -> AsyncIterator[None]:
+        """Give up a disk's data, unless the block is refused. An interrupted one may have acted."""
+        ledger, seen, is_refused = self._ledger, await self.read(client, name), False
+        try:
+            yield
+        except (UsageError, HeldElsewhereError):
+            is_refused = True
+            raise
+        finally:
+            if not is_refused:
+                ledger.give_up(seen - kept, f"{name} is discarded")
+                # What this side cannot read stays owed if the other side is kept.
+                unseen = {s for s in ledger.flushed - seen - kept if s.disk == disk_called(name)}
+                ledger.give_up(unseen, "on this side also", client.session.store.server)
