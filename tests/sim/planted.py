@@ -27,6 +27,7 @@ from sim.planted_lanes import (
 )
 from sim.planted_outages import IN_OUTAGES
 from sim.planted_packs import IN_PACKS, edit
+from sim.planted_recovery import IN_RECOVERIES
 from sim.planted_segments import IN_SEGMENTS
 from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
 from sim.planted_splits import IN_SPLITS
@@ -260,7 +261,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
-ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES | IN_LANES
+ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES | IN_LANES | IN_RECOVERIES
 
 
 @contextmanager

@@ -1,0 +1,98 @@
+"""Scripted disasters. Each ends as a seed does: the administrator settles all, and I19 holds."""
+
+from random import Random
+
+import pytest
+import trio
+
+from e2e.soak import in_soak, slow
+from sim.disasters.drill import at_work
+from sim.disasters.seeds import VOTE_S, make_site
+from sim.scenario import Size, run
+
+pytestmark = slow
+
+
+def problem_of(story, copies, bug=""):
+    """Run a story on three hosts, which have the disk 1 with so many copies."""
+
+    async def scenario(site, size, outcome):
+        async with at_work(site, Random(0), copies) as drill:
+            await story(drill, *site.hosts)
+            await drill.settle()
+            await drill.check()
+
+    outcome = run(0, Size(bug=bug, watches_scrubs=False), scenario, make_world=make_site)
+    print(*outcome.history, sep="\n")
+    return outcome.problem
+
+
+async def go_on_alone(drill, host):
+    """Follow the runbook for dead hosts, once this host has an etcd."""
+    await drill.admin.run(host, "resume")
+    await trio.sleep(VOTE_S)
+    for step in ("accept_loss", "remove_nodes", "adopt"):
+        await drill.admin.run(host, step)
+
+
+async def both_sides_write(drill, first, second, third):
+    drill.site.cut(third)
+    await drill.admin.recover(third)
+    await go_on_alone(drill, third)
+    for host in (first, third):
+        flushed = len(drill.ledger.flushed)
+        await drill.users.do(host, "create", copies=3)
+        await drill.users.do(host, "write", 1)
+        assert len(drill.ledger.flushed) >= flushed + 2
+    drill.keep(drill.site.etcds[0])
+    drill.bring_hosts_back()
+
+
+async def a_rollback_follows_the_last_copy(drill, first, second, third):
+    await drill.users.do(first, "roll_back", 1)
+    await drill.backups.run(first)
+    await drill.admin.restore(first)
+    drill.keep(drill.site.etcds[-1])
+
+
+async def a_restore_begins_on_a_host_that_was_off(drill, first, second, third):
+    await first.cut_power()
+    await trio.sleep(VOTE_S)
+    await drill.users.do(second, "create", copies=3)
+    await drill.copy_metadata(second)
+    drill.site.lose_members(first, second, third)
+    drill.bring_hosts_back()
+    await drill.admin.restore(first)
+    drill.keep(drill.site.etcds[-1])
+
+
+@pytest.mark.parametrize(
+    ("story", "copies"),
+    [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
+)
+def test_a_recovery_destroys_nothing(story, copies):
+    assert not problem_of(story, copies)
+
+
+@in_soak
+@pytest.mark.parametrize(
+    ("story", "copies"),
+    [
+        (a_restore_begins_on_a_host_that_was_off, 3),
+    ],
+)
+def test_nor_does_it_in_a_rarer_case(story, copies):
+    assert not problem_of(story, copies)
+
+
+@in_soak
+@pytest.mark.parametrize(
+    ("bug", "story", "copies", "finding"),
+    [
+        ("recover_without_a_timeline", both_sides_write, 3, "I19"),
+        ("overwrite_diverged_drives", both_sides_write, 3, "I19"),
+        ("doubt_no_disk", a_rollback_follows_the_last_copy, 1, "former contents"),
+    ],
+)
+def test_a_planted_bug_fails_a_story_of_the_gate(bug, story, copies, finding):
+    assert finding in problem_of(story, copies, bug).rpartition("AssertionError")[2]
