@@ -8,7 +8,7 @@ Always holds:
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -21,7 +21,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, names_digest
 from sheepfs.core.records import Record
-from sheepfs.core.timeline import EXPORT, Origin, Past, descends, shared_epoch
+from sheepfs.core.timeline import EXPORT, Chain, Origin, Past, descends, id_of, shared_epoch
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.metadata.transfer import export_metadata
@@ -68,7 +68,7 @@ class Copy:
         if not self.map.chain or not descends(self.map.chain, other.map.chain):
             return False
         # With the release, an operator has accepted whatever the recovery lacked.
-        return self.map.restore is None or not _is_missed(other, self.map)
+        return self.map.restore is None or not _is_missed(other, self.map.chain)
 
 
 def _includes(one: Origin, other: Origin) -> bool:
@@ -76,13 +76,23 @@ def _includes(one: Origin, other: Origin) -> bool:
     return is_as_late or one.names == other.names
 
 
-def _is_missed(copy: Copy, current: ClusterMap) -> bool:
-    """Return whether a copy has changes from before the last recovery that this has missed."""
-    if not current.chain or len(copy.map.chain) >= len(current.chain):
+def _is_missed(copy: Copy, chain: Chain) -> bool:
+    """Return whether a copy has changes that a chain's last recovery has missed."""
+    if len(copy.map.chain) >= len(chain):
         return False
-    origin, state = current.chain[-1].origin, copy.state
-    is_later = descends(current.chain, copy.map.chain) and state.position > origin.position
+    origin, state = chain[-1].origin, copy.state
+    is_later = descends(chain, copy.map.chain) and state.position > origin.position
     return is_later and state.names != origin.names
+
+
+def _recoveries(chain: Chain) -> Iterator[Chain]:
+    """Yield the chain of each recovery that the metadata has come through, the last one first."""
+    wanted = id_of(chain)
+    while chain:
+        if id_of(chain) == wanted:
+            yield chain
+            wanted = chain[-1].origin.timeline
+        chain = chain[:-1]
 
 
 def newest(copies: Iterable[Copy], drives: Sequence[Past] = ()) -> list[Copy]:
@@ -137,13 +147,16 @@ class NewerCopyRecord(Record):
 async def report_newer(
     store: Store, keys: Keys, current: ClusterMap, host: str, copies: Iterable[Copy]
 ) -> None:
-    """Tell the cluster if one of a host's copies has what the last recovery missed."""
-    missed = [copy for copy in copies if _is_missed(copy, current)]
+    """Tell the cluster if one of a host's copies has what a recovery has missed."""
+    chains = list(_recoveries(current.chain))
+    missed = [copy for copy in copies if any(_is_missed(copy, chain) for chain in chains)]
     if not missed:
         return
     best = max(missed, key=lambda copy: copy.export.position())
     position, key = best.export.position(), keys.newer_copies + host
     known = await Records(store, keys).get(key, NewerCopyRecord)
+    if known and known.is_dismissed and known.position >= position:
+        return  # The decision outlives later recoveries.
     if known is None or known.timeline != current.timeline or known.position < position:
         record = NewerCopyRecord(host, current.timeline, best.id, position, best.export.created)
         await store.commit(Transaction([], [Put(key, record.encode())]))
