@@ -77,6 +77,8 @@ async def check_in(store: Store, keys: Keys, drive: Arrival) -> tuple[Verdict, C
         is_open = current.awaits_saved_maps
         verdict = judge(drive.past, current.chain, is_open=is_open, is_first=bool(unused))
         if verdict in (Verdict.REWINDS, Verdict.DIVERGED):
+            if is_open and (again := await read_map(store, keys)) and again.map != current:
+                continue  # Another drive was first, and may have brought this one's timeline.
             await _refuse_rollback(store, keys, current.chain, drive.past.chain)
             return verdict, current.chain
         if restore is None or (verdict is Verdict.JOINS and drive.seen.epoch >= restore.epoch):
