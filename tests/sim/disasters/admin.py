@@ -147,9 +147,15 @@ class Administrator:
             for drive in self.drives_of(ids):
                 is_behind = self._site.is_merely_behind(drive, client.session.store.server)
                 assert not is_behind, f"{drive.name} merely fell behind, but waits for a decision"
+                if self._rng.random() < 0.3:
+                    drive.process.calls_left = self._rng.randrange(300)  # It dies while it rewinds.
             # Drives that were given up before may not have dropped their copies yet.
             self._rewound += self.drives_of(ids)
-            self._ledger.give_up_drives(f"nodes {ids} are rewound", rewound=self._rewound)
+            self._ledger.give_up_drives(
+                f"nodes {ids} are rewound",
+                rewound=self._rewound,
+                in_favour_of=client.session.store.server,
+            )
             await product.give_up(client.session, waiting)
 
     async def _adopt(self, host: Host, client: Client) -> None:

@@ -50,11 +50,11 @@ class Drill:
         for host in hosts:
             await self.admin.run(host, "copy_metadata", 1.0)
 
-    async def replace_drive(self, drive: Drive, why: str) -> None:
+    async def replace_drive(self, drive: Drive, why: str, kept: EtcdCluster | None = None) -> None:
         """Put an empty drive in the place of one."""
         with down(drive):
             await drive.kill(power=False)
-            self.ledger.give_up_drives(f"{drive.name} {why}", lost=[drive])
+            self.ledger.give_up_drives(f"{drive.name} {why}", lost=[drive], in_favour_of=kept)
             capacity, drive.disk = drive.disk.capacity, FaultyDisk()
             drive.disk.capacity, drive.last_words = capacity, ""
             self.site.metadata_copies[drive].clear()
@@ -122,7 +122,7 @@ class Drill:
             return True
         if removed := [drive for drive in site.nodes if "removed" in drive.last_words]:
             for drive in removed:
-                await self.replace_drive(drive, "was removed, and is erased")
+                await self.replace_drive(drive, "was removed, and is erased", site.etcd)
             return True
         async with product.client() as client:
             hold = await restored_metadata.get_hold(client)

@@ -13,9 +13,11 @@ from contextlib import closing
 from typing import NamedTuple
 
 from fakes.drive import SegmentView
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, is_map_object
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, is_map_object, map_object
+from sheepfs.core.records import VdiRecord
 from sim.directories import copy_of
 from sim.disasters.etcds import EtcdCluster
+from sim.disasters.product import KEYS
 from sim.disasters.site import DisasterSite, node_on
 from sim.hosts import Drive
 
@@ -117,6 +119,7 @@ class Ledger:
         self._site = site
         self._writes = Counter[int]()
         self._given_up: list[tuple[set[Stamp], EtcdCluster | None]] = []
+        self._given_up_elsewhere: list[tuple[set[Stamp], EtcdCluster]] = []
 
     def next_stamp(self, disk: int) -> Stamp:
         self.changed.add(disk)
@@ -140,24 +143,37 @@ class Ledger:
         lost: Collection[Drive] = (),
         rewound: Collection[Drive] = (),
         etcd: EtcdCluster | None = None,
+        in_favour_of: EtcdCluster | None = None,
     ) -> None:
         """Allow the loss of what some map leads to only with the help of some drives.
 
         Args:
             rewound: these drives only lose their writes on another side. That is no excuse for
                 losing a disk which nobody has changed on any side.
+            etcd: see `give_up`.
+            in_favour_of: if the site goes on from this etcd, its disks must keep all that the
+                other drives hold of them.
         """
         held = {drive: holdings_of(drive) for drive in self._site.nodes}
 
-        def only_on(drives: Collection[Drive]) -> set[Stamp]:
-            others = [holdings for drive, holdings in held.items() if drive not in drives]
-            return {stamp for _, stamp in _paths(held.values()) - _paths(others)}
+        def paths_without(*drives: Drive) -> set[tuple[int, Stamp]]:
+            return _paths([holdings for drive, holdings in held.items() if drive not in drives])
 
-        stamps = only_on(lost) | {s for s in only_on([*lost, *rewound]) if s.disk in self.changed}
+        every, left = paths_without(), paths_without(*lost, *rewound)
+        stamps = {stamp for _, stamp in every - paths_without(*lost)}
+        stamps |= {stamp for _, stamp in every - left if stamp.disk in self.changed}
+        if in_favour_of:
+            records = [kv for key, kv in in_favour_of.keys.items() if key.startswith(KEYS.vdis)]
+            maps = {map_object(VdiRecord.decode(kv.value).map, 0) for kv in records}
+            self._given_up_elsewhere.append((stamps, in_favour_of))
+            stamps = stamps - {stamp for oid, stamp in left if oid in maps}
         self.damaged |= {stamp.disk for stamp in stamps}
         self.give_up(stamps, why, etcd)
 
     def owed(self) -> set[Stamp]:
         """Return the writes that the site must serve."""
-        valid = (None, *self._site.etcd.ancestry)
-        return self.flushed.difference(*(each for each, etcd in self._given_up if etcd in valid))
+        kept = (None, *self._site.etcd.ancestry)
+        return self.flushed.difference(
+            *(stamps for stamps, etcd in self._given_up if etcd in kept),
+            *(stamps for stamps, etcd in self._given_up_elsewhere if etcd not in kept),
+        )

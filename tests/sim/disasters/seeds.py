@@ -192,6 +192,8 @@ class Chance:
         if rng.random() < 0.5:
             await admin.restart(rng.choice(site.hosts))
             await trio.sleep(STEP_S)
+            if rng.random() < 0.3:
+                await admin.run(rng.choice(site.hosts), "give_up", STEP_S)
             await self.work(1)
         while not (working := site.etcds_at("admin")):
             host = rng.choice(site.hosts)

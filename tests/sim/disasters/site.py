@@ -183,6 +183,9 @@ class DisasterSite(Site):
                 self.history.say("admin", f"  {what} is interrupted")
         except (SheepError, OSError) as error:
             self.history.say("admin", f"  {what} fails: {error}")
+        except trio.ClosedResourceError:
+            if program.alive:  # Otherwise `kill` has closed the stream.
+                raise
         finally:
             program.die(silent=False)
             HOST.reset(token)

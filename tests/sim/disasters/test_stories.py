@@ -66,6 +66,24 @@ async def a_restore_begins_on_a_host_that_was_off(drill, first, second, third):
     drill.keep(drill.site.etcds[-1])
 
 
+async def a_second_recovery_follows_an_outdated_restore(drill, first, second, third):
+    await drill.users.do(second, "create", copies=3)
+    await drill.copy_metadata(second)
+    await drill.admin.restore(first)
+    await trio.sleep(VOTE_S)
+    await drill.admin.accept(first)
+    drill.keep(drill.site.etcds[-1])
+
+
+async def all_drives_meet_a_repeated_restore_at_once(drill, first, second, third):
+    for _ in range(4):
+        await drill.admin.restore(first)
+        await trio.sleep(3)
+        await drill.users.do(first, "write", 1)
+    assert not any("waits: it has writes" in line for line in drill.site.history.lines)
+    drill.keep(drill.site.etcds[-1])
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -79,6 +97,8 @@ def test_a_recovery_destroys_nothing(story, copies):
     ("story", "copies"),
     [
         (a_restore_begins_on_a_host_that_was_off, 3),
+        (a_second_recovery_follows_an_outdated_restore, 3),
+        (all_drives_meet_a_repeated_restore_at_once, 3),
     ],
 )
 def test_nor_does_it_in_a_rarer_case(story, copies):
