@@ -13,6 +13,7 @@ import trio
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.timeline import Chain, Numbers, Verdict, describe, forks, id_of, rewound
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.restored import stay_on_timeline
 from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError
@@ -65,7 +66,8 @@ async def enter(
         )  # fmt: skip
         directory.mark_behind()
         firsts = [timeline.first for timeline in forks(drive.past.chain, chain)]
-        await drop_layers(objects, Numbers(*map(min, firsts[0], firsts[-1])))
+        lowest = Numbers(*map(min, firsts[0], firsts[-1]))
+        await drop_layers(objects, lowest, await _layers_in_use(store, keys))
         # It is no source, so it has nothing to add to an unfinished restore either.
         await _rewind(store, keys, directory, drive, chain, chain[-1].first.epoch if chain else 0)
     elif verdict is Verdict.REWINDS:
@@ -73,6 +75,11 @@ async def enter(
     else:
         return verdict
     return Verdict.REWINDS
+
+
+async def _layers_in_use(store: MetadataStore, keys: Keys) -> dict[int, int]:
+    disks = [disk for _, disk, _ in await Catalog(store, keys).vdis.all_alive() if not disk.clean]
+    return {layer: one.last_generation for one in disks for layer in (one.layer, one.next, one.map)}
 
 
 async def _rewind(

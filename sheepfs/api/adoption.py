@@ -39,13 +39,13 @@ from sheepfs.core.errors import (
     HeldElsewhereError,
     ObjectNotFoundError,
     TerminalError,
+    UnreachableError,
     UsageError,
     VdiExistsError,
     VdiNotFoundError,
 )
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import OBJECT_SIZE, most_bytes_in, pool_of_layer, serial_of, tag_of
-from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.records import (
@@ -130,8 +130,17 @@ async def adopt(
         await adopter.run(restore, force=force)
     await adopter.list_doubts()
     if not dry_run and (force or not adopter.done.problems):
-        await cluster.store.commit(Transaction([], [Delete(cluster.keys.unadopted)]))
+        await cluster.catalog.records.commit(partial(_admit_writers, cluster, restore))
     return adopter.done
+
+
+async def _admit_writers(cluster: Cluster, examined: Restore | None, draft: Draft) -> None:
+    await draft.read(cluster.keys.unadopted)
+    found = await read_map(cluster.store, cluster.keys)
+    restore = found.map.restore if found else None
+    if restore and (examined is None or restore.seen.layer > examined.seen.layer):
+        raise UnreachableError("a drive with further data has joined meanwhile")
+    draft.delete(cluster.keys.unadopted)
 
 
 @with_cluster

@@ -5,6 +5,8 @@ Always holds: an export has the whole cluster map in `map`, however etcd stores 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
@@ -44,6 +46,14 @@ async def read_cluster(
     export = Export(cluster, name, created, revision, with_whole_map(plain))
     export.check()
     return export, {kv.key: kv for kv in found}
+
+
+async def as_of_last_write(store: Store, export: Export) -> Export:
+    """Give an export of this etcd a revision that no restore with `--bump-revision` has raised."""
+    last_write = await store.last_write()
+    if last_write and 0 < last_write.revision < export.revision:
+        return replace(export, revision=last_write.revision)
+    return export
 
 
 def _half_done(name: str) -> str:

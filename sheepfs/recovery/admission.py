@@ -17,7 +17,7 @@ from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.metadata_export import beyond, first_keys
-from sheepfs.core.records import ClassesRecord, Record
+from sheepfs.core.records import ClassesRecord, FencingRecord, Record
 from sheepfs.core.restore import Restore
 from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import (
@@ -49,6 +49,8 @@ class DivergedRecord(Record):
     timeline: str
     epoch: int
     host: str = ""
+    kept: str = ""
+    """The timeline that the operator has chosen instead. A later recovery has to ask again."""
 
 
 class Arrival(NamedTuple):
@@ -181,13 +183,18 @@ async def diverged(store: Store, keys: Keys) -> list[DivergedRecord]:
 
 async def give_up(store: Store, keys: Keys, drive: DivergedRecord) -> None:
     """Let a drive drop its writes on another timeline, and join this one. Safe to repeat."""
-    await store.commit(Transaction([], [Put(f"{keys.given_up}{drive.node}", drive.encode())]))
+    word = replace(drive, kept=await _timeline_of(store, keys))
+    await store.commit(Transaction([], [Put(f"{keys.given_up}{drive.node}", word.encode())]))
+
+
+async def _timeline_of(store: Store, keys: Keys) -> str:
+    return (await Records(store, keys).get(keys.fencing, FencingRecord) or FencingRecord()).timeline
 
 
 async def is_given_up(store: Store, keys: Keys, drive: Arrival) -> bool:
     """Return whether an operator has given up all the writes that this timeline lacks."""
     word = await Records(store, keys).get(f"{keys.given_up}{drive.node}", DivergedRecord)
-    if word is None:
+    if word is None or word.kept != await _timeline_of(store, keys):
         return False
     return word.timeline == id_of(drive.past.chain) and drive.past.written <= word.epoch
 

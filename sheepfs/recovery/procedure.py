@@ -36,7 +36,7 @@ from sheepfs.core.records import ClusterConfig, ImportRecord, LockRecord, VdiRec
 from sheepfs.core.timeline import MEMBER, OLDER_ETCD
 from sheepfs.metadata.store import LeaseGoneError, Store
 from sheepfs.metadata.stored_map import as_changes, commit_staged
-from sheepfs.metadata.transfer import read_cluster
+from sheepfs.metadata.transfer import as_of_last_write, read_cluster
 from sheepfs.recovery.witnesses import Witnesses
 
 log = logging.getLogger(__name__)
@@ -245,7 +245,7 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
             " a few seconds: etcd still lists daemons that were killed, or that ran when its"
             " backup was made"
         )
-    return _in_place(keys, export, there, OLDER_ETCD)
+    return _in_place(keys, await as_of_last_write(store, export), there, OLDER_ETCD)
 
 
 def _in_place(keys: Keys, export: Export, there: Mapping[str, KeyValue], kind: str) -> Acceptance:

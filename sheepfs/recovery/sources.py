@@ -16,15 +16,24 @@ from functools import cached_property
 from xxhash import xxh32_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import MALFORMED
+from sheepfs.core.errors import MALFORMED, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, names_digest
 from sheepfs.core.records import Record
-from sheepfs.core.timeline import EXPORT, Chain, Origin, Past, descends, id_of, shared_epoch
+from sheepfs.core.timeline import (
+    EXPORT,
+    Chain,
+    Origin,
+    Past,
+    descends,
+    describe,
+    id_of,
+    shared_epoch,
+)
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
-from sheepfs.metadata.transfer import export_metadata
+from sheepfs.metadata.transfer import as_of_last_write, export_metadata
 
 
 @dataclass(frozen=True)
@@ -106,13 +115,28 @@ def newest(copies: Iterable[Copy], drives: Sequence[Past] = ()) -> list[Copy]:
     return best
 
 
+def for_drives(copy: Copy, drives: Sequence[Past]) -> Export:
+    """Return a copy in a form that lets these drives join. Raises UsageError: there is none.
+
+    A copy from after a fork would put the restore on the other side, and keep the drives out. If
+    it is from their ancestor, only its epoch is in the way: the first drive replaces its map.
+    """
+    if not drives or any(map(copy.fits, drives)):
+        return copy.export
+    chain = max(drives, key=lambda drive: drive.epoch).chain
+    if not descends(chain, copy.map.chain):
+        raise UsageError(
+            f"this copy is of {describe(copy.map.timeline)}, but this host's drives have gone on"
+            f" with {describe(id_of(chain))}. Restore it on a host of its own side"
+        )
+    at_fork = replace(copy.map, epoch=shared_epoch(copy.map.chain, chain))
+    return replace(copy.export, keys={**copy.export.keys, "map": at_fork.encoded})
+
+
 async def of_etcd(store: Store, keys: Keys, place: str) -> Copy:
     """Return what an etcd holds, with the date of its last use. Raises SheepError."""
-    export = await export_metadata(store, keys, 0.0)
-    # Unlike the revision, this is not raised by a restore with `--bump-revision`.
-    last_write = await store.last_write()
-    revision = last_write.revision if last_write and last_write.revision else export.revision
-    return Copy(replace(export, created=last_active(export), revision=revision), place)
+    export = await as_of_last_write(store, await export_metadata(store, keys, 0.0))
+    return Copy(replace(export, created=last_active(export)), place)
 
 
 def last_active(export: Export) -> float:

@@ -8,7 +8,7 @@ last copies. The node is behind, so it compares them with its peers' copies by c
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import chain
 
 import trio
@@ -41,8 +41,11 @@ _LAST_CLASS_ROWS = (FIRST_WIDE - 16) * ROW
 """No cluster lives to issue these serials. The first serial cannot have a device class."""
 
 
-async def drop_layers(store: Store, first: Numbers) -> None:
+async def drop_layers(store: Store, first: Numbers, in_use: Mapping[int, int]) -> None:
     """Remove the layers that were issued after `first`. Safe to repeat. Raises SheepError.
+
+    Args:
+        in_use: the layers that the kept timeline's holders write -> the holder's generation.
 
     Durability: all is durable on return.
     """
@@ -51,11 +54,11 @@ async def drop_layers(store: Store, first: Numbers) -> None:
             # Without this task, nobody hears that a direct write of the log has ended.
             # A failure of the drive needs no handler here, because the next change raises it.
             nursery.start_soon(store.run, lambda error: None)
-            await _drop(store, first)
+            await _drop(store, first, in_use)
             nursery.cancel_scope.cancel()
 
 
-async def _drop(store: Store, first: Numbers) -> None:
+async def _drop(store: Store, first: Numbers, in_use: Mapping[int, int]) -> None:
 
     def is_abandoned(layer: int) -> bool:
         return serial_of(layer) > first.layer
@@ -71,6 +74,11 @@ async def _drop(store: Store, first: Numbers) -> None:
             await when_ready(store.delete, oid)
         elif is_map_object(oid):
             await _void_entries(store, oid, is_abandoned)
+        highest = min(first.generation - 1, in_use.get(layer_of(oid), first.generation))
+        if (entry := store.get(oid)) and entry.version >> SEQUENCE_BITS > highest:
+            # A write with a lower version would pass for a retry, and change nothing.
+            row = rows.Patch(oid, entry.version, entry.lineage, 1, entry.lineage, {})
+            await when_ready(store.change, row)
         await turn.give_way()
     await store.flush()
 

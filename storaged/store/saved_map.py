@@ -8,6 +8,7 @@ second file has the deltas since. They name their base, so those of an earlier o
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 from xxhash import xxh3_64_hexdigest
@@ -17,7 +18,10 @@ from sheepfs.core.errors import ProtocolError, ShortageError
 from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.map_delta import advance, deltas_since, digest_of, snapshot
 from sheepfs.core.map_log import is_logged
+from sheepfs.core.timeline import Past
 from storaged.store.directory import Directory
+from storaged.store.disk import Disk, read_if_good
+from storaged.store.superblock import Superblock
 
 log = logging.getLogger(__name__)
 
@@ -74,14 +78,24 @@ def forget_map(directory: Directory) -> None:
 
 def saved_map(directory: Directory) -> ClusterMap | None:
     """Return the saved map, if there is one. Blocks. Raises DiskError."""
-    found = _read(directory, NOTE, ClusterMap(0, ""))
+    return _saved(directory.note)
+
+
+def past_on(disk: Disk, block: Superblock) -> Past:
+    """Return what a directory that is not open has been through. Blocks. Raises OSError."""
+    saved = None if block.chain else _saved(lambda name: read_if_good(disk, name) or b"")
+    # A daemon of an earlier release keeps the timeline only in the map.
+    return block.past._replace(chain=saved.chain) if saved else block.past
+
+
+def _saved(note: Callable[[str], bytes]) -> ClusterMap | None:
+    found = _read(note(NOTE), NOTE, ClusterMap(0, ""))
     if is_logged(found):
-        found = _read(directory, DELTAS_NOTE, found)
+        found = _read(note(DELTAS_NOTE), DELTAS_NOTE, found)
     return found if found.epoch else None
 
 
-def _read(directory: Directory, name: str, base: ClusterMap) -> ClusterMap:
-    content = directory.note(name)
+def _read(content: bytes, name: str, base: ClusterMap) -> ClusterMap:
     body, _, check = content.rstrip().rpartition(b"\n")
     if check == xxh3_64_hexdigest(body).encode():
         with suppress(ProtocolError):

@@ -23,6 +23,7 @@ def known(*maps, stored=()):
 
 
 A, B = layer(2), layer(3)
+MOVED = summary(layer(11, 2), layer(10, 2))
 
 
 def test_a_family_reaches_through_layers_that_have_no_record():
@@ -39,3 +40,13 @@ def test_a_map_whose_replicas_differ_is_no_snapshot():
     snapshot, metadata = summary(layer(11), A), known(A, stored=[summary(A, A)])
     assert identify([snapshot], metadata)[0].is_snapshot
     assert not identify([replace(snapshot, is_settled=False)], metadata)[0].is_snapshot
+
+
+def test_each_disk_that_may_have_moved_is_named():
+    def origins(metadata):
+        (found,) = identify([MOVED], metadata)
+        return found.origins
+
+    assert origins(known(A, B)) == (A, B)
+    assert origins(known(A, B, stored=[summary(A, A)])) == (B,)
+    assert origins(known(A, stored=[summary(A, layer(10, 2))])) == (A,)

@@ -302,7 +302,8 @@ async def test_accepting_lets_all_numbers_go_on_as_an_import_does(
     assert etcd.server.keys == before
     await accept(etcd, acceptance)
     timeline = FencingRecord.decode(kept(etcd)[KEYS.fencing]).timeline
-    values = imported(export, timeline, 2e9, OLDER_ETCD)
+    assert acceptance.export.revision <= revision - bump
+    values = imported(acceptance.export, timeline, 2e9, OLDER_ETCD)
     wanted = {KEYS.root + key: value for key, value in values.items()}
     for key in (KEYS.vdi(f"vm{number}.raw") for number in range(3)):
         wanted[key] = replace(VdiRecord.decode(wanted[key]), modified=2e9).encode()

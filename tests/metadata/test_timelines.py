@@ -84,6 +84,16 @@ def test_the_drives_say_which_side_is_restored():
         assert sources.newest(sides, [drive_of(side).past]) == [side]
 
 
+async def test_a_copy_from_after_the_fork_keeps_no_drive_out(autojump_clock):
+    etcd, drive, ran_on = FakeEtcd(), drive_of(RESTORED), changed(NEW, epochs=1)
+    export = sources.for_drives(ran_on, [drive.past])
+    await import_metadata(etcd, KEYS, export, 0.0, lambda _: None)
+    assert (await admission.check_in(etcd, KEYS, drive))[0] is Verdict.EXTENDS
+    assert await etcd.get(KEYS.vdi("b.raw"))
+    with pytest.raises(UsageError, match="a host of its own side"):
+        sources.for_drives(RESTORED, [drive_of(ran_on).past])
+
+
 async def test_a_newer_copy_is_reported_until_it_is_dismissed(autojump_clock):
     etcd = FakeEtcd()
 
@@ -113,12 +123,14 @@ async def test_a_repeated_restore_reuses_no_layer_id(autojump_clock, has_issued_
         assert int((await etcd.get(counter)).value) >= 2 * first
 
 
-async def test_a_decision_does_not_cover_later_writes(autojump_clock):
+async def test_a_decision_does_not_cover_later_writes_or_recoveries(autojump_clock):
     etcd = FakeEtcd()
     await admission.give_up(etcd, KEYS, DivergedRecord(1, "one", RESTORED.map.epoch))
     assert await admission.is_given_up(etcd, KEYS, drive_of(RESTORED))
     for other in changed(RESTORED, epochs=1), recovered(OLD, "two"):
         assert not await admission.is_given_up(etcd, KEYS, drive_of(other))
+    await etcd.commit(Transaction([], [Put(KEYS.fencing, FencingRecord(timeline="x").encode())]))
+    assert not await admission.is_given_up(etcd, KEYS, drive_of(RESTORED))
 
 
 @pytest.mark.parametrize("lost_writes", [0, 1])

@@ -9,6 +9,7 @@ from fakes.stores import open_store
 from fakes.waiting import DEADLINE_S
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
+    SEQUENCE_BITS,
     data_object,
     make_layer,
     map_object,
@@ -32,11 +33,11 @@ async def test_older_data_stays_and_no_map_names_an_abandoned_layer(tmp_path, po
     the_map, kept, gone = map_object(old, 0), data_object(old, 0), data_object(later, 1)
     store = open_store(tmp_path / "node", "c", 4)
     for oid in the_map, kept, gone:
-        store.write(rows.Write(oid, 0, page, 0, 1, rows.NOTHING))
+        store.write(rows.Write(oid, 0, page, 0, FIRST.generation << SEQUENCE_BITS, rows.NOTHING))
     store.keep_copy(gone)
     for _ in "first time", "again":
         with trio.fail_after(DEADLINE_S):
-            await drop_layers(store, FIRST)
+            await drop_layers(store, FIRST, {})
         store.close(clean=False)
         store = open_store(tmp_path / "node", "c", 4)
     assert (store.has(kept), store.has(gone), await store.quarantined()) == (True, False, [])
@@ -45,4 +46,7 @@ async def test_older_data_stays_and_no_map_names_an_abandoned_layer(tmp_path, po
     assert (first, hole, pool_of_layer(void)) == (old, 0, pool)
     assert void
     assert not 2 <= serial_of(void) < 1 << 35
+    assert await store.read(kept, 0, BLOCK_SIZE) == page
+    store.write(rows.Write(kept, 0, b"new", 0, 2 << SEQUENCE_BITS, rows.NOTHING))
+    assert await store.read(kept, 0, 3) == b"new"
     store.close()

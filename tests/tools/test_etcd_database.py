@@ -64,7 +64,6 @@ async def test_a_database_alone_becomes_a_member_with_the_same_revisions(data, m
             await etcd_alone.drop_other_members(identity, "test")
     assert not host_etcd.HostEtcd.has_data()
     await etcd_alone.drop_other_members(identity, "test")
-    assert (data / "former-1/snap/db").read_bytes() == content
     running = etcd_alone._running(data, identity, "test")
     async with running as where, open_store(where) as (store, keys):
         assert await store.get(keys.config) == before

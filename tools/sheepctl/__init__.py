@@ -5,6 +5,7 @@ from sheepfs.aliases import redirect
 redirect(
     {
         "sheepctl.analysis.cluster_check": "sheepfs.api.analysis.cluster_check",
+        "sheepctl.setup.restored_host:at_stake": "sheepctl.setup.adoption_report",
         "sheepctl.analysis.curve_view": "sheepfs.api.analysis.history",
         "sheepctl.analysis.export_age": "sheepctl.offline.export_age",
         "sheepctl.analysis.health": "sheepfs.api.analysis.health",

@@ -76,12 +76,14 @@ class LaterMap:
     Attributes:
         relative: the disk with which it shares its youngest data.
         is_snapshot: it becomes a snapshot of that disk.
+        origins: the known disks whose newest data it most likely has. `replaced_maps` finds all.
     """
 
     summary: MapSummary
     family: int
     relative: int = 0
     is_snapshot: bool = False
+    origins: tuple[int, ...] = ()
 
 
 def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
@@ -98,11 +100,18 @@ def identify(later: Collection[MapSummary], known: Known) -> list[LaterMap]:
         owners = [disk for disk in relatives if pool_of_layer(disk) == summary.pool]
         is_snapshot = bool(owners) and summary.may_be_snapshot
         relative = next(iter(owners or relatives), 0)
-        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot))
+        origins = () if is_snapshot else _origins(relative, known)
+        found.append(LaterMap(summary, families[summary.id], relative, is_snapshot, origins))
         if not is_snapshot:
             for layer in summary.layers:
                 users.setdefault(layer, []).append(summary.id)
     return found
+
+
+def _origins(relative: int, known: Known) -> tuple[int, ...]:
+    """A rolled-back disk shares data with its new map. A moved one has usually lost its old map."""
+    sharing = {relative} & known.disks.keys()
+    return tuple(sorted((known.disks.keys() - known.stored.keys()) | sharing))
 
 
 def _users(known: Known) -> dict[int, list[int]]:

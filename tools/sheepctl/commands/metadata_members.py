@@ -216,10 +216,8 @@ async def _plan_recovery(arguments: Namespace, etcd: HostEtcd) -> Plan:
         notes.append("This member is outdated.")
     drop_others = partial(etcd_alone.drop_other_members, IDENTITY, cluster)
     steps = [
-        Step("stop etcd", etcd.stop),
-        Step(
-            f"remove the other members; the old data goes to {place_for_former_data()}", drop_others
-        ),
+        Step(f"stop etcd, and copy its data to {place_for_former_data()}", etcd_alone.keep_copy),
+        Step("remove the other members", drop_others),
         Step("start etcd", etcd.start_alone),
         go_on,
     ]

@@ -14,14 +14,14 @@ from sheepctl.setup.etcd_witnesses import ask_witnesses
 from sheepctl.setup.host_etcd import DATA, HostEtcd, endpoints
 from sheepctl.setup.host_plan import IDENTITY
 from sheepctl.setup.host_sources import HostSources, describe_unheard, hosts_of
-from sheepctl.setup.other_side import drives_elsewhere
+from sheepctl.setup.other_side import drives_elsewhere, verdict_on
 from sheepctl.setup.recovery_advice import Advice, Outage, Situation
 from sheepctl.setup.steps import exclusively
 from sheepfs.api.doubts import doubtful_disks
 from sheepfs.api.session import Address, Session, Where, open_session
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.node_status import NodeReport
-from sheepfs.core.timeline import UNKNOWN, id_of
+from sheepfs.core.timeline import UNKNOWN, Verdict, id_of
 from sheepfs.identity.roles import REVOKED
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.store import parse_endpoints
@@ -77,8 +77,15 @@ async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Adv
     current = etcd.map
     reports = await session.reports(current)
     running = _running_elsewhere(etcd, reports, witnesses.ahead)
-    diverged = {one.host: one.timeline for one in await admission.diverged(store, keys)}
-    diverged |= {socket.gethostname(): id_of(one.past.chain) for one in drives_elsewhere(current)}
+    waiting = await admission.diverged(store, keys)
+    diverged = {one.host: one.timeline for one in waiting}
+    for drive in drives_elsewhere(current):
+        if verdict_on(drive, current) is Verdict.DIVERGED:
+            diverged[socket.gethostname()] = id_of(drive.past.chain)
+    alive = {node.id for node in await hold.running_nodes(store, keys)}
+    # Nodes that answer count too: their leases may have ended while etcd was away.
+    alive |= {n for n in witnesses.agreeing if n in reports and reports[n].answers}
+    awaited = hold.awaited(current, alive, is_late=True)
     absent = [node for node, report in reports.items() if not report.answers]
     is_settled = not (running or diverged or current.awaits_saved_maps)
     doubtful = await doubtful_disks(session.catalog)
@@ -88,7 +95,8 @@ async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Adv
         ["", *(timeline.id for timeline in current.chain)][:-1],
         running,
         diverged,
-        is_rolled_back=is_settled and bool(witnesses.ahead),
+        can_serve=bool(alive) and not any(one.node in awaited for one in waiting),
+        is_rolled_back=is_settled and bool(witnesses.ahead) and not drives_elsewhere(current),
         is_outdated=bool(found.newer_than(etcd)),
         is_open=current.awaits_saved_maps,
         absent=hosts_of(etcd.export, absent),

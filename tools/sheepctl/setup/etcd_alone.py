@@ -33,6 +33,7 @@ from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
 from sheepctl.setup.host_etcd import (
     DATA,
     READY_S,
+    HostEtcd,
     check_room,
     endpoints,
     place_for_former_data,
@@ -69,8 +70,18 @@ async def examine(identity: Path, cluster: str) -> tuple[sources.Copy, Witnesses
         return held, await ask_witnesses(session)
 
 
+def keep_copy() -> None:
+    """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
+    HostEtcd.stop()
+    copy = _copy()
+    sync(*copy.rglob("*"))
+    run("mv", "--no-target-directory", copy / "member", place_for_former_data())
+    copy.rmdir()
+    sync(DATA)
+
+
 async def drop_other_members(identity: Path, cluster: str) -> None:
-    """Make this host's stopped member the only one, and keep its former data. Raises SheepError."""
+    """Make this host's stopped member the only one. It can be repeated. Raises SheepError."""
     try:
         copy = _copy()
         add_missing_log(copy, identity)
@@ -80,9 +91,7 @@ async def drop_other_members(identity: Path, cluster: str) -> None:
                 await procedure.continue_member(session.store, session.keys, witnesses, time.time())
             await _take_snapshot(where, copy)
         sync(*(copy / "member").rglob("*"), copy / "member")
-        former = place_for_former_data()
-        run("mv", "--no-target-directory", copy / "member", former)
-        _swap_in(former)
+        _swap_in(copy / "member")
     finally:
         shutil.rmtree(DATA / "copy", ignore_errors=True)
 

@@ -17,6 +17,7 @@ from sheepfs.recovery.witnesses import Witnesses as Witnesses
 from storaged.membership.etcd_witness import NOTE, decode_note
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
+from storaged.store.saved_map import past_on
 
 
 async def ask_witnesses(session: Session) -> Witnesses:
@@ -42,8 +43,8 @@ def own_nodes(cluster: str) -> list[OwnNode]:
     nodes = []
     for place in all_places():
         with suppress(SheepError, OSError):
-            found = superblock.read(ReadOnlyDisk(place))
+            found = superblock.read(disk := ReadOnlyDisk(place))
             if found and found.node and found.cluster == cluster:
                 note = (place / NOTE).read_bytes() if (place / NOTE).exists() else b""
-                nodes.append(OwnNode(found.node, place, found.past, decode_note(note)))
+                nodes.append(OwnNode(found.node, place, past_on(disk, found), decode_note(note)))
     return nodes

@@ -25,6 +25,7 @@ from sheepfs.recovery import sources
 from sheepfs.recovery.sources import Copy
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
+from storaged.store.saved_map import past_on
 
 ON_DRIVE = "metadata"
 """The directory of the copies, within a data directory."""
@@ -56,9 +57,9 @@ class HostSources:
 
     def _read_drive(self, drive: Path) -> None:
         with opened(drive) as directory:
-            found = superblock.read(ReadOnlyDisk(directory))
+            found = superblock.read(disk := ReadOnlyDisk(directory))
             if found and found.cluster == self._cluster:
-                self.drives.append(found.past)
+                self.drives.append(past_on(disk, found))
                 self.nodes.add(found.node)
                 self._read(directory / ON_DRIVE, str(drive))
 

@@ -22,8 +22,8 @@ from typing import TypeVar
 
 import trio
 
-from sheepctl.setup.host_sources import report_newer_copies
 from sheepctl.setup import metadata_copies
+from sheepctl.setup.host_sources import report_newer_copies
 from sheepfs import durable
 from sheepfs.api import export_directory, export_tip, metadata_backups
 from sheepfs.api.backups.store import in_thread

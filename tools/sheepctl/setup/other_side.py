@@ -15,15 +15,16 @@ import trio
 from sheepctl.setup import departure, restored_host
 from sheepctl.setup.etcd_witnesses import OwnNode, own_nodes
 from sheepctl.setup.guard import Plan
-from sheepctl.setup.host_sources import HostSources
+from sheepctl.setup.host_sources import HostSources, report_newer_copies
 from sheepctl.setup.steps import Step
 from sheepfs.api.session import Session, Where, open_session
 from sheepfs.api.text import some_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import VdiRecord
+from sheepfs.core.restore import STATUS
 from sheepfs.core.timeline import Verdict, describe, id_of, judge
-from sheepfs.recovery import admission
+from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.admission import DivergedRecord
 
 BACK_WITHIN_S = 300.0
@@ -55,9 +56,13 @@ async def with_drives(plan: Plan, where: Where) -> Plan:
         if not (drives or written):
             return plan
         disks = await _changed_disks(session, written.values())
+        has_nodes = await _has_nodes(session, current)
     nodes = sorted({*written, *(drive.node for drive in drives)})
     steps = [*plan.steps, Step("record the decision", partial(_give_up, where, written))]
     programs = departure.programs_with_disks() if drives else ""
+    refusals = [f"shut this host's VMs down first: {programs}"] if programs else []
+    if written and not has_nodes:
+        refusals = [f"no node runs on etcd's side, so this host may have the only data: {STATUS}"]
     if drives:
         steps.insert(0, Step("stop sheepfs on this host", restored_host.stop_services))
         steps.append(Step("start sheepfs", restored_host.start_services))
@@ -70,9 +75,17 @@ async def with_drives(plan: Plan, where: Where) -> Plan:
         steps=steps,
         warnings=[*plan.warnings, f"This host joins the side on {describe(current.timeline)}."],
         last_copies=lost or plan.last_copies,
-        refusals=[f"shut this host's VMs down first: {programs}"] if programs else [],
+        refusals=refusals,
         remedy="`sheepctl metadata status` says how to keep this host's side instead",
     )
+
+
+async def _has_nodes(session: Session, current: ClusterMap) -> bool:
+    """Return whether any node runs on etcd's timeline. Its lease may have ended in the outage."""
+    if await hold.running_nodes(session.store, session.keys):
+        return True
+    reports = await session.reports(current)
+    return any(report.timeline == current.timeline for report in reports.values())
 
 
 async def _waiting_here(session: Session) -> list[DivergedRecord]:
@@ -102,6 +115,16 @@ async def _give_up(where: Where, nodes: Collection[int]) -> None:
         for decision in sorted(decisions, key=lambda one: one.epoch):
             if decision.node in nodes:
                 await admission.give_up(session.store, session.keys, decision)
+        if nodes:
+            await _dismiss_own_copies(session)
+
+
+async def _dismiss_own_copies(session: Session) -> None:
+    """The metadata of the side that is given up is not worth a finding."""
+    await report_newer_copies(session)
+    found = await sources.newer_copies(session.store, session.keys, await session.cluster_map())
+    own = [copy for copy in found if copy.host == socket.gethostname()]
+    await sources.dismiss(session.store, session.keys, own)
 
 
 async def _wait_for_nodes(where: Where, nodes: Sequence[int]) -> None:

@@ -84,6 +84,7 @@ class Situation:
         ancestors: the ids of the timelines that etcd's has come from.
         running_elsewhere: host -> the other timeline on which its nodes serve.
         diverged: host -> the other timeline whose writes its waiting or stopped drives have.
+        can_serve: some node runs on its timeline, and it waits for no diverged one.
         is_rolled_back: nodes on etcd's own timeline have seen changes that it lacks.
         is_outdated: a copy on this host has names or maps that it lacks.
         is_open: its timeline serves nothing yet.
@@ -97,6 +98,7 @@ class Situation:
     ancestors: Sequence[str] = ()
     running_elsewhere: Mapping[str, str] = field(default_factory=dict)
     diverged: Mapping[str, str] = field(default_factory=dict)
+    can_serve: bool = True
     is_rolled_back: bool = False
     is_outdated: bool = False
     is_open: bool = False
@@ -133,7 +135,7 @@ def _after_rollback(seen: Situation) -> Advice:
 
 
 def _between_sides(seen: Situation) -> Advice:
-    """Prefer the side that ran on: a recovery was meant only for the case that it had not."""
+    """Prefer the side that ran on, unless that has stopped and the recovery is finished."""
     others = {**seen.diverged, **seen.running_elsewhere}
     hosts = sorted(others)
     why = [
@@ -141,10 +143,14 @@ def _between_sides(seen: Situation) -> Advice:
         *(f"{host} has gone on with {describe(others[host])}." for host in hosts),
     ]
     ran_on = [host for host in hosts if others[host] in seen.ancestors]
-    if not ran_on:
+    if not (seen.can_serve or (ran_on and seen.running_elsewhere)):
+        why.append(f"etcd's side cannot serve without them, so use their metadata. {STOP_ALL}")
+        return Advice(RESTORE, hosts[:1], why)
+    if not ran_on or not (seen.is_held or seen.running_elsewhere):
         why.append(f"To keep that side instead, stop sheepfs and etcd, and run there: {RESTORE}")
         return Advice(REJOIN, hosts, [*why, "To keep etcd's side, shut the VMs down over there."])
     why.append(f"The recovery lacks their writes. To give those up, run there: {REJOIN}")
+    why.append("Keeping them gives up all that was written on etcd's side since the recovery.")
     working = _in_state(seen.members, State.WORKS)
     if seen.running_elsewhere and 2 * len(working) < len(seen.members.states):
         why.append(f"To keep them, stop this etcd. Then run on the other hosts: {_START_ETCD}")

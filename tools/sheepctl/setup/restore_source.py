@@ -27,7 +27,7 @@ from sheepfs.identity import files
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.key_holder import KeyHolder
-from sheepfs.recovery.sources import Copy
+from sheepfs.recovery.sources import Copy, for_drives
 
 _SECURITY = "settings/security"
 _NEW_AUTHORITY = "new_authority"
@@ -143,7 +143,7 @@ def choose(found: HostSources, given: Export | None, key: ClusterKey | None) -> 
         for line in found.describe():
             error.add_note(line)
         raise error
-    chosen = given or best[0].export
+    chosen = for_drives(Copy(given) if given else best[0], found.drives)
     for copy in found.newer_than(Copy(chosen)):
         say(f"this host has a NEWER copy than the one in use, of {moment(copy.export.created)}")
     return _completed(chosen, [copy.export for copy in found.copies], key)
