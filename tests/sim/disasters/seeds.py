@@ -51,7 +51,7 @@ def make_site(seed: int, size: Size) -> DisasterSite:
 
 
 async def scenario(site: DisasterSite, size: Size, outcome: Outcome) -> None:
-    """Bring one or two disasters, the second before the first is repaired."""
+    """Bring one or two disasters, the second often before the first is settled."""
     rng = Random(f"disasters {outcome.seed}")
     names = [name for name in size.only or DISASTERS if name not in size.left_out]
     drawn = rng.choices(names, [DISASTERS[name] for name in names], k=rng.choice((1, 1, 2)))
@@ -59,7 +59,10 @@ async def scenario(site: DisasterSite, size: Size, outcome: Outcome) -> None:
     async with at_work(site, rng, *rng.sample((1, 2, 3), 2)) as drill:
         chance = Chance(drill)
         await chance.prelude()
-        for name in drawn:
+        for number, name in enumerate(drawn):
+            if number and outcome.seed % 2:
+                await chance.pick_side()
+                await drill.settle()
             site.history.say("FAULT", name)
             await getattr(chance, name)()
             await chance.work(2)

@@ -61,6 +61,7 @@ class DisasterSite(Site):
         self.metadata_copies: dict[Drive, list[Copy]] = defaultdict(list)
         self._roaming: list[RoamingClient] = []
         self.cut_off: set[str] = set()
+        self.died = lambda drive: drive.disk.kill()  # Its lock on the data directory ends.
         self.network.is_cut = lambda one, other: self._are_apart(one.host_name, other.host_name)
 
     # -- the network ------------------------------------------------------------------------
