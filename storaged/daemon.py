@@ -250,7 +250,9 @@ class Daemon:
             # Before the directory is opened, because older versions cannot use a converted one.
             await refuse_older_daemons(store, keys, patience_s=4 * ALIVE_TTL_S)
             positions = LogPositions(store, keys)
-            recorded = await positions.recorded(found.node) if found and found.node else 0
+            recorded = 0
+            if found and found.node:
+                recorded = await positions.recorded(found.node, found.uuid)
             self._objects = None
             if (opened := await self._open(config, recorded, is_new=not known)) is None:
                 return

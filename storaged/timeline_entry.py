@@ -100,7 +100,9 @@ async def _rewind(
     forget_map(directory)
     directory.write_note(etcd_witness.NOTE, b"")
     past = rewound(drive.past, chain)
-    directory.set_past(past._replace(epoch=max(past.epoch, least_epoch)))
+    # An id that the abandoned timeline has issued may be another drive's here.
+    is_older = all(drive.node <= fork.first.node for fork in forks(drive.past.chain, chain))
+    directory.set_past(past._replace(epoch=max(past.epoch, least_epoch)), keeps_node_id=is_older)
     await admission.forget_decision(store, keys, drive.node)
     log.warning("this drive is now on %s", describe(id_of(chain)))
 

@@ -20,6 +20,7 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.record_format import Record
+from sheepfs.core.records import NodeRecord
 from sheepfs.metadata.store import Store
 
 log = logging.getLogger(__name__)
@@ -57,14 +58,24 @@ class LogPositions:
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
+        self._keys = keys
         self._prefix = keys.positions
         self._saved: dict[int, int] = {}
         """Node -> a position that the record is known to have reached."""
 
-    async def recorded(self, node: int) -> int:
-        """Return the position that a node's log must reach; 0 if none was recorded."""
-        reading = await self._store.read((self._page_key(node), self._own_key(node)), (), 0)
-        return max((_decoded(kv).of(node) for kv in reading.found), default=0)
+    async def recorded(self, node: int, uuid: str = "") -> int:
+        """Return the position that a node's log must reach; 0 if none was recorded.
+
+        Args:
+            uuid: of the data directory. On another timeline, its id may be another directory's.
+        """
+        owner_key = self._keys.node(node)
+        wanted = self._page_key(node), self._own_key(node), owner_key
+        found = {kv.key: kv for kv in (await self._store.read(wanted, (), 0)).found}
+        owner = found.pop(owner_key, None)
+        if uuid and owner and NodeRecord.decode(owner.value).uuid != uuid:
+            return 0
+        return max((_decoded(kv).of(node) for kv in found.values()), default=0)
 
     async def record_polled(self, positions: Mapping[int, int]) -> None:
         """Record the positions of many nodes, as the leader."""

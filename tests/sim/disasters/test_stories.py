@@ -44,6 +44,7 @@ async def both_sides_write(drill, first, second, third):
         await drill.users.do(host, "create", copies=3)
         await drill.users.do(host, "write", 1)
         assert len(drill.ledger.flushed) >= flushed + 2
+        await drill.copy_metadata(host)
     drill.keep(drill.site.etcds[0])
     drill.bring_hosts_back()
 
@@ -84,6 +85,31 @@ async def all_drives_meet_a_repeated_restore_at_once(drill, first, second, third
     drill.keep(drill.site.etcds[-1])
 
 
+async def each_side_gives_a_new_drive_the_same_id(drill, first, second, third):
+    drill.site.cut(third)
+    for host in (first, third):
+        await drill.admin.restore(host)
+        await drill.replace_drive(host.drives[0], "dies")
+        await trio.sleep(3)
+        await go_on_alone(drill, host)
+        await drill.users.do(host, "create", copies=3)
+    drill.keep(drill.site.etcds[1])
+    drill.bring_hosts_back()
+    await drill.admin.restart(third)
+    await trio.sleep(3)
+    assert not any("the log ends at" in line for line in drill.site.history.lines)
+
+
+async def a_restore_follows_the_choice_of_a_side(drill, first, second, third):
+    await both_sides_write(drill, first, second, third)
+    await drill.settle()
+    await drill.admin.restore(third)
+    drill.keep(drill.site.etcds[-1])
+    await trio.sleep(3)
+    await drill.admin.run(third, "adopt")
+    await drill.users.do(third, "create", copies=3)
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -97,6 +123,8 @@ def test_a_recovery_destroys_nothing(story, copies):
     ("story", "copies"),
     [
         (a_restore_begins_on_a_host_that_was_off, 3),
+        (each_side_gives_a_new_drive_the_same_id, 3),
+        (a_restore_follows_the_choice_of_a_side, 3),
         (a_second_recovery_follows_an_outdated_restore, 3),
         (all_drives_meet_a_repeated_restore_at_once, 3),
     ],
