@@ -89,11 +89,19 @@ class EpochMemory:
                 self._pause.cancel()
                 await self._written.wait()
 
-    def note(self, epoch: int, save_map: Callable[[], None] = lambda: None) -> None:
-        """Note the epoch of the map that is in use from now on; `save_map` may block."""
+    def note(
+        self, epoch: int, save_map: Callable[[], None] = lambda: None, *, is_urgent: bool = False
+    ) -> None:
+        """Note the epoch of the map that is in use from now on; `save_map` may block.
+
+        Args:
+            is_urgent: record it without the usual pause.
+        """
         if epoch > self._epoch:
             self._epoch, self._save_map = epoch, save_map
             self._news.set()
+            if is_urgent:
+                self._pause.cancel()
 
     def _write(self, epoch: int, save_map: Callable[[], None]) -> None:
         save_map()
@@ -104,7 +112,7 @@ class EpochMemory:
         complaint = Complaint()
         while True:
             await self._news.wait()
-            self._news = trio.Event()
+            self._news, self._pause = trio.Event(), trio.CancelScope()
             try:
                 await trio.to_thread.run_sync(self._write, self._epoch, self._save_map)
             except ShortageError as error:
@@ -117,5 +125,5 @@ class EpochMemory:
             else:
                 self._written.set()
                 self._written = trio.Event()
-            with trio.CancelScope() as self._pause:
+            with self._pause:
                 await sleep_about(WRITE_EVERY_S)

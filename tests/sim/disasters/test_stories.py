@@ -110,6 +110,16 @@ async def a_restore_follows_the_choice_of_a_side(drill, first, second, third):
     await drill.users.do(third, "create", copies=3)
 
 
+async def all_is_lost_just_after_the_first_write_to_a_pool(drill, *hosts):
+    await drill.users.do(hosts[0], "create", copies=2)
+    for host in hosts:
+        await host.cut_power()
+    drill.site.lose_members(*hosts)
+    drill.bring_hosts_back()
+    await drill.admin.restore(hosts[0])
+    drill.keep(drill.site.etcds[-1])
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -123,6 +133,7 @@ def test_a_recovery_destroys_nothing(story, copies):
     ("story", "copies"),
     [
         (a_restore_begins_on_a_host_that_was_off, 3),
+        (all_is_lost_just_after_the_first_write_to_a_pool, 3),
         (each_side_gives_a_new_drive_the_same_id, 3),
         (a_restore_follows_the_choice_of_a_side, 3),
         (a_second_recovery_follows_an_outdated_restore, 3),
