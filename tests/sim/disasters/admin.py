@@ -6,7 +6,7 @@ from random import Random
 
 import trio
 
-from sheepfs.api import adoption, losses, nodes, restored_metadata
+from sheepfs.api import adoption, health, losses, nodes, restored_metadata, vdis
 from sheepfs.api.client import Client
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
@@ -176,6 +176,13 @@ class Administrator:
                 await adoption.keep_contents(client, name)
             else:
                 await adoption.swap_contents(client, name, best)
+
+    async def _repair(self, host: Host, client: Client) -> None:
+        """Take back what returning drives have in quarantine, and delete all that has no name."""
+        report = await health.check_consistency(client, repair=True)
+        if report.findings.given_up:
+            disks = [each.name for each in await vdis.list_all(client)]
+            await health.check_consistency(client, repair=True, keep="newest", disks=disks)
 
     async def _release(self, host: Host, client: Client) -> None:
         """Release, after the adoption that the command asks for."""

@@ -85,6 +85,7 @@ class Drill:
         for _ in range(LOOKS):
             await trio.sleep(LOOK_EVERY_S)
             if not await self._follow_reports(host) and await self._finish(host):
+                await self.admin.run(host, "repair")
                 self.ledger.flushed = self.ledger.owed()  # The losses of this side are now final.
                 return
         raise AssertionError(f"the administrator finds no way out: {site.lacks()}")

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 from contextlib import closing
 from typing import NamedTuple
 
+from fakes.changing_maps import map_in
 from fakes.drive import SegmentView
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, is_map_object, map_object
 from sheepfs.core.records import VdiRecord
@@ -119,6 +120,7 @@ class Ledger:
         self._site = site
         self._writes = Counter[int]()
         self._given_up: list[tuple[set[Stamp], EtcdCluster | None]] = []
+        self._etcd_of: dict[str, list[EtcdCluster]] = {}
         self._given_up_elsewhere: list[tuple[set[Stamp], EtcdCluster]] = []
 
     def next_stamp(self, disk: int) -> Stamp:
@@ -134,6 +136,8 @@ class Ledger:
     def give_up(self, stamps: Iterable[Stamp], why: str, etcd: EtcdCluster | None = None) -> None:
         """Allow the loss of some writes; with `etcd`, only if the site goes on from that etcd."""
         self._given_up.append((set(stamps), etcd))
+        if etcd and (timeline := map_in(etcd, KEYS).timeline):
+            self._etcd_of.setdefault(timeline, []).append(etcd)
         self._site.history.say("ledger", f"{why}: {sorted(self._given_up[-1][0])} may be lost")
 
     def give_up_drives(
@@ -172,7 +176,10 @@ class Ledger:
 
     def owed(self) -> set[Stamp]:
         """Return the writes that the site must serve."""
-        kept = (None, *self._site.etcd.ancestry)
+        kept = [None, *self._site.etcd.ancestry]
+        # A restore from older metadata also continues the timelines that the drives bring along.
+        for timeline in self._site.map().chain:
+            kept += self._etcd_of.get(timeline.id, ())
         return self.flushed.difference(
             *(stamps for stamps, etcd in self._given_up if etcd in kept),
             *(stamps for stamps, etcd in self._given_up_elsewhere if etcd not in kept),
