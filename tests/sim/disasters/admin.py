@@ -69,8 +69,10 @@ class Administrator:
         if source or host not in self._unfinished:
             offered = product.choices([copy.export for copy in own], host.drives)
             source = source or self._rng.choice([copy for copy in own if copy.export in offered])
+            if (export := product.fitted(source.export, host.drives)) is None:
+                return
             self._unfinished[host] = site.new_etcd(source.etcd, source.export.revision)
-            self.restored_from[self._unfinished[host]] = source
+            self.restored_from[self._unfinished[host]] = source._replace(export=export)
         etcd = self._unfinished[host]
         export, origin = self.restored_from[etcd]
         async with site.stopped(site.side_of(host)):

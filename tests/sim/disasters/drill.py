@@ -112,7 +112,7 @@ class Drill:
             return
         source = next(copy for copy in copies if copy.export is reported[0])
         await admin.restore(site.hosts[0], source=source)
-        self.keep(site.etcds[-1])
+        self.keep(site.members[site.hosts[0].name].etcd)
 
     async def _follow_reports(self, host: Host) -> bool:
         """Take the next step towards a whole cluster; return whether any was left."""

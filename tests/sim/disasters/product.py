@@ -8,10 +8,11 @@ from contextlib import suppress
 
 from sheepfs.api.client import open_client
 from sheepfs.api.session import Address, Session
+from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.metadata_export import Export
 from sheepfs.core.seen import HighestSeen
-from sheepfs.core.timeline import id_of
+from sheepfs.core.timeline import Past, id_of
 from sheepfs.metadata import transfer
 from sheepfs.metadata.store import Store
 from sheepfs.net.link import connect_node
@@ -52,10 +53,20 @@ def _testimonies(drives: Sequence[Drive]) -> dict[int, witnesses.Testimony]:
     return found
 
 
+def _pasts(drives: Sequence[Drive]) -> list[Past]:
+    return [block.past for drive in drives if (block := superblock.read(drive.disk))]
+
+
+def fitted(source: Export, own: Sequence[Drive]) -> Export | None:
+    """Return a copy as `cluster restore` imports it on a host; None if it refuses the copy."""
+    with suppress(UsageError):
+        return sources.for_drives(sources.Copy(source), _pasts(own))
+    return None
+
+
 def choices(copies: Sequence[Export], own: Sequence[Drive]) -> list[Export]:
     """Return the copy that `cluster restore` takes, or those that it offers."""
-    pasts = [block.past for drive in own if (block := superblock.read(drive.disk))]
-    return [copy.export for copy in sources.newest(map(sources.Copy, copies), pasts)]
+    return [copy.export for copy in sources.newest(map(sources.Copy, copies), _pasts(own))]
 
 
 async def restore(store: Store, source: Export) -> None:
