@@ -17,7 +17,8 @@ from functools import partial
 
 import trio
 
-from sheepfs.core.errors import SheepError
+from sheepfs.core.doubt import ADOPT, check_not_doubtful
+from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.core.geometry import MAX_VDI_SIZE, pool_of_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, DraftMore
@@ -26,6 +27,7 @@ from sheepfs.metadata.store import NO_ANSWER, leased
 from sheepfs.metadata.transactions import patiently
 from sheepfs.metadata.vdi_records import VdiChange
 from sheepfs.net.router import Router
+from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Commit, capture
 from sheepfs.volume.together import ALONE, Together
@@ -75,6 +77,19 @@ class LayerTransactions:
     def __init__(self, catalog: Catalog, router: Router) -> None:
         self._catalog = catalog
         self._router = router
+
+    async def check_may_rewrite(self, volume: Volume) -> None:
+        """Raise TerminalError if a disk may show former contents after a restore.
+
+        A new map would hide that from the adoption, which would then not mark the disk.
+        """
+        check_not_doubtful(volume.name, volume.record)
+        catalog = self._catalog
+        if self._router.map.restore and await awaits_adoption(catalog.store, catalog.keys):
+            raise TerminalError(
+                f"the metadata was restored, and disk {volume.name!r} may still lack its later"
+                f" data. First run: {ADOPT}"
+            )
 
     @asynccontextmanager
     async def new_layers(self) -> AsyncIterator[NewLayers]:

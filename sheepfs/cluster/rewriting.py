@@ -34,7 +34,6 @@ from sheepfs.cluster.move_room import (
     home_pool,
     not_moved,
 )
-from sheepfs.core.doubt import check_not_doubtful
 from sheepfs.core.errors import NoSpaceError, SheepError, TerminalError
 from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.names import check_copies, check_size_in
@@ -68,7 +67,7 @@ class Rewriting:
         Raises: HeldElsewhereError, SheepError.
         """
         await volume.borrow()
-        check_not_doubtful(volume.name, volume.record)
+        await self._transactions.check_may_rewrite(volume)
         own = await self._catalog.layers.of_vdi(volume.record.id)
 
         async def copy(held: Attached) -> None:
@@ -102,7 +101,7 @@ class Rewriting:
         check_copies(copies)
         async with self._pool_lock(volume):
             await volume.borrow()
-            check_not_doubtful(volume.name, volume.record)
+            await self._transactions.check_may_rewrite(volume)
             pool = make_pool(copies, volume.record.device_class)
             async with self._within_room(volume, pool) as allowance:
                 await self._move(volume, pool, allowance, on_progress)
@@ -113,7 +112,7 @@ class Rewriting:
         """Move a VDI's data to the drives of a class; otherwise like `change_copies`."""
         async with self._pool_lock(volume):
             await volume.borrow()
-            check_not_doubtful(volume.name, volume.record)
+            await self._transactions.check_may_rewrite(volume)
             pool = make_pool(volume.record.copies, device_class)
             check_size_in(pool, volume.size)
             async with self._within_room(volume, pool) as allowance:

@@ -16,7 +16,6 @@ import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
-from sheepfs.core.doubt import check_not_doubtful
 from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import copies_of, pool_of_layer
@@ -155,7 +154,7 @@ class Snapshots:
     ) -> int:
         """Roll the VDI back to the snapshot, in one transaction; see `Cluster.rollback`."""
         await volume.borrow()
-        check_not_doubtful(volume.name, volume.record)
+        await self._transactions.check_may_rewrite(volume)
         catalog, vdi, old_family = self._catalog, volume.record.id, volume.record.family
         # A `cp` may have moved the VDI to another family while it was empty.
         family = snapshot.family if snapshot.maps else old_family

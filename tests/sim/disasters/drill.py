@@ -45,6 +45,7 @@ class Drill:
         self.users = Users(site, self.ledger, rng)
         self.admin = Administrator(site, self.ledger, self.users, rng)
         self.backups = Backups(site, directory)
+        self._dismissed_in: set[EtcdCluster] = set()
 
     async def copy_metadata(self, *hosts: Host) -> None:
         for host in hosts:
@@ -104,7 +105,9 @@ class Drill:
         async with product.client() as client:
             reported = await product.newer_sources(client.session, exports)
         copies = admin.copies_on(*site.hosts)
-        if not reported:
+        if reported:
+            self._dismissed_in.add(site.etcd)
+        elif self._dismissed_in.isdisjoint(site.etcd.ancestry):
             used = admin.restored_from.get(site.etcd)
             is_missed = used and any(copy.is_newer_than(used) for copy in copies)
             assert not is_missed, "a newer copy of the metadata is neither chosen nor reported"

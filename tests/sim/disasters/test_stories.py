@@ -1,11 +1,13 @@
 """Scripted disasters. Each ends as a seed does: the administrator settles all, and I19 holds."""
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from e2e.soak import in_soak, slow
+from sheepfs.recovery import admission
 from sim.disasters.drill import at_work
 from sim.disasters.seeds import VOTE_S, make_site
 from sim.scenario import Size, run
@@ -77,10 +79,18 @@ async def a_second_recovery_follows_an_outdated_restore(drill, first, second, th
 
 
 async def all_drives_meet_a_repeated_restore_at_once(drill, first, second, third):
-    for _ in range(4):
+    await drill.admin.restore(first)
+    await trio.sleep(3)
+    await drill.users.do(first, "write", 1)
+    if_first, delays_s = admission._if_first, [1.2, 1.4, 1.6]
+
+    async def after_all_have_read_the_map(*arguments):
+        await trio.sleep(delays_s.pop() if delays_s else 0)
+        return await if_first(*arguments)
+
+    with patch.object(admission, "_if_first", after_all_have_read_the_map):
         await drill.admin.restore(first)
-        await trio.sleep(3)
-        await drill.users.do(first, "write", 1)
+        await trio.sleep(4)
     assert not any("waits: it has writes" in line for line in drill.site.history.lines)
     drill.keep(drill.site.etcds[-1])
 
@@ -120,6 +130,22 @@ async def all_is_lost_just_after_the_first_write_to_a_pool(drill, *hosts):
     drill.keep(drill.site.etcds[-1])
 
 
+async def a_disk_is_moved_before_the_adoption(drill, first, second, third):
+    await a_rollback_follows_the_last_copy(drill, first, second, third)
+    await trio.sleep(3)
+    await drill.users.do(first, "move", 1)
+
+
+async def a_new_drive_has_the_address_of_an_awaited_one(drill, first, second, third):
+    await third.cut_power()
+    await trio.sleep(VOTE_S)
+    drill.site.lose_members(first, second, third)
+    await drill.replace_drive(first.drives[0], "dies")
+    drill.bring_hosts_back()
+    await drill.admin.restore(second)
+    drill.keep(drill.site.etcds[-1])
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -133,6 +159,8 @@ def test_a_recovery_destroys_nothing(story, copies):
     ("story", "copies"),
     [
         (a_restore_begins_on_a_host_that_was_off, 3),
+        (a_disk_is_moved_before_the_adoption, 3),
+        (a_new_drive_has_the_address_of_an_awaited_one, 3),
         (all_is_lost_just_after_the_first_write_to_a_pool, 3),
         (each_side_gives_a_new_drive_the_same_id, 3),
         (a_restore_follows_the_choice_of_a_side, 3),
