@@ -20,7 +20,7 @@ from sim.directories import copy_of
 from sim.disasters.etcds import EtcdCluster
 from sim.disasters.product import KEYS
 from sim.disasters.site import DisasterSite, node_on
-from sim.hosts import Drive
+from sim.hosts import Drive, Host
 
 OBJECTS = 3
 """Of each disk."""
@@ -139,6 +139,15 @@ class Ledger:
         if etcd and (timeline := map_in(etcd, KEYS).timeline):
             self._etcd_of.setdefault(timeline, []).append(etcd)
         self._site.history.say("ledger", f"{why}: {sorted(self._given_up[-1][0])} may be lost")
+
+    def stored_only_on(self, hosts: Collection[Host]) -> set[Stamp]:
+        """Return the writes of which no other host has a copy."""
+        here: set[Stamp] = set()
+        elsewhere: set[Stamp] = set()
+        for host in self._site.hosts:
+            for drive in host.drives:
+                (here if host in hosts else elsewhere).update(*holdings_of(drive).stamps.values())
+        return here - elsewhere
 
     def give_up_drives(
         self,

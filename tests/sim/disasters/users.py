@@ -115,7 +115,7 @@ class Users:
         if not taken or (await vdis.get(client, name)).held_by:
             return
         snapshot = self._rng.choice(taken).name
-        async with self._discarding(client, name, kept=await self.read(client, snapshot)):
+        async with self._discarding(host, client, name, kept=await self.read(client, snapshot)):
             await snapshots.rollback(client, name, snapshot)
         await self._write(host, client, name)
 
@@ -125,13 +125,19 @@ class Users:
         await self._write(host, client, name)
 
     async def _delete(self, host: Host, client: Client, name: str) -> None:
-        async with self._discarding(client, name, kept=set()):
+        async with self._discarding(host, client, name, kept=set()):
             await vdis.delete(client, name, keep_s=0, with_snapshots=True)
 
     @asynccontextmanager
-    async def _discarding(self, client: Client, name: str, kept: set[Stamp]) -> AsyncIterator[None]:
+    async def _discarding(
+        self, host: Host, client: Client, name: str, kept: set[Stamp]
+    ) -> AsyncIterator[None]:
         """Give up a disk's data, unless the block is refused. An interrupted one may have acted."""
         ledger, seen, is_refused = self._ledger, await self.read(client, name), False
+        if self._site.cut_off:
+            # This side also frees the objects that it cannot read for lack of the disk's map.
+            here = ledger.stored_only_on(self._site.side_of(host))
+            seen |= {stamp for stamp in here if stamp.disk == disk_called(name)}
         try:
             yield
         except (UsageError, HeldElsewhereError):
@@ -140,6 +146,6 @@ class Users:
         finally:
             if not is_refused:
                 ledger.give_up(seen - kept, f"{name} is discarded")
-                # What this side cannot read stays owed if the other side is kept.
+                # The rest stays owed if the other side is kept.
                 unseen = {s for s in ledger.flushed - seen - kept if s.disk == disk_called(name)}
                 ledger.give_up(unseen, "on this side also", client.session.store.server)
