@@ -146,6 +146,24 @@ async def a_new_drive_has_the_address_of_an_awaited_one(drill, first, second, th
     drill.keep(drill.site.etcds[-1])
 
 
+async def a_stale_drive_leads_on_a_rolled_back_etcd(drill, first, second, third):
+    site = drill.site
+    await trio.sleep(2)
+    snapshot = site.etcd.save()
+    await third.cut_power()
+    await trio.sleep(VOTE_S)
+    await drill.users.do(first, "create", copies=2)
+    await drill.users.do(first, "write", 1)
+    await trio.sleep(2)
+    for host in (first, second):
+        await host.cut_power()
+    drill.keep(site.copy_etcd(site.etcd, snapshot))
+    drill.bring_hosts_back()
+    for _ in range(2):
+        await trio.sleep(VOTE_S)
+        await drill.admin.restart(third)
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -170,6 +188,12 @@ def test_a_recovery_destroys_nothing(story, copies):
 )
 def test_nor_does_it_in_a_rarer_case(story, copies):
     assert not problem_of(story, copies)
+
+
+@in_soak
+@pytest.mark.xfail(strict=True, reason="a rollback of etcd forks the epochs within one timeline")
+def test_the_maps_of_a_rolled_back_etcd_do_not_outrank_those_that_it_lost():
+    assert not problem_of(a_stale_drive_leads_on_a_rolled_back_etcd, 3)
 
 
 @in_soak
