@@ -259,8 +259,7 @@ class Daemon:
             directory, objects = opened
             self._objects = objects
             try:
-                drive = timeline_entry.arrival(directory, objects)
-                verdict = await timeline_entry.enter(store, keys, directory, objects, drive)
+                verdict, drive = await timeline_entry.enter(store, keys, directory, objects)
                 if may_serve := verdict in (Verdict.JOINS, Verdict.EXTENDS):
                     node = self._node = await _identify(store, keys, directory, objects.last_layer)
                     async with self._machine.keep_events(Records(store, keys), f"node {node}"):

@@ -45,19 +45,23 @@ def arrival(directory: Directory, objects: Store) -> Arrival:
     if saved and saved.epoch > past.epoch:
         # A crash came between saving the map and recording its epoch.
         past = past._replace(epoch=saved.epoch, written=saved.epoch)
+    if saved and saved.epoch == past.epoch:
+        past = past._replace(terms=saved.terms)
     seen = seen_by(directory, past.epoch, last_layer=objects.last_layer)
     memory = etcd_witness.saved_memory(directory)
     return Arrival(directory.superblock.node or 0, past, seen, memory, saved)
 
 
 async def enter(
-    store: MetadataStore, keys: Keys, directory: Directory, objects: Store, drive: Arrival
-) -> Verdict:
+    store: MetadataStore, keys: Keys, directory: Directory, objects: Store
+) -> tuple[Verdict, Arrival]:
     """Bring a drive onto etcd's timeline, if that is allowed. Raises SheepError.
 
     After REWINDS, the caller opens the store anew. After DIVERGED, it calls `wait_for_decision`.
     """
-    verdict, chain = await admission.check_in(store, keys, drive)
+    drive = arrival(directory, objects)
+    verdict, chain, past = await admission.check_in(store, keys, drive)
+    drive = drive._replace(past=past)
     await stay_on_timeline(store, keys, chain)
     if verdict is Verdict.DIVERGED and await admission.is_given_up(store, keys, drive):
         log.warning(
@@ -73,8 +77,8 @@ async def enter(
     elif verdict is Verdict.REWINDS:
         await _rewind(store, keys, directory, drive, chain)
     else:
-        return verdict
-    return Verdict.REWINDS
+        return verdict, drive
+    return Verdict.REWINDS, drive
 
 
 async def _layers_in_use(store: MetadataStore, keys: Keys) -> dict[int, int]:
@@ -128,7 +132,7 @@ async def wait_for_decision(store: MetadataStore, keys: Keys, drive: Arrival, ho
                 await store.commit(Transaction([], [put]))
                 lease = granted
             await trio.sleep(POLL_S)
-            verdict, _ = await admission.check_in(store, keys, drive)
+            verdict, _, _ = await admission.check_in(store, keys, drive)
             if verdict is not Verdict.DIVERGED or await admission.is_given_up(store, keys, drive):
                 await store.revoke(lease)
                 return

@@ -29,7 +29,7 @@ from sheepfs.core.pools import SSD as SSD
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
-from sheepfs.core.timeline import Chain, encode_chain, id_of, parse_chain
+from sheepfs.core.timeline import Chain, Past, Term, encode_chain, id_of, parse_chain
 from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten, encode_marks, parse_marks
 
 HOT = "hot"
@@ -168,6 +168,7 @@ class ClusterMap:
         has_grown: a node has joined since pools can split, and the cluster was not small then.
         splits: the replicated pools that were split.
         chain: the timeline that the map belongs to, after its ancestors.
+        terms: the last leaders that have made a map.
     """
 
     epoch: int
@@ -186,6 +187,12 @@ class ClusterMap:
     has_grown: bool = False
     splits: Mapping[int, Split] = field(default_factory=dict)
     chain: Chain = ()
+    terms: tuple[Term, ...] = ()
+
+    @property
+    def past(self) -> Past:
+        """The past of a drive that was written under this map."""
+        return Past(self.chain, self.epoch, self.epoch, self.terms)
 
     @property
     def timeline(self) -> str:
@@ -353,6 +360,7 @@ class ClusterMap:
             **({"grown": True} if self.has_grown else {}),
             **({"splits": self.splits} if self.splits else {}),
             **({"timelines": encode_chain(self.chain)} if self.chain else {}),
+            **({"terms": self.terms} if self.terms else {}),
         }
 
     @property
@@ -392,6 +400,7 @@ class ClusterMap:
                 *(retired, deleted, restore, marks, requires, bool(raw.get("grown"))),
                 {int(n): Split(int(r[0]), int(r[1])) for n, r in raw.get("splits", {}).items()},
                 parse_chain(raw.get("timelines")),
+                tuple(Term(*map(int, row)) for row in raw.get("terms", ())),
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -413,7 +422,7 @@ class ClusterMap:
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
     *("retired", "deleted_cold", "restore", "unwritten", "requires", "grown", "splits"),
-    "timelines",
+    *("timelines", "terms"),
 }
 
 

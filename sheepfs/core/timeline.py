@@ -15,8 +15,11 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from sheepfs.core.counters import COUNTERS
+
 FORMAT = 1
 EVERY_EPOCH = 1 << 63
+KEPT_TERMS = 16
 UNKNOWN = "?"
 """Stands for the id of a timeline whose nodes refuse to talk to this host."""
 MEMBER, OLDER_ETCD, EXPORT = "member", "etcd", "export"
@@ -125,17 +128,54 @@ def shared_epoch(one: Chain, other: Chain) -> int:
     return min((timeline.fork_epoch for timeline in forks(one, other)), default=EVERY_EPOCH)
 
 
+class Term(NamedTuple):
+    """The maps of one leader, from `epoch` on.
+
+    Attributes:
+        leader: its incarnation.
+        token, layer: the last that etcd had issued when the term began.
+    """
+
+    epoch: int
+    leader: int
+    token: int = 0
+    layer: int = 0
+
+
 class Past(NamedTuple):
     """What a drive has been through.
 
     Attributes:
         epoch: the last in which it was served.
         written: no object on it has changed after this epoch.
+        terms: those of its saved map.
     """
 
     chain: Chain
     epoch: int
     written: int
+    terms: tuple[Term, ...] = ()
+
+
+def seen_from(drive: Past, other: Past) -> Past:
+    """Return a drive's past, as a timeline of its own from where the two had different leaders.
+
+    That happens if a node which knows nothing newer leads on an etcd that was rolled back. It
+    issues the lost epochs a second time, and no recovery has marked that fork.
+    """
+    common = min(drive.epoch, other.epoch, shared_epoch(drive.chain, other.chain))
+    own, theirs = ([t for t in past.terms if t.epoch <= common] for past in (drive, other))
+    if not own or not theirs or own[-1] == theirs[-1]:
+        return drive
+    # Each list may have dropped older terms that the other still has.
+    last_equal = max((term.epoch for term in set(own) & set(theirs)), default=0)
+    apart = [term for term in (*own, *theirs) if term.epoch > last_equal]
+    epoch, _, token, layer = (min(column) for column in zip(*apart, strict=True))
+    # No numbers were skipped. So any generation may be from this side, and node ids are kept.
+    first = Numbers(epoch, token, generation=0, layer=layer, node=COUNTERS["node"].last)
+    side = Timeline(f"{own[-1].leader:x}", epoch - 1, first, Origin(position=token))
+    earlier = (timeline for timeline in drive.chain if timeline.first.epoch < epoch)
+    return drive._replace(chain=(*earlier, side))
 
 
 class Verdict(Enum):

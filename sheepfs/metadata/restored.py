@@ -64,7 +64,7 @@ async def refuse_restored(
     for who, seen in witnesses:
         for kind, there, here in zip(("epoch", "token", "layer"), known, seen, strict=True):
             if there < here:
-                raise _refusal(who, f"the last {kind} there is {there}, here {here}")
+                raise refusal(who, f"the last {kind} there is {there}, here {here}")
 
 
 async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemory) -> None:
@@ -86,10 +86,11 @@ async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemo
                 if then or not latest.may_follow(seen)
                 else ", or has compacted the history that would show it"
             )
-            raise _refusal(who, f"it has lost the write of revision {seen.revision}{doubt}")
+            raise refusal(who, f"it has lost the write of revision {seen.revision}{doubt}")
 
 
-def _refusal(who: str, finding: str) -> UsageError:
+def refusal(who: str, finding: str) -> UsageError:
+    """Return the error of a program that finds etcd rolled back."""
     return UsageError(
         f"etcd knows less than {who}: {finding}. It was restored from older data, or belongs to"
         " another cluster. `sheepctl metadata status` compares it with the copies on the drives,"

@@ -30,8 +30,9 @@ from sheepfs.core.timeline import (
     extended,
     id_of,
     judge,
+    seen_from,
 )
-from sheepfs.metadata.restored import refuse_restored
+from sheepfs.metadata.restored import refusal, refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map, write_map
 from sheepfs.metadata.transactions import Records
@@ -63,34 +64,37 @@ class Arrival(NamedTuple):
     saved: ClusterMap | None
 
 
-async def check_in(store: Store, keys: Keys, drive: Arrival) -> tuple[Verdict, Chain]:
+async def check_in(store: Store, keys: Keys, drive: Arrival) -> tuple[Verdict, Chain, Past]:
     """Judge a drive. If it may join, add what it knows to a restored map. Safe to repeat.
 
     Returns:
-        The verdict, and the timeline that etcd is on.
+        The verdict, the timeline that etcd is on, and the drive's past as it was judged.
 
     Raises:
-        UsageError: etcd was rolled back to before the drive's timeline began.
+        UsageError: etcd was rolled back, and no recovery has followed.
         SheepError: etcd does not answer.
     """
     while found := await read_map(store, keys):
         current, restore = found.map, found.map.restore
+        past = seen_from(drive.past, current.past)
+        if past != drive.past and id_of(drive.past.chain) == current.timeline:
+            raise refusal("this data directory", "other leaders have made its last cluster maps")
         unused = await _if_first(store, keys, current, drive)
         is_open = current.awaits_saved_maps
-        verdict = judge(drive.past, current.chain, is_open=is_open, is_first=bool(unused))
+        verdict = judge(past, current.chain, is_open=is_open, is_first=bool(unused))
         if verdict in (Verdict.REWINDS, Verdict.DIVERGED):
             if is_open and (again := await read_map(store, keys)) and again.map != current:
                 continue  # Another drive was first, and may have brought this one's timeline.
             await _refuse_rollback(store, keys, current.chain, drive.past.chain)
-            return verdict, current.chain
+            return verdict, current.chain, past
         if restore is None or (verdict is Verdict.JOINS and drive.seen.epoch >= restore.epoch):
-            return verdict, current.chain
+            return verdict, current.chain, past
         following, puts = current, list[Put]()
         if verdict is Verdict.EXTENDS:
             following, puts = _extend(keys, current, restore, drive)
         following = _with_knowledge(following, drive)
         if following == current:
-            return verdict, current.chain
+            return verdict, current.chain, past
         assert following.restore is not None
         if not puts and following.restore.seen.layer > max(restore.seen.layer, restore.known.layer):
             puts.append(Put(keys.unadopted, b"%d" % restore.epoch))
@@ -99,8 +103,8 @@ async def check_in(store: Store, keys: Keys, drive: Arrival) -> tuple[Verdict, C
         if is_open:
             following = replace(following, restore=following.restore._replace(open_in=epoch))
         if await write_map(store, keys, found, replace(following, epoch=epoch), unused, puts):
-            return verdict, following.chain
-    return Verdict.JOINS, ()
+            return verdict, following.chain, past
+    return Verdict.JOINS, (), drive.past
 
 
 async def _if_first(

@@ -29,6 +29,7 @@ from sheepfs.core.timeline import (
     descends,
     describe,
     id_of,
+    seen_from,
     shared_epoch,
 )
 from sheepfs.metadata.store import Store
@@ -66,6 +67,7 @@ class Copy:
         chain, epoch = self.map.chain, self.map.epoch
         if chain and self.map.awaits_saved_maps:
             chain, epoch = chain[:-1], chain[-1].fork_epoch
+        drive = seen_from(drive, self.map.past)
         return min(epoch, drive.epoch) <= shared_epoch(chain, drive.chain)
 
     def has_all_of(self, other: Copy) -> bool:
@@ -123,8 +125,9 @@ def for_drives(copy: Copy, drives: Sequence[Past]) -> Export:
     """
     if not drives or any(map(copy.fits, drives)):
         return copy.export
-    chain = max(drives, key=lambda drive: drive.epoch).chain
-    if not descends(chain, copy.map.chain):
+    drive = max(drives, key=lambda each: each.epoch)
+    chain = seen_from(drive, copy.map.past).chain
+    if chain != drive.chain or not descends(chain, copy.map.chain):
         raise UsageError(
             f"this copy is of {describe(copy.map.timeline)}, but this host's drives have gone on"
             f" with {describe(id_of(chain))}. Restore it on a host of its own side"

@@ -51,6 +51,7 @@ from storaged.leader.observation import EtcdState, look
 from storaged.leader.reachability import Run
 from storaged.leader.readmission import Probe, Readmission
 from storaged.leader.relief import Relief
+from storaged.leader.terms import in_term
 from storaged.leader.view import Inputs
 from storaged.membership.membership import ALIVE_TTL_S, Announcer, refuse_older_map
 from storaged.replica.joining import JoinedGroup
@@ -324,7 +325,9 @@ class Leader:
             waits = inputs.unreachable or inputs.sick or self._decider.promotions.reports
             self._is_idle = is_all_up and alive == seen.alive and not waits
             return
-        following = decision.following
+        if following := decision.following:
+            me = self._announcer.record.incarnation
+            following = await in_term(self._store, self._keys, following, me)
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):
             self._wake.set()  # Read the leader key and the map again.

@@ -83,9 +83,13 @@ def saved_map(directory: Directory) -> ClusterMap | None:
 
 def past_on(disk: Disk, block: Superblock) -> Past:
     """Return what a directory that is not open has been through. Blocks. Raises OSError."""
-    saved = None if block.chain else _saved(lambda name: read_if_good(disk, name) or b"")
+    past, saved = block.past, _saved(lambda name: read_if_good(disk, name) or b"")
+    if saved is None:
+        return past
+    # An outdated map may lack the last term.
+    terms = saved.terms if saved.epoch >= past.epoch else ()
     # A daemon of an earlier release keeps the timeline only in the map.
-    return block.past._replace(chain=saved.chain) if saved else block.past
+    return past._replace(chain=past.chain or saved.chain, terms=terms)
 
 
 def _saved(note: Callable[[str], bytes]) -> ClusterMap | None:

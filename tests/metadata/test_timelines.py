@@ -15,7 +15,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import Export, imported
 from sheepfs.core.records import ClusterConfig, FencingRecord, VdiRecord
 from sheepfs.core.seen import EtcdMemory, HighestSeen
-from sheepfs.core.timeline import Past, Verdict, parse_chain
+from sheepfs.core.timeline import Past, Term, Verdict, parse_chain, seen_from
 from sheepfs.journal import HELD, Journal
 from sheepfs.metadata.history import WentBackError
 from sheepfs.net.router import Router
@@ -68,6 +68,20 @@ def test_format_1_stays():
         ClusterMap.decode(found.encoded.replace(b'"timelines":[1', b'"timelines":[2'))
 
 
+def test_only_different_leaders_of_one_epoch_are_a_fork():
+    terms = tuple(Term(epoch, leader=epoch, token=10 * epoch, layer=epoch) for epoch in (1, 4, 8))
+    now = ClusterMap(9, CLUSTER, terms=terms[1:])
+    assert json.loads(now.encoded)["terms"] == [[4, 4, 40, 4], [8, 8, 80, 8]]
+    assert ClusterMap.decode(now.encoded) == now
+    for epoch in range(1, 12):
+        drive = Past((), epoch, epoch, tuple(term for term in terms if term.epoch <= epoch))
+        assert seen_from(drive, now.past) == drive
+    stale = Past((), 7, 7, (*terms[:2], Term(6, leader=99, token=55, layer=5)))
+    for one, other in (stale, now.past), (now.past, stale):
+        (side,) = seen_from(one, other).chain
+        assert (side.fork_epoch, side.first.layer) == (5, 5)
+
+
 def test_the_newest_copy_is_chosen_or_the_operator_is_asked():
     assert sources.newest([NEW, OLD]) == [NEW]
     assert sources.newest([OLD, RESTORED]) == [RESTORED]
@@ -115,7 +129,7 @@ async def test_a_repeated_restore_reuses_no_layer_id(autojump_clock, has_issued_
     first = int((await etcd.get(counter)).value)
     if has_issued_a_layer:
         await etcd.commit(Transaction([], [Put(counter, b"%d" % (first + 1))]))
-    verdict, chain = await admission.check_in(etcd, KEYS, drive_of(RESTORED))
+    verdict, chain, _ = await admission.check_in(etcd, KEYS, drive_of(RESTORED))
     if has_issued_a_layer:
         assert verdict is Verdict.DIVERGED
     else:

@@ -21,6 +21,7 @@ from sim.hosts import Drive
 from sim.world import CLUSTER
 from storaged.membership import etcd_witness
 from storaged.store import superblock
+from storaged.store.saved_map import past_on
 
 KEYS = Keys(CLUSTER)
 
@@ -54,7 +55,9 @@ def _testimonies(drives: Sequence[Drive]) -> dict[int, witnesses.Testimony]:
 
 
 def _pasts(drives: Sequence[Drive]) -> list[Past]:
-    return [block.past for drive in drives if (block := superblock.read(drive.disk))]
+    return [
+        past_on(drive.disk, block) for drive in drives if (block := superblock.read(drive.disk))
+    ]
 
 
 def fitted(source: Export, own: Sequence[Drive]) -> Export | None:

@@ -162,6 +162,11 @@ async def a_stale_drive_leads_on_a_rolled_back_etcd(drill, first, second, third)
     for _ in range(2):
         await trio.sleep(VOTE_S)
         await drill.admin.restart(third)
+    await drill.admin.accept(third)
+    await trio.sleep(5)
+    assert sum(key.startswith(site.keys.diverged) for key in site.etcd.keys) >= 2
+    await drill.admin.restore(first)
+    drill.keep(site.etcds[-1])
 
 
 @pytest.mark.parametrize(
@@ -191,7 +196,6 @@ def test_nor_does_it_in_a_rarer_case(story, copies):
 
 
 @in_soak
-@pytest.mark.xfail(strict=True, reason="a rollback of etcd forks the epochs within one timeline")
 def test_the_maps_of_a_rolled_back_etcd_do_not_outrank_those_that_it_lost():
     assert not problem_of(a_stale_drive_leads_on_a_rolled_back_etcd, 3)
 

@@ -95,7 +95,8 @@ async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Adv
         ["", *(timeline.id for timeline in current.chain)][:-1],
         running,
         diverged,
-        can_serve=bool(alive) and not any(one.node in awaited for one in waiting),
+        can_serve=len(hosts_of(etcd.export, alive)) >= len(diverged)
+        and not any(one.node in awaited for one in waiting),
         is_rolled_back=is_settled and bool(witnesses.ahead) and not drives_elsewhere(current),
         is_outdated=bool(found.newer_than(etcd)),
         is_open=current.awaits_saved_maps,

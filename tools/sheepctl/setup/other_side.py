@@ -23,7 +23,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.restore import STATUS
-from sheepfs.core.timeline import Verdict, describe, id_of, judge
+from sheepfs.core.timeline import Verdict, describe, id_of, judge, seen_from
 from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.admission import DivergedRecord
 
@@ -40,7 +40,12 @@ def verdict_on(drive: OwnNode, current: ClusterMap) -> Verdict:
 def drives_elsewhere(current: ClusterMap) -> list[OwnNode]:
     """Return this host's drives that were served on a timeline which this map lacks."""
     elsewhere = (Verdict.REWINDS, Verdict.DIVERGED)
-    return [one for one in own_nodes(current.cluster) if verdict_on(one, current) in elsewhere]
+    drives = [
+        drive._replace(past=seen_from(drive.past, current.past))
+        for drive in own_nodes(current.cluster)
+        if id_of(drive.past.chain) != current.timeline
+    ]
+    return [drive for drive in drives if verdict_on(drive, current) in elsewhere]
 
 
 async def with_drives(plan: Plan, where: Where) -> Plan:
@@ -56,6 +61,7 @@ async def with_drives(plan: Plan, where: Where) -> Plan:
         if not (drives or written):
             return plan
         disks = await _changed_disks(session, written.values())
+        scarce = await _disks_only_on(session, current, written)
         has_nodes = await _has_nodes(session, current)
     nodes = sorted({*written, *(drive.node for drive in drives)})
     steps = [*plan.steps, Step("record the decision", partial(_give_up, where, written))]
@@ -70,6 +76,8 @@ async def with_drives(plan: Plan, where: Where) -> Plan:
     lost = [f"what node {node} has written on {describe(written[node])}" for node in written]
     if disks:
         lost.append(f"that side's changes to {some_of(disks, MOST_NAMES)}")
+    if written and scarce:
+        lost.append(f"older data of {some_of(scarce, MOST_NAMES)}, if that side has replaced it")
     return replace(
         plan,
         steps=steps,
@@ -78,6 +86,18 @@ async def with_drives(plan: Plan, where: Where) -> Plan:
         refusals=refusals,
         remedy="`sheepctl metadata status` says how to keep this host's side instead",
     )
+
+
+async def _disks_only_on(
+    session: Session, current: ClusterMap, nodes: Collection[int]
+) -> list[str]:
+    """Name the disks of the pools whose groups still count on one of these nodes."""
+    pools = {
+        pool
+        for pool, groups in current.used_pools.items()
+        if any(set(group.sync).intersection(nodes) for group in groups)
+    }
+    return [name for name, disk, _ in await session.catalog.vdis.all() if disk.pool in pools]
 
 
 async def _has_nodes(session: Session, current: ClusterMap) -> bool:
@@ -138,6 +158,8 @@ async def _wait_for_nodes(where: Where, nodes: Sequence[int]) -> None:
 
 async def _are_back(session: Session, nodes: Sequence[int]) -> bool:
     current = await session.cluster_map()
+    if drives_elsewhere(current):
+        return False
     for node in current.nodes.keys() & nodes:
         if await session.store.get(session.keys.alive_node(node)) is None:
             return False

@@ -18,7 +18,8 @@ from sheepfs.recovery.sources import NewerCopyRecord
 
 REJOIN, RESTORE = "sheepctl metadata rejoin", "sheepctl cluster restore"
 STOP_ALL = "First shut all VMs down, and run on each host: systemctl stop 'sheepfs-*' etcd"
-_START_ETCD = "systemctl start --no-block etcd"
+_START_ETCD = "systemctl kill -s KILL etcd; systemctl start --no-block etcd"
+"""A member that has met a recovered one may hang instead of exiting."""
 HERE = "this host"
 
 
@@ -84,7 +85,7 @@ class Situation:
         ancestors: the ids of the timelines that etcd's has come from.
         running_elsewhere: host -> the other timeline on which its nodes serve.
         diverged: host -> the other timeline whose writes its waiting or stopped drives have.
-        can_serve: some node runs on its timeline, and it waits for no diverged one.
+        can_serve: it has at least as many hosts as have diverged, and waits for none of those.
         is_rolled_back: nodes on etcd's own timeline have seen changes that it lacks.
         is_outdated: a copy on this host has names or maps that it lacks.
         is_open: its timeline serves nothing yet.
@@ -144,8 +145,9 @@ def _between_sides(seen: Situation) -> Advice:
     ]
     ran_on = [host for host in hosts if others[host] in seen.ancestors]
     if not (seen.can_serve or (ran_on and seen.running_elsewhere)):
-        why.append(f"etcd's side cannot serve without them, so use their metadata. {STOP_ALL}")
-        return Advice(RESTORE, hosts[:1], why)
+        why.append("etcd's side is the smaller one, or waits for them. To keep theirs, restore.")
+        why.append(f"To give theirs up instead, run there: {REJOIN}")
+        return Advice(RESTORE, hosts[:1], [*why, STOP_ALL])
     if not ran_on or not (seen.is_held or seen.running_elsewhere):
         why.append(f"To keep that side instead, stop sheepfs and etcd, and run there: {RESTORE}")
         return Advice(REJOIN, hosts, [*why, "To keep etcd's side, shut the VMs down over there."])
@@ -181,4 +183,6 @@ def _to_finish(seen: Situation) -> Advice:
     if seen.is_held:
         why = ["The VMs can run. No space is freed until you confirm that nothing is missing."]
         return Advice(RELEASE, [HERE], why)
-    return Advice("", [], ["No recovery is under way. For all else, see: sheepctl status"])
+    return Advice(
+        "", [], ["No recovery is under way. After one, run: sheepctl cluster check --repair"]
+    )
