@@ -12,6 +12,7 @@ def recover_without_a_timeline(put):
         pass
 
     put(procedure, "continue_member", continue_member)
+    put(admission, "seen_from", lambda drive, _: drive)  # The terms would reveal the fork too.
 
 
 def overwrite_diverged_drives(put):
