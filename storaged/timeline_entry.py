@@ -101,6 +101,8 @@ async def _rewind(
     if kept != tokens:
         # The dropped tokens have also fenced holders from before the fork (I6).
         directory.replace_tokens(await issued_fences(store, keys) | kept)
+    if drive.past.chain != directory.past.chain:
+        directory.set_past(drive.past)  # So far, only the saved map has shown this fork.
     forget_map(directory)
     directory.write_note(etcd_witness.NOTE, b"")
     past = rewound(drive.past, chain)

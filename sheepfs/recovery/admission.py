@@ -163,6 +163,10 @@ def _with_knowledge(current: ClusterMap, drive: Arrival) -> ClusterMap:
         restore = restore._replace(known=restore.known._replace(epoch=saved.epoch))
         # Without its marks, since a write may have followed it.
         current = replace(saved, epoch=current.epoch, chain=current.chain, unwritten={})
+    fork_epoch = current.chain[-1].fork_epoch if current.chain else 0
+    if current.awaits_saved_maps and fork_epoch > restore.known.epoch:
+        # No saved map has told who led in the last epochs, so these terms would feign a fork.
+        current = replace(current, terms=())
     return replace(current, restore=restore)
 
 

@@ -82,6 +82,15 @@ def test_only_different_leaders_of_one_epoch_are_a_fork():
         assert (side.fork_epoch, side.first.layer) == (5, 5)
 
 
+async def test_a_drive_without_its_map_makes_no_other_look_forked(autojump_clock):
+    etcd, old = FakeEtcd(), changed(OLD, terms=(Term(1, leader=1),))
+    later = changed(old, epochs=5, terms=(Term(1, leader=1), Term(10, leader=2)))
+    await import_metadata(etcd, KEYS, old.export, 0.0, lambda _: None)
+    drive = drive_of(later)
+    for each in drive._replace(saved=None), drive._replace(past=later.map.past):
+        assert (await admission.check_in(etcd, KEYS, each))[0] is Verdict.EXTENDS
+
+
 def test_the_newest_copy_is_chosen_or_the_operator_is_asked():
     assert sources.newest([NEW, OLD]) == [NEW]
     assert sources.newest([OLD, RESTORED]) == [RESTORED]
