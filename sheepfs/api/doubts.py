@@ -53,11 +53,13 @@ async def doubtful_disks(catalog: Catalog) -> list[DoubtfulDisk]:
     return [DoubtfulDisk.of(name, record, names) for name, record in marked.items()]
 
 
+@with_catalog
 async def marked_disks(catalog: Catalog) -> dict[str, VdiRecord]:
     """Return the records of the doubtful disks, by name."""
     return {name: record for name, record, _ in await catalog.vdis.all() if record.doubt}
 
 
+@with_catalog
 async def found_names(catalog: Catalog) -> dict[int, str]:
     """Return the names of the maps that may be candidates: not of those that a swap gave away."""
     names = {each.record.map: each.file for each in await catalog.snapshots.all()}
@@ -98,6 +100,7 @@ def _maps_of(record: VdiRecord) -> list[int]:
     return [int(each, 16) for each in record.doubt_maps.split()]
 
 
+@with_catalog
 async def mark(catalog: Catalog, vdi: int, doubt: Doubt, epoch: int, draft: Draft) -> None:
     """Draft the mark on a disk, which may be in use or in the trash."""
     key = catalog.keys.trashed(vdi)
@@ -113,6 +116,7 @@ async def mark(catalog: Catalog, vdi: int, doubt: Doubt, epoch: int, draft: Draf
     draft.put(catalog.keys.vdi(name), with_doubt(record, doubt, epoch))
 
 
+@with_catalog
 async def prevent_automatic_release(catalog: Catalog) -> None:
     """Give the hold a reason, since the leader ends one that has none. Raises SheepError."""
     while found := await read_map(catalog.store, catalog.keys):
@@ -125,6 +129,7 @@ async def prevent_automatic_release(catalog: Catalog) -> None:
         await write_map(catalog.store, catalog.keys, found, held.with_changes())
 
 
+@with_catalog
 async def check_adopted(catalog: Catalog) -> None:
     """Raise TerminalError while nobody knows yet which disks are doubtful."""
     if await awaits_adoption(catalog.store, catalog.keys):
@@ -134,6 +139,7 @@ async def check_adopted(catalog: Catalog) -> None:
         )
 
 
+@with_catalog
 async def check_may_back_up(catalog: Catalog, vdi: int) -> None:
     """Raise TerminalError if a backup of this disk or its snapshots may have former contents."""
     await check_adopted(catalog)

@@ -99,6 +99,7 @@ async def noting_outcome(session: Session, suffix: str = "") -> AsyncIterator[No
     await _note_failure(session, host, None)
 
 
+@with_session
 async def note_state(session: Session, suffix: str, failure: str | None) -> None:
     """Tell health why a job of this host fails, or that it works. Only news is written."""
     host = socket.gethostname() + suffix

@@ -165,11 +165,12 @@ class Session:
             if not isinstance(status, str) and isinstance(told := status.get("time"), int):
                 # The least that is certain, so that a slow answer is not taken for skew.
                 status["clock_offset_s"] = told - min(max(told, asked), answered)
-        if cluster_map.awaits_saved_maps:
+        for node, status in answers.items():
+            if isinstance(status, str) or status.get("node", node) == node:
+                continue
             # No leader updates the addresses yet, so a new drive would pass for the dead one.
-            for node, status in answers.items():
-                if not isinstance(status, str) and status.get("node", node) != node:
-                    answers[node] = f"node {status['node']} answers at its address"
+            if cluster_map.awaits_saved_maps:
+                answers[node] = f"node {status['node']} answers at its address"
         return answers
 
     async def ask_of_client(self, question: dict[str, Any]) -> list[Mapping[str, Any]]:

@@ -150,7 +150,9 @@ async def test_a_large_map_is_exported_whole_imported_and_accepted(tiny, fake_et
         assert map_log.Head.parse(store.server.keys[KEYS.map].value)
         assert (await numbers_of(store, KEYS)).epoch == 2 + EPOCH_GAP
         assert await release(store, KEYS)
-        assert await read_anew(store.server) == replace(current, epoch=3 + EPOCH_GAP)
+        found = await read_anew(store.server)
+        assert [timeline.fork_epoch for timeline in found.chain] == [2]
+        assert found == replace(current, epoch=3 + EPOCH_GAP, chain=found.chain)
         assert has_no_garbage(store.server)
 
 

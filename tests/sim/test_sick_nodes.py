@@ -241,6 +241,7 @@ def test_a_node_that_gets_only_small_packets_stays_out():
         name = pick(world, "follower")
         world.network.narrow.update(links_of(world, name))
         await until(lambda: world.state_of(name) is NodeState.DOWN, LONGEST_WAIT_S)
+        await until(lambda: not world.map().unwritten, 1)  # The VM's next write takes an epoch.
         epoch = world.map().epoch
         await trio.sleep(60)
         assert world.map().epoch == epoch

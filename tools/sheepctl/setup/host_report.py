@@ -46,6 +46,7 @@ _OTHER_SERVICES = (
     "csi",
     "ebs",
     "export",
+    "follow",
     "linger",
     "scheduler",
     "smart",
