@@ -213,6 +213,7 @@ def test_a_loss_in_some_groups_lists_their_objects_and_no_later_ones(has_left):
         await end([lost], "power")
         await trio.sleep(10)
         await succeed(world, "cluster recover --accept-loss")
+        await cluster.router.refresh()  # The new map may not have been pushed yet.
         assert {at[2] for at in (await listed(cluster))["v.raw"]} == {"missing"}
         if has_left:  # It gets no group back.
             await succeed(world, f"node weight {world.nodes.index(lost) + 1} 0")

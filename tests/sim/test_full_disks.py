@@ -158,7 +158,8 @@ def test_a_sync_without_room_ends_the_run_but_not_the_daemon(number):
         async with cluster.opened((await cluster.lookup("kept.raw")).id) as volume:
             await volume.attach()
             # The attach makes the node sync its note on etcd, which would use up the fault.
-            await trio.sleep(20)
+            # So would the probe of its drive if it came at this very moment.
+            await trio.sleep(20.5)
             # Before the write, which a checkpoint may make durable before the flush comes.
             process.fail_next["fdatasync"] = number
             await write(volume, 0, b"n" * BLOCK)
