@@ -106,6 +106,7 @@ def without_threads(monkeypatch):
         return work(*arguments)
 
     monkeypatch.setattr(trio.to_thread, "run_sync", run_here)
+    monkeypatch.setattr("trio._path.run_sync", run_here)  # trio.Path has imported it by name.
 
 
 def test_format_1_is_read_up_to_any_damage():
