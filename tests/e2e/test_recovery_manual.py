@@ -89,17 +89,23 @@ def change_much(site):
 
 
 def settle_after_restore(site):
-    """Use the cluster, rescue what has no name, and only then give that up."""
+    """Use the cluster, rescue what came later, and only then give that up."""
     site.start()
     assert "sheepctl metadata release" in told(site)
     assert digest(site.read("vm")) == digest(CHANGED)
     assert "restored-130" in site.ask("cold list --names").stdout
+    assert "no VM can start" in told(site)
+    found = site.json("metadata adopt")
     site.write("vm", {MIB // 2: LATER, 4 * MIB: LATER})
     content = CHANGED[: MIB // 2] + LATER + DATA[3 * MIB // 2 : 4 * MIB] + LATER + DATA[5 * MIB :]
     assert "is not freed" in site.ask("cluster check --repair", check=False).stdout
     site.stop()
     assert rescued_without_names(site) == set(map(digest, (content, DATA, DATA[::-1])))
     site.start()
+    for disk in found["disks"]:
+        site.ask("vdi delete --now", disk["name"])
+    for snapshot in found["snapshots"]:
+        site.ask("snapshot delete --now", snapshot)
     assert site.ask("metadata release", check=False).returncode == 2
     assert site.json("metadata release --yes")["released"]
     site.ask("cluster check --repair")

@@ -203,6 +203,8 @@ def who_runs_is_ended_and_the_operator_accepts(mounted: Mounted, operator: Opera
     code, told = operator.sheepctl("metadata", "accept", "--yes", "--json", *data)
     assert code == 0, told
     mounted.start()
+    code, told = operator.sheepctl("metadata", "adopt")
+    assert (code, "a later disk" in told) == (0, True), told
 
 
 def serial(info: dict[str, Any]) -> int:
