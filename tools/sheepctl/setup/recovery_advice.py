@@ -62,7 +62,7 @@ def without_etcd(seen: Outage) -> Advice:
         return Advice("systemctl stop etcd", denying, why)
     if differing := _in_state(members, State.DIFFERS):
         return Advice("systemctl stop etcd", differing, ["The members differ, so none is used."])
-    mend = [f"First try to mend the hosts and the network, and run on each host: {_START_ETCD}"]
+    mend = [f"First mend the hosts and the network. Where etcd still fails, run: {_START_ETCD}"]
     if seen.has_member and not seen.is_member_outdated:
         lost = " ".join(["--lost", *members.others]) if members.others else ""
         mend.append("Go on only if the other members are lost for good, and not just cut off.")
