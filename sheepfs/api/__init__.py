@@ -44,6 +44,7 @@ redirect(
         "sheepfs.api.regions": "sheepfs.api.ebs.regions",
         "sheepfs.api.schedules.guests": "sheepfs.api.hypervisor.guests",
         "sheepfs.api.schedules.service": "sheepfs.api.services.scheduler",
+        "sheepfs.api.schedules.taking:expire,expired,outlived": "sheepfs.api.schedules.expiry",
         "sheepfs.api.snapshot_cache": "sheepfs.api.ebs.snapshot_cache",
         "sheepfs.api.snapshot_pull": "sheepfs.api.ebs.snapshot_pull",
         "sheepfs.api.snapshot_upload": "sheepfs.api.ebs.snapshot_upload",

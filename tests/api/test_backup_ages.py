@@ -20,7 +20,7 @@ from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
 from sheepfs.api.backups import history, in_use, last_points, sending
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import lanes, manage, members, running, status, taking, turns
+from sheepfs.api.schedules import expiry, lanes, manage, members, running, status, taking, turns
 from sheepfs.api.schedules.ages import Age
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.planning import new_run
@@ -385,7 +385,7 @@ async def test_retention_spares_what_another_process_reads_and_expires_deleted_d
     schedule = (await manage.get(client, "s")).schedule
     for days, protected, count in (1, False, 0), (3, False, 1), (3, True, 0):
         alone = [replace(last, protected=protected)]
-        assert len(taking.outlived(alone, schedule, "x", time.time() + days * DAY)) == count
+        assert len(expiry.outlived(alone, schedule, "x", time.time() + days * DAY)) == count
     async with in_use.marked(client.catalog, [(await snapshots.get(client, f"v1.raw@{first}")).id]):
         await running.run_now(client, "s")
     assert first in await tags(client)

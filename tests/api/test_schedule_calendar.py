@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import planning, taking
+from sheepfs.api.schedules import expiry, planning, taking
 from sheepfs.api.schedules.calendar import parse_days
 from sheepfs.api.schedules.manage import define
 from sheepfs.api.schedules.records import RunRecord
@@ -140,8 +140,8 @@ def test_retention_spares_what_is_protected_and_the_base_of_the_next_backup():
         *(snapshot(3, vdi=2), snapshot(4), snapshot(5), snapshot(6), snapshot(7), snapshot(8)),
     ]
     schedule = define(["*"], every_s=60, keep=Keep(daily=2), time_zone="UTC")
-    assert [each.id for each in taking.expired(made, schedule)] == [0, 4, 5, 7]
-    assert taking.expired(made, OFTEN) == []
+    assert [each.id for each in expiry.expired(made, schedule)] == [0, 4, 5, 7]
+    assert expiry.expired(made, OFTEN) == []
 
 
 def test_a_large_group_is_split_between_machines():

@@ -13,7 +13,7 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import history
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import leases, manage, running, taking
+from sheepfs.api.schedules import expiry, leases, manage, running, taking
 from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError
 
@@ -93,7 +93,7 @@ async def test_a_freeze_without_a_service_on_the_host_is_reported(client, two):
 @asynccontextmanager
 async def stuck(name):
     """Let one schedule's runs hang after their snapshots; yields the list of those that do."""
-    expire, hanging = taking.expire, []
+    expire, hanging = expiry.expire, []
 
     async def hang(client, of, *more):
         if of == name:
@@ -105,7 +105,7 @@ async def stuck(name):
         await expire(client, of, *more)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(taking, "expire", hang)
+        patch.setattr(expiry, "expire", hang)
         yield hanging
 
 

@@ -20,6 +20,7 @@ from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.ebs_ids import SNAPSHOT, Ids, is_id
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import split_name
+from sheepfs.core.vm_sets import VmSet
 from sheepfs.feedback import note
 from sheepfs.units import parse_period
 
@@ -59,6 +60,8 @@ class Point:
     """The disk had no later snapshot when the backup began."""
     continues: str = ""
     """The `disk` whose place this one took, by a restore under its name; empty if there is none."""
+    vm_set: VmSet | None = field(default=None, hash=False, repr=False)
+    """Its VM and its sibling disks. Releases up to 0.5 recorded none."""
 
     @property
     def disk(self) -> str:
@@ -84,7 +87,8 @@ class Point:
 
     def encode(self) -> bytes:
         """Return it as it is stored."""
-        return json.dumps(asdict(self)).encode()
+        vm_set = self.vm_set.encode() if self.vm_set else ""
+        return json.dumps(asdict(self) | {"vm_set": vm_set}).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -92,6 +96,7 @@ class Point:
         raw = json.loads(data)
         raw["settings"] = DiskSettings.parse(raw["settings"])
         raw["pages"] = {int(number): sys.intern(backup) for number, backup in raw["pages"].items()}
+        raw["vm_set"] = VmSet.decode(raw.get("vm_set", ""))
         if raw.get("digests"):
             raw["digests"] = {int(number): digest for number, digest in raw["digests"].items()}
         return cls(**{each.name: raw[each.name] for each in fields(cls) if each.name in raw})

@@ -32,6 +32,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.names import INTERNAL, LOSS
+from sheepfs.core.vm_sets import VmSet
 from sheepfs.feedback import note, progress
 from sheepfs.units import format_size
 
@@ -260,6 +261,7 @@ class _Backup:
             listing.next_id(), found.name, found.tag, found.created, found.size, found.copies,
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
             await access.settings(found), found.allocated, versions=versions_of(earlier, known),
+            vm_set=VmSet.of(found.attributes),
         )  # fmt: skip
         # The snapshot that the restore left may be deleted by now.
         inherited = on[1].continues if on and on[1].disk == draft.disk else ""

@@ -20,7 +20,7 @@ import trio
 from sheepfs.api import attachments, doubts, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.schedules import freezing, leases, members, offsite, planning, taking
+from sheepfs.api.schedules import expiry, freezing, leases, members, offsite, planning, taking
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
@@ -216,7 +216,7 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
         has_all.set()
     if outcome.may_start(_EXPIRING):
         with outcome.reserve(_EXPIRING):
-            await taking.expire(client, name, schedule, outcome, held.run.tag)
+            await expiry.expire(client, name, schedule, outcome, held.run.tag)
 
 
 async def _send(

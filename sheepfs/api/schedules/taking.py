@@ -1,4 +1,4 @@
-"""Taking a run's snapshots, and deleting those that retention no longer keeps.
+"""Taking a run's snapshots, and finding those of a schedule.
 
 Always holds:
 - A snapshot belongs to a schedule only while `MADE_BY` has that schedule's name and the snapshot's
@@ -8,17 +8,13 @@ Always holds:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
 
 import trio
 
-from sheepfs.api import doubts, snapshots
-from sheepfs.api.backups import in_use
-from sheepfs.api.backups.retention import surplus
+from sheepfs.api import snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules.lanes import Lanes
@@ -26,7 +22,8 @@ from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
-from sheepfs.core.errors import SheepError, SnapshotNotFoundError, SnapshotProtectedError
+from sheepfs.core.errors import SheepError
+from sheepfs.core.vm_sets import VM_SET, VmSet
 
 MADE_BY = "sheepfs.schedule"
 FLAW = "sheepfs.schedule-flaw"
@@ -51,6 +48,7 @@ class Taker:
     async def together(self, disks: Sequence[VdiInfo], flaw: str = "") -> None:
         """Snapshot disks at one instant, or none of them."""
         marks = {MADE_BY: f"{self.name}/{self.tag}", **({FLAW: flaw} if flaw else {})}
+        marks[VM_SET] = VmSet(tuple(disk.id for disk in disks)).encode()
         await snapshots.take(
             self.client,
             {
@@ -132,75 +130,3 @@ async def made_by(
     found = await snapshots_near(client, schedule)
     ours = [each for each in found if each.record.attributes.get(MADE_BY) == f"{name}/{each.tag}"]
     return sorted(ours, key=lambda each: each.id)
-
-
-def _bases(made: Sequence[SnapshotInfo]) -> set[int]:
-    """Return the ids on which the next increments build: each disk's last in each target."""
-    last = {
-        (each.vdi_id, target): each.id
-        for each in made
-        if (target := each.record.attributes.get(BACKED_UP))
-    }
-    return set(last.values())
-
-
-def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[SnapshotInfo]:
-    """Return which of a schedule's snapshots, oldest first, it no longer keeps."""
-    by_disk: dict[int, list[SnapshotInfo]] = {}
-    for each in made:
-        by_disk.setdefault(each.vdi_id, []).append(each)
-    keep, period, spared = schedule.retention(), schedule.calendar().format, _bases(made)
-    return [
-        each
-        for of_disk in by_disk.values()
-        for each in surplus(of_disk, keep, lambda one: one.created, period)
-        if each.id not in spared and not each.protected
-    ]
-
-
-def outlived(
-    made: Sequence[SnapshotInfo], schedule: ScheduleRecord, tag: str, now: float
-) -> list[SnapshotInfo]:
-    """Return the snapshots of deleted disks that are older than all that the rules keep.
-
-    Args:
-        made: all of the schedule, oldest first.
-        tag: of the current run.
-    """
-    keep, calendar = schedule.retention(), schedule.calendar()
-    if not keep:
-        return []
-    runs = {each.tag: each.created for each in made}
-    runs.setdefault(tag, now)
-    old = set(surplus(runs, keep, runs.__getitem__, calendar.format))
-    # Only those before all that stay: a disk's last state goes last.
-    old = set(takewhile(old.__contains__, runs))
-    # Without another disk, the runs since have left no snapshots to count.
-    reach_s = keep.reach_s(calendar.interval_s)
-    deleted = [each for each in made if each.vdi_deleted and not each.protected]
-    return [each for each in deleted if each.tag in old or each.created < now - reach_s]
-
-
-async def expire(
-    client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome, tag: str = ""
-) -> None:
-    """Put a schedule's surplus snapshots into the trash, except those that a backup reads."""
-    made = await made_by(client, name, schedule)
-    last_run = max((each.created for each in made if each.tag != tag), default=time.time())
-    if last_run // 86400 != time.time() // 86400:
-        made = await made_by(client, name)  # Once a day, also of disks that no longer match.
-    old = outlived(made, schedule, tag, time.time())
-    if old:
-        # A disk that comes back from the trash would have to be sent in full.
-        trashed, bases = {item.id for item, _ in await client.catalog.trash.all()}, _bases(made)
-        old = [each for each in old if not (each.vdi_id in trashed and each.id in bases)]
-    old += expired(made, schedule)
-    if old:
-        doubtful = {disk.id for disk in (await doubts.marked_disks(client.catalog)).values()}
-        old = [each for each in old if each.vdi_id not in doubtful]
-    for each in {each.id: each for each in old}.values():
-        if each.id not in outcome.busy and not await in_use.is_marked(client.catalog, each.id):
-            # Not by its id alone, which would list all snapshots for each.
-            with outcome.step(each.name), suppress(SnapshotProtectedError, SnapshotNotFoundError):
-                await client.catalog.snapshots.delete(each.vdi_name, each.tag, item=each.id)
-                client.on_change()
