@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sheepfs.api.backup_state.calendar import parse_days
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.schedules import expiry, planning, taking
-from sheepfs.api.schedules.calendar import parse_days
 from sheepfs.api.schedules.manage import define
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.api.schedules.status import Status, problems_of

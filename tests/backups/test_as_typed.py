@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from fakes.one_node import one_node
+from sheepfs.api.backup_state.calendar import parse_times
 from sheepfs.api.backups import locations, points, targets
-from sheepfs.api.schedules.calendar import parse_times
 from sheepfs.api.text import moment
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.units import parse_since

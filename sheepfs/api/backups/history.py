@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from sheepfs.api.backup_state.records import LastBackup as LastBackup
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError
@@ -19,22 +20,6 @@ from sheepfs.metadata.transactions import Draft
 
 _R = TypeVar("_R", bound=Record)
 _FOLLOWED: WeakKeyDictionary[Catalog, dict[str, Followed[Any]]] = WeakKeyDictionary()
-
-
-@dataclass(frozen=True, slots=True)
-class LastBackup(Record):
-    """`backups/<target>/<vdi>`: the last good backup of a disk, and a failure since then."""
-
-    target: str
-    vdi: int
-    point: str = ""
-    """Its id; empty if there has been no good backup."""
-    tag: str = ""
-    snapshot: int = 0
-    created: float = 0.0
-    """When its snapshot was taken."""
-    error: str = ""
-    failed_at: float = 0.0
 
 
 async def all_last(client: Client) -> list[LastBackup]:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import astuple, dataclass, fields
 from typing import TypeVar
 
-from sheepfs.core.errors import UsageError
+from sheepfs.api.backup_state.keep import Keep as Keep
 
 _Item = TypeVar("_Item")
 CLOCK_SKEW_S = 900.0
 """By how much honest clocks differ at most: S3 refuses a host whose clock is further off."""
 _LATE_S = 86400.0
-_PERIOD_HOURS = {"last": 0, "hourly": 1, "daily": 24, "weekly": 168, "monthly": 744, "yearly": 8784}
 _PERIODS = {
     "hourly": "%Y-%m-%d %H %z",
     "daily": "%Y-%m-%d",
@@ -21,39 +19,6 @@ _PERIODS = {
     "monthly": "%Y-%m",
     "yearly": "%Y",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class Keep:
-    """Keep the `last` ones, and the newest of each of the last hours, days, … that have any.
-
-    Only periods with an item count, so a pause or a clock that jumps ahead empties nothing.
-    """
-
-    last: int = 0
-    hourly: int = 0
-    daily: int = 0
-    weekly: int = 0
-    monthly: int = 0
-    yearly: int = 0
-
-    def __post_init__(self) -> None:
-        if min(astuple(self)) < 0:
-            raise UsageError("the number of snapshots or backups to keep cannot be negative")
-
-    def __bool__(self) -> bool:
-        return any(astuple(self))
-
-    def reach_s(self, interval_s: float = 0.0) -> float:
-        """Return how far back the rules keep anything, with an item every `interval_s`."""
-        return max(
-            int(getattr(self, rule)) * max(3600 * hours, interval_s)
-            for rule, hours in _PERIOD_HOURS.items()
-        )
-
-    def __str__(self) -> str:
-        counts = ((each.name, getattr(self, each.name)) for each in fields(self))
-        return ", ".join(f"{count} {name}" for name, count in counts if count) or "all"
 
 
 def local_period(at: float, form: str) -> str:

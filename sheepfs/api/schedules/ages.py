@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from sheepfs.api.backup_state.calendar import SKEW_S
 from sheepfs.api.backups import history
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_temporary
 from sheepfs.api.schedules import members
-from sheepfs.api.schedules.calendar import SKEW_S
 from sheepfs.api.schedules.members import Member
 from sheepfs.api.schedules.records import MAX_LAG_S, ScheduleRecord
 

@@ -8,34 +8,18 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 
 from sheepfs.api import vdis
+from sheepfs.api.backup_state.records import Member as Member
 from sheepfs.api.backups.history import followed
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_temporary
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.record_format import LATER, Record
 
 _AT_ONCE = 100
 """etcd takes 128 changes in a transaction."""
-
-
-@dataclass(frozen=True, slots=True)
-class Member(Record):
-    """`schedule-runs/disks/<schedule>/<vdi>`."""
-
-    schedule: str
-    vdi: int
-    target: str
-    received: float = 0.0
-    """On a standby: when the snapshot of the last applied backup was taken."""
-    is_released: bool = False
-    """On a standby: no later backup is expected."""
-    point: str = field(default="", metadata=LATER)
-    """On a standby: the id of the last applied backup."""
 
 
 async def covered(client: Client, schedule: ScheduleRecord) -> list[VdiInfo]:

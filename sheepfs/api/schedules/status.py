@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from sheepfs.api.backup_state.calendar import Calendar
 from sheepfs.api.backups.history import LastBackup
 from sheepfs.api.client import Client
 from sheepfs.api.schedules import ages
 from sheepfs.api.schedules.ages import Age
-from sheepfs.api.schedules.calendar import Calendar
 from sheepfs.api.schedules.records import (
     GRACE_S,
     FrozenRecord,
