@@ -60,7 +60,7 @@ class Point:
     """The disk had no later snapshot when the backup began."""
     continues: str = ""
     """The `disk` whose place this one took, by a restore under its name; empty if there is none."""
-    vm_set: VmSet | None = field(default=None, hash=False, repr=False)
+    vm_set: VmSet | None = field(default=None, compare=False, repr=False)
     """Its VM and its sibling disks. Releases up to 0.5 recorded none."""
 
     @property

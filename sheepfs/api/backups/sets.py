@@ -1,0 +1,202 @@
+"""Which points make a whole VM. Pure.
+
+Always holds: a set is complete by the points that are listed, never by a flag. So a run or a prune
+that dies halfway leaves nothing to correct.
+Source: docs/internals/vm-sets.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+
+from sheepfs.api.backups.points import Point, by_disk
+from sheepfs.core.vm_sets import VmSet, proxmox_vm
+
+_Disk = tuple[str, int]
+"""A point's `cluster` and `vdi`."""
+_NAMED = 5
+
+
+class Sets:
+    """The sets among some points.
+
+    Args:
+        points: oldest first.
+        deleted: the `Point.disk` of the disks that are known to be deleted.
+
+    Attributes:
+        disks: each disk's points, oldest first, with the sets that could be inferred.
+        complete: the members of each complete set, oldest set first.
+    """
+
+    def __init__(self, points: Sequence[Point], deleted: Collection[str] = ()) -> None:
+        inferred = _infer(points, deleted)
+        points = [replace(p, vm_set=inferred[p.id]) if p.id in inferred else p for p in points]
+        self.disks = by_disk(points)
+        self._deleted = deleted
+        self._newest = {(point.cluster, point.vdi): point for point in points}
+        self._members: dict[tuple[str, str], dict[int, Point]] = defaultdict(dict)
+        found: dict[tuple[str, str, str], Point] = {}
+        for point in points:
+            if vm_set := point.vm_set:
+                self._members[point.cluster, vm_set.id][point.vdi] = point
+                found.setdefault((point.cluster, vm_set.id, vm_set.vm_key), point)
+        whole = [point for point in found.values() if not self.missing(point)]
+        self.complete = [self.members(point) for point in whole]
+        self._last_complete = {(point.cluster, vm_of(point)): point for point in whole}
+
+    def members(self, point: Point) -> list[Point]:
+        """Return the listed points of a point's set, that of its own disk first."""
+        if not point.vm_set:
+            return [point]
+        listed = self._members[point.cluster, point.vm_set.id]
+        others = [listed[vdi] for vdi in point.vm_set.disks if vdi in listed and vdi != point.vdi]
+        return [listed.get(point.vdi, point), *others]
+
+    def missing(self, point: Point) -> list[int]:
+        """Return the ids of the disks that a point's set lacks."""
+        if not point.vm_set:
+            return []
+        listed = self._members[point.cluster, point.vm_set.id]
+        return [vdi for vdi in point.vm_set.disks if vdi not in listed]
+
+    def fits(self, point: Point) -> bool:
+        """Return whether a point's set lacks no disk that still belongs with the point's."""
+        missing = self.missing(point)
+        if missing and vm_of(point):
+            return self.has_left_vm(point)
+        return all(self._has_parted(point, vdi) for vdi in missing)
+
+    def has_left_vm(self, point: Point) -> bool:
+        """Return whether a later complete set shows that the VM no longer has the point's disk."""
+        last = self._last_complete.get((point.cluster, vm_of(point)))
+        if not (vm_of(point) and last and last.vm_set) or last.snapshot < point.snapshot:
+            return False
+        return point.vdi not in (*last.vm_set.disks, *last.vm_set.left_out)
+
+    def _has_parted(self, point: Point, vdi: int) -> bool:
+        """Return whether another disk was later snapshotted without the point's disk."""
+        other = self._newest.get((point.cluster, vdi))
+        if not (other and other.vm_set):
+            return False
+        return other.snapshot > point.snapshot and point.vdi not in other.vm_set.disks
+
+    def best(self, points: Sequence[Point]) -> Point | None:
+        """Return the newest point of one of `disks` that fits the other disks of its VM."""
+        fitting = [point for point in reversed(points) if self.fits(point)]
+        in_set = next((point for point in fitting if point.vm_set), None)
+        if in_set and self._is_awaited(in_set):
+            return in_set
+        return fitting[0] if fitting else None
+
+    def _is_awaited(self, point: Point) -> bool:
+        """Return whether a sibling depends on this set, having no later point outside of sets."""
+        if not (point.vm_set and vm_of(point)) or self.has_left_vm(point):
+            return False
+        others = set(point.vm_set.disks) - {point.vdi, point.vm_set.state}
+        newest = (self._newest[point.cluster, vdi] for vdi in others)
+        return any(each.vm_set and each.disk not in self._deleted for each in newest)
+
+    def undecided(self) -> set[_Disk]:
+        """Return the disks of which `best` needs all points. For the others, the newest does."""
+        return {
+            (point.cluster, vdi)
+            for points in self.disks
+            if not self.fits(points[-1])
+            for point in points
+            for vdi in (point.vm_set.disks if point.vm_set else ())
+        }
+
+    def kept(
+        self, surplus: Callable[[list[Point]], list[Point]], ruled: Collection[Point]
+    ) -> set[Point]:
+        """Return the points that stay because retention counts complete sets too.
+
+        Args:
+            surplus: applies the rules to a series of points.
+            ruled: the points to which the rules apply.
+        """
+        series: dict[tuple[str, str | int], list[Point]] = defaultdict(list)
+        for members in self.complete:
+            own = [point for point in members if point in ruled]
+            if own and vm_of(members[0]):
+                series[own[0].cluster, vm_of(members[0])].append(own[0])
+            else:
+                for point in own:
+                    series[point.cluster, point.vdi].append(point)
+        kept = {best for points in self.disks if (best := self.best(points)) and best in ruled}
+        for points in series.values():
+            for point in set(points) - set(surplus(points)):
+                kept.update(self.members(point) if vm_of(point) else [point])
+        return kept
+
+    def lacking(self, point: Point) -> str:
+        """Name the disks that a point's set lacks."""
+        others = {vdi: self._newest.get((point.cluster, vdi)) for vdi in self.missing(point)}
+        return _some([other.name if other else f"disk {vdi}" for vdi, other in others.items()])
+
+    def mixtures(self, chosen: Sequence[Point]) -> Iterator[str]:
+        """Yield a warning for each group of points that are one VM's, but not of one instant."""
+        by_id = {(point.cluster, point.vdi): point for point in chosen}
+        groups: dict[str, set[Point]] = defaultdict(set)
+        for point in chosen:
+            if vm_set := point.vm_set:
+                if self.has_left_vm(point):
+                    continue
+                ids = (*vm_set.disks, *vm_set.left_out)
+                ids = tuple(vdi for vdi in ids if vm_set.vm or not self._has_parted(point, vdi))
+                whose = f"of VM {vm_set.vm}" if vm_set.vm else f"snapshotted in set {vm_set.id}"
+                groups[whose].update(filter(None, (by_id.get((point.cluster, v)) for v in ids)))
+            elif point.disk in self._deleted:
+                continue
+            elif vmid := proxmox_vm(point.name):
+                groups[f"of VM {vmid}"].add(point)
+            elif point.schedule:
+                groups[f"of {point.schedule}, whose VMs are not recorded,"].add(point)
+        for whose, points in groups.items():
+            instants = {
+                point.vm_set.id if point.vm_set else point.tag: str(point)
+                for point in sorted(points, key=lambda point: point.id)
+            }
+            if len(instants) > 1:
+                yield f"the disks {whose} are not of one instant: {_some([*instants.values()])}"
+
+
+def complete_sets(points: Sequence[Point], deleted: Collection[str] = ()) -> list[list[Point]]:
+    """Return the members of each complete set, oldest set first. See `Sets` for the arguments."""
+    return Sets(points, deleted).complete
+
+
+def vm_of(point: Point) -> str:
+    """Return the key of a point's VM; empty if that is unknown."""
+    return point.vm_set.vm_key if point.vm_set else ""
+
+
+def _infer(points: Sequence[Point], deleted: Collection[str]) -> dict[str, VmSet]:
+    """Return, by their ids, the sets of the scheduled points of Proxmox guests that record none.
+
+    A run must have all disks that the guest still has: a disk without early points may have lost
+    them to retention, and need not be new.
+    """
+    guests: dict[tuple[str, str, str], list[Point]] = defaultdict(list)
+    for own in by_disk(point for point in points if point.schedule and not point.vm_set):
+        if (vmid := proxmox_vm(own[-1].name)) and "-fleece-" not in own[-1].name:
+            for point in own:
+                guests[point.cluster, point.schedule, vmid].append(point)
+    inferred = {}
+    for (_, _, vmid), own in guests.items():
+        existing = {point.vdi for point in own if point.disk not in deleted}
+        runs: dict[str, set[int]] = defaultdict(existing.copy)
+        for point in own:
+            runs[point.tag].add(point.vdi)
+        for point in own:
+            disks = tuple(sorted(runs[point.tag]))
+            inferred[point.id] = VmSet(disks, vmid, id=f"{vmid}@{point.tag}")
+    return inferred
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMED} more" if names[_NAMED:] else ""
+    return ", ".join(names[:_NAMED]) + more
