@@ -21,12 +21,26 @@ groups:
       - alert: SheepfsHealthRecovering
         expr: >-
           count(sheepfs_health_findings{level="degraded",muted="0",follows="1"})
-          unless count(sheepfs_health_findings{level!="advice",muted="0",follows="0"})
+          unless count(sheepfs_health_findings{level=~"down|degraded",muted="0",follows="0"})
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Some data still lacks copies"
           description: "`sheepctl cluster recovery` shows the progress."
+      - alert: SheepfsHealthGuestFrozen
+        expr: max by (code, subject) (sheepfs_health_findings{code="guest-frozen",muted="0"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "A snapshot may have left the guest {{ $labels.subject }} frozen"
+          description: "`sheepctl cluster status` gives its host and the remedy."
+      - alert: SheepfsHealthWarning
+        expr: max by (code, subject) (sheepfs_health_findings{level="warning",muted="0",code!="guest-frozen"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Backups or quotas need attention: {{ $labels.code }} {{ $labels.subject }}"
+          description: "`sheepctl cluster status` gives the details and the remedy."
       - alert: SheepfsHealthUnknown
         expr: absent(sheepfs_health_known == 1)
         for: 5m

@@ -42,6 +42,7 @@ redirect(
         "sheepfs.api.pending_snapshots": "sheepfs.api.ebs.pending_snapshots",
         "sheepfs.api.provisioning": "sheepfs.api.ebs.provisioning",
         "sheepfs.api.regions": "sheepfs.api.ebs.regions",
+        "sheepfs.api.schedules.ages": "sheepfs.api.backup_state.ages",
         "sheepfs.api.schedules.calendar": "sheepfs.api.backup_state.calendar",
         "sheepfs.api.schedules.guests": "sheepfs.api.hypervisor.guests",
         "sheepfs.api.schedules.service": "sheepfs.api.services.scheduler",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -9,10 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api import mutes
+from sheepfs.api import mutes, quotas
 from sheepfs.api.analysis.health import PoolHealth
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
+from sheepfs.api.backup_state.ages import Age
+from sheepfs.api.backup_state.status import BackupState, over_quota, read_state
 from sheepfs.api.checks.facts import ColdSettings, Facts
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
@@ -22,13 +25,13 @@ from sheepfs.api.disk_classes import say_move
 from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
-from sheepfs.api.quotas import schedules_over_quota
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.errors import ProtocolError
+from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
 from sheepfs.core.node_status import Statuses, reports_of
+from sheepfs.core.quoting import cause
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
     from sheepfs.api.analysis.cluster_check import CheckFindings
     from sheepfs.api.damage import DamagedFile
     from sheepfs.cluster.cluster import Cluster
+
+log = logging.getLogger(__name__)
 
 __all__ = [
     "ClusterStatus",
@@ -63,6 +68,7 @@ class ClusterStatus:
         vdis: how many there are.
         provisioned_bytes: the sum of their sizes, without snapshots and the trash.
         provisioned_raw_bytes: the same, with all their copies.
+        backup_ages: of the disks that schedules back up, the oldest first.
     """
 
     uuid: str
@@ -72,6 +78,7 @@ class ClusterStatus:
     nodes: tuple[NodeStatus, ...]
     provisioned_bytes: int = 0
     provisioned_raw_bytes: int = 0
+    backup_ages: tuple[Age, ...] = ()
 
     @property
     def stored_bytes(self) -> int:
@@ -126,12 +133,14 @@ async def health_with(
     members: Sequence[EtcdMember] | None = None,
     drives: Mapping[int, Drive] | None = None,
     cold: ColdSettings | None = None,
+    backups: BackupState | None = None,
 ) -> Health:
     """Like `get_health`, from what was already fetched. This alone gathers the other facts."""
     reports = reports_of(statuses)
     if members is None:
         members = await session.store.members()
     marked = await marked_disks(session.catalog) if cluster_map.restore else {}
+    backups = backups or await _backup_state(session)
     facts = Facts(
         cluster_map,
         reports,
@@ -141,7 +150,9 @@ async def health_with(
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
-        schedules_over_quota=await schedules_over_quota(session.catalog),
+        backups=backups,
+        exceeded_quotas=await quotas.exceeded(session.catalog),
+        schedules_over_quota=over_quota(backups.schedules),
         doubts={name: record.doubt for name, record in marked.items()},
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
@@ -167,6 +178,16 @@ async def _with_recovery(session: Session, facts: Facts) -> Facts:
     )
 
 
+async def _backup_state(session: Session) -> BackupState:
+    try:
+        return await read_state(session, time.time())
+    except UnreachableError:
+        raise
+    except Exception as error:  # A bad record of a schedule must not hide a dead node.
+        log.debug("the state of the backups cannot be read", exc_info=True)
+        return BackupState(error=cause(error) or repr(error))
+
+
 async def _export_failures(session: Session) -> Mapping[str, str]:
     try:
         return (await session.setting(FAILURES, FailuresRecord())).current(time.time())
@@ -184,7 +205,8 @@ async def get_status(session: Session) -> ClusterStatus:
     cluster_map = await session.cluster_map()
     reports = await session.reports(cluster_map)
     drives = await drives_for_health(session, cluster_map, reports)
-    health = await health_with(session, cluster_map, reports, drives=drives)
+    backups = await _backup_state(session)
+    health = await health_with(session, cluster_map, reports, drives=drives, backups=backups)
     named = await session.catalog.vdis.all()
     vdis = [record for _, record, _ in named]
     moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
@@ -196,6 +218,7 @@ async def get_status(session: Session) -> ClusterStatus:
         tuple(node_statuses(cluster_map, reports, drives)),
         provisioned_bytes=sum(vdi.size for vdi in vdis),
         provisioned_raw_bytes=sum(vdi.size * vdi.copies for vdi in vdis),
+        backup_ages=tuple(backups.ages),
     )
 
 

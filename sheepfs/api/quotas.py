@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
-from pathlib import PurePosixPath
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
+import trio
+
+from sheepfs.api.analysis.quotas import Quota as Quota
+from sheepfs.api.backup_state import status
 from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.disk_classes import folder_name
+from sheepfs.api.session import Session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.features import CLAIMS
 from sheepfs.core.quoting import excerpt
-from sheepfs.core.records import UNLIMITED, EntryRecord, Record
+from sheepfs.core.records import UNLIMITED, EntryRecord
 from sheepfs.feedback import note
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.folder_usage import FolderUsage, count_snapshots
@@ -19,35 +24,14 @@ from sheepfs.metadata.older_programs import name_some, programs_without
 from sheepfs.units import MAX_INTEGER, is_unlimited, parse_count, parse_size
 
 
-@dataclass(frozen=True, slots=True)
-class Quota:
-    """A folder's limits, and what counts towards them. A limit of None means that there is none.
+class _Measured(NamedTuple):
+    folders: list[Quota]
+    until: float
 
-    Attributes:
-        folder: its name; `/` is the whole mount.
-        size: the summed size of the disks in it and below it, in bytes.
-        snapshots: how many snapshots those disks have.
-    """
 
-    folder: str
-    size: int
-    max_size: int | None
-    snapshots: int
-    max_snapshots: int | None
-
-    @property
-    def state(self) -> str:
-        """`over` a limit, `full` if one is just reached, or else `ok`."""
-        pairs = ((self.size, self.max_size), (self.snapshots, self.max_snapshots))
-        room = min((most - used for used, most in pairs if most is not None), default=1)
-        if room == 0:
-            return "full"
-        return "ok" if room > 0 else "over"
-
-    def concerns(self, folder: str) -> bool:
-        """Return whether it limits a folder, or something within that."""
-        own, other = PurePosixPath("/", self.folder), PurePosixPath("/", folder)
-        return own.is_relative_to(other) or other.is_relative_to(own)
+_SLOW_S = 0.25
+_REUSE_S = 30.0
+_REUSED: WeakKeyDictionary[Catalog, _Measured] = WeakKeyDictionary()
 
 
 @with_catalog
@@ -97,36 +81,26 @@ async def remove_quota(client: Client, folder: str) -> Quota:
     return await set_quota(client, folder, size="unlimited", snapshots="unlimited")
 
 
-@dataclass(frozen=True, slots=True)
-class _RunFields(Record):
-    """What health needs of a `RunRecord`. It cannot import schedules, which are a higher layer."""
+@with_catalog
+async def exceeded(catalog: Catalog) -> list[Quota]:
+    """Return the folders that are over a limit.
 
-    over_quota: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class _ScheduleFields(Record):
-    """Likewise of a `ScheduleRecord`."""
-
-    paused: bool = False
+    Health asks every few seconds, so a result that took long to measure is reused for a while.
+    """
+    began = trio.current_time()
+    if catalog in _REUSED and began < _REUSED[catalog].until:
+        return _REUSED[catalog].folders
+    folders = [each for each in await list_quotas(catalog) if each.state == "over"]
+    took_s = trio.current_time() - began
+    if took_s > _SLOW_S:
+        _REUSED[catalog] = _Measured(folders, began + took_s + _REUSE_S)
+    return folders
 
 
 @with_catalog
 async def schedules_over_quota(catalog: Catalog) -> dict[str, str]:
     """Return the active schedules whose last run has met a quota, each with a disk that it hit."""
-    if not await catalog.quotas.exist():
-        return {}
-    keys, found = catalog.keys, {}
-    runs = await catalog.records.read_all(
-        keys.last_runs,
-        lambda kv: (kv.key.removeprefix(keys.last_runs), _RunFields.decode(kv.value)),
-    )
-    for name, run in runs:
-        if run.over_quota:
-            schedule = await catalog.records.get(keys.schedules + name, _ScheduleFields)
-            if schedule is not None and not schedule.paused:
-                found[name] = run.over_quota
-    return found
+    return status.over_quota(await status.list_all(Session.over(catalog, await catalog.config())))
 
 
 def _parse_limit(limit: int | str | None, what: str) -> int | None:

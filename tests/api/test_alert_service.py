@@ -12,9 +12,11 @@ from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.api.alerts import cache, conditions, delivery, status
 from sheepfs.api.alerts.receivers import ReceiverRecord
+from sheepfs.api.checks import backups, verdict
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.services import alert_checks
 from sheepfs.api.services.alerter import TURN_S, Service
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.records import ClusterConfig, NodeRecord
 from sheepfs.metadata.catalog import Catalog
@@ -32,7 +34,7 @@ class Site:
 
     def __init__(self, nursery, directory):
         self.server, self.nursery, self.directory = FakeServer(), nursery, directory
-        self.health, self.backups = [], []
+        self.health = []
         self.got = {"mail": [], "hook": []}
         self.failing, self.hanging, self.dead_hosts = set(), set(), set()
         self.stores, self.services, self.scopes = {}, {}, {}
@@ -45,10 +47,7 @@ class Site:
         return ""
 
     async def check_health(self, _client):
-        return self.health
-
-    async def check_backups(self, _client):
-        return list(self.backups)
+        return list(self.health)
 
     async def any_daemon_answers(self, addresses, _cluster):
         return any(address[0] not in self.dead_hosts for address in addresses)
@@ -98,7 +97,6 @@ def new_site(monkeypatch, tmp_path):
             site = Site(nursery, tmp_path)
             monkeypatch.setattr(delivery, "deliver", site.deliver)
             monkeypatch.setattr(alert_checks, "_health", site.check_health)
-            monkeypatch.setattr(alert_checks, "_backups", site.check_backups)
             monkeypatch.setattr(alert_checks, "any_daemon_answers", site.any_daemon_answers)
             store, nodes = site.server.client(), {}
             await put(store, KEYS.config, ClusterConfig(CLUSTER).encode())
@@ -153,16 +151,22 @@ async def test_a_stopping_sender_finishes_its_delivery(new_site, autojump_clock)
 
 async def test_a_broken_check_is_an_alert_and_resolves_nothing(new_site, autojump_clock):
     async with new_site() as site:
-        site.backups = [conditions.of_backup("vm1", "vm1 is overdue", "look")]
+        site.health = [conditions.of_backup("vm1", "vm1 is overdue", "look")]
         assert await site.told() == ["vm1 is overdue"]
-        site.backups, site.health = None, [BROKEN]
-        assert await site.told() == ["the backup check fails (and 1 more)"]
+        site.health = None
+        assert await site.told() == ["the health check fails"]
 
 
 async def test_a_failed_schedule_is_an_alert(new_site, autojump_clock, monkeypatch):
-    check_backups, keys = alert_checks._backups, ScheduleKeys(KEYS)
+    check, keys = alert_checks._health, ScheduleKeys(KEYS)
+
+    async def no_reports(*_):
+        return {}
+
+    monkeypatch.setattr(Session, "reports", no_reports)
+    monkeypatch.setattr(verdict, "CHECKS", (backups.check_backups,))
     async with new_site() as site:
-        monkeypatch.setattr(alert_checks, "_backups", check_backups)
+        monkeypatch.setattr(alert_checks, "_health", check)
         store, slot = site.server.client(), time.time()
         await put(store, keys.services + "x", HostRecord("a").encode())
         await put(
@@ -172,6 +176,10 @@ async def test_a_failed_schedule_is_an_alert(new_site, autojump_clock, monkeypat
         assert await site.told() == ["schedule nightly failed"]
         await put(store, keys.runs + "nightly", RunRecord(slot=slot).encode())
         assert await site.told() == ["resolved: schedule nightly failed"]
+        await put(store, keys.runs + "nightly", RunRecord(slot=slot, errors={"vm1": "x"}).encode())
+        assert await site.told() == ["schedule nightly failed"]
+        await put(store, keys.schedules + "no-times", ScheduleRecord("*", backup="t").encode())
+        assert await site.told() == ["the backup check fails"]
 
 
 @pytest.mark.parametrize("dead", ["", "a", "ab", "bc"])

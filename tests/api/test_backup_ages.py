@@ -17,11 +17,12 @@ from e2e.soak import slow
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
+from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backups import history, in_use, last_points, sending
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.checks import backups
 from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.schedules import expiry, lanes, manage, members, running, status, taking, turns
-from sheepfs.api.schedules.ages import Age
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.planning import new_run
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
@@ -441,7 +442,7 @@ def test_another_failure_is_sent_and_the_same_is_not():
 
 def test_thousands_of_overdue_disks_are_one_alert_that_is_repeated_when_it_gets_worse():
     def late(ages, after_s):
-        return status._overdue_disks(ages, {"s": NIGHTLY}, FRIDAY + after_s)
+        return backups._overdue_disks(ages, {"s": NIGHTLY}, FRIDAY + after_s)
 
     ages = [Age(f"vm{n}", n, "t", "s", 0, FRIDAY + HOUR * (not n)) for n in range(5000)]
     phases = [late(ages, 1), *(late(ages[:4500], after) for after in (2, 2 * HOUR, DAY))]

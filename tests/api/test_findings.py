@@ -14,9 +14,14 @@ from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.alerts.messages import compose
 from sheepfs.api.analysis.lost_mounts import LostMount
-from sheepfs.api.checks.codes import ADVICE, CODES
+from sheepfs.api.backup_state.ages import Age
+from sheepfs.api.backup_state.records import FrozenRecord, LastBackup, RunRecord, ScheduleRecord
+from sheepfs.api.backup_state.status import BackupState, Status
+from sheepfs.api.checks.codes import ADVICE, BACKUP_CODES, CODES
 from sheepfs.api.checks.facts import ColdSettings, PolicyUse
 from sheepfs.api.checks.verdict import judge
+from sheepfs.api.mutes import Mute, apply_mutes
+from sheepfs.api.quotas import Quota
 from sheepfs.api.services.health_metrics import health_metrics
 from sheepfs.core.clustermap import HOT, NodeState, PlacementGroup, Sickness
 from sheepfs.core.export_record import ExportsRecord
@@ -39,13 +44,25 @@ from sheepfs.recovery.sources import NewerCopyRecord
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/operation/troubleshooting.md").read_text()
-ROWS = dict(re.findall(r"^\|.*?\| `([a-z-]+)` \| (down|degraded|advice) \|", MANUAL, re.MULTILINE))
+ROWS = dict(
+    re.findall(r"^\|.*?\| `([a-z-]+)` \| (down|degraded|warning|advice) \|", MANUAL, re.MULTILINE)
+)
 
 ONE_DOWN = cluster(down=[3], sync=(1, 2))
 REBUILDING = cluster(sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVERING})
 PAUSES = Pauses(9, 18.0, recur=True)
 RESTORE = Restore(7, 0, HighestSeen(), was_in_use=True)
 LOSS = Loss(LossRecord(1, NOW, 1, {}, {}, {"3": "back"}))
+OFTEN = ScheduleRecord("*", every_s=300, backup="nas")
+
+
+def after_run(schedule=OFTEN, **run):
+    status = Status("often", schedule, RunRecord(**{"slot": NOW, **run}))
+    return facts(backups=BackupState([status]))
+
+
+def backups(**state):
+    return facts(backups=replace(after_run().backups, **state))
 
 
 def cold(*holders, **layout):
@@ -158,6 +175,19 @@ CASES = {
     "authority-rotating": facts(says={"rotation": "trust"}),
     "export-stale": facts(says=ExportsRecord(1).status(NOW)),
     "schedule-over-quota": facts(schedules_over_quota={"hourly": "team/vm1.raw"}),
+    "folder-over-quota": facts(exceeded_quotas=[Quota("team", 2, 1, 2, 1)]),
+    "backups-unknown": backups(error="a bad record"),
+    "guest-frozen": backups(left_frozen={"id": FrozenRecord("host1", "gone", "db")}),
+    "no-scheduler": backups(has_service=False),
+    "backup-failed": backups(failures=[("vm1.raw", LastBackup("nas", 1, error="no room"))]),
+    "backup-overdue": backups(ages=[Age("vm1.raw", 1, "nas", "often", 0, 0)]),
+    "backup-dropped": backups(ages=[Age("vm1.raw", 1, "nas", "often", 0, 0, is_dropped=True)]),
+    "backup-damaged": after_run(damage="1 point is damaged"),
+    "schedule-clock": after_run(clock="the target's clock is behind"),
+    "schedule-failed": after_run(errors={"vm1.raw": "no room"}),
+    "schedule-overdue": after_run(slot=NOW - 86400),
+    "snapshot-inconsistent": after_run(warnings={"vm1.raw": "no agent"}),
+    "standby-behind": after_run(replace(OFTEN, standby="nas", max_lag_s=60), as_of=NOW - 99),
     "export-failed": facts(export_failures={"host2": "no room"}),
 }
 
@@ -183,6 +213,26 @@ def test_a_code_reaches_the_status_an_alert_a_metric_and_the_manual(code, capsys
         health = judge(replace(CASES[code], export_failures={"host1": "no room"}))
     assert f"{found.text} [{found.name}]" in alert_about(health)
     assert found.follows or found.severity == ADVICE or found.remedy in alert_about(health)
+
+
+def test_a_warning_leaves_the_verdict_and_can_be_muted():
+    for code in (*BACKUP_CODES, "folder-over-quota"):
+        health = judge(CASES[code])
+        assert (health.verdict, health.reasons) == ("ok", ())
+        (found,) = health.findings
+        muted = apply_mutes([found], [Mute(code, found.subject, NOW + 60)])
+        assert not alert_about(replace(health, findings=muted))
+
+
+def test_a_bad_schedule_hides_no_dead_node():
+    state = after_run(ScheduleRecord("*"), ended=NOW).backups
+    codes = {each.code for each in judge(facts(ONE_DOWN, backups=state)).findings}
+    assert codes >= {"node-down", "backups-unknown"}
+
+
+def test_a_run_that_is_dated_in_the_future_is_reported():
+    (found,) = judge(after_run(slot=NOW + 86400, ended=NOW + 86400)).findings
+    assert found.name == "schedule-clock often"
 
 
 def test_there_are_no_other_codes():

@@ -121,6 +121,9 @@ class StaticNode:
                 handlers[Op.MAP] = self._answer_map
                 handlers[Op.PEER] = PeerAnswers(self.replica).handle
                 handlers[Op.USAGE] = self._answer_usage
+                handlers[Op.STATUS] = lambda c, h, _: c.reply_json(
+                    h, {"total": 1 << 40, "free": 1 << 40}
+                )
                 self.server = Server(
                     self.cluster.uuid,
                     {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},

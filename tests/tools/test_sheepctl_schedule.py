@@ -23,7 +23,7 @@ def test_a_schedule_is_added_changed_paused_and_removed(sheepctl):
     (problem,) = sheepctl.good("schedule list --json").json[0]["problems"]
     assert problem["key"] == "schedules:no-service"
     assert sheepctl("cluster status --json").json["backups"]["problems"] == [problem]
-    assert "backups: no host runs the schedules" in sheepctl("cluster status").out
+    assert "no host runs the schedules [no-scheduler]" in sheepctl("cluster status").out
     assert "no matching disk" in sheepctl.bad(2, "schedule release vm1")
     assert sheepctl.good("schedule pause nightly --json").json["state"] == "paused"
     sheepctl.good("schedule add nightly * --every 15m --replace")

@@ -14,7 +14,7 @@ from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
 from sheepfs.api.backups.targets import Target
-from sheepfs.api.checks.codes import ADVICE
+from sheepfs.api.checks.codes import ADVICE, WARNING
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.hosts import what_needs
 from sheepfs.api.nodes import without_now
@@ -36,12 +36,16 @@ PAGE = 100
 """Disks or backups on one page."""
 
 
-def headline(verdict: str, backups: Backups | None) -> tuple[str, str]:
+def headline(
+    verdict: str, backups: Backups | None, findings: Sequence[Finding] = ()
+) -> tuple[str, str]:
     """Return the verdict that colours the overview, and its first sentence."""
     if verdict != "ok":
         return verdict, SENTENCES[verdict]
     if backups and backups.problems:
         return "degraded", "Disks work, but backups need attention."
+    if any(each.severity == WARNING for each in findings):
+        return "degraded", SENTENCES["degraded"]
     if backups and backups.awaited:
         some = "one has" if backups.awaited == 1 else f"{backups.awaited} have"
         return "degraded", f"Disks work, but {some} no backup yet."
@@ -64,6 +68,8 @@ def _heading(finding: Finding) -> str:
         return "Muted"
     if finding.severity == ADVICE:
         return "Advice"
+    if finding.severity == WARNING:
+        return "Warnings"
     return "Consequences" if finding.follows else ""
 
 

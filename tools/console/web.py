@@ -333,6 +333,7 @@ class Web:
         span = _span(request)
         curves = await self._outlook.curves.get()
         backups = await self._outlook.backups.get()
+        findings = state.health.findings if state else ()
         busy = [(row, load) for row in rows if (load := pages.load_of(row)).requests >= 0.5]
         return await self._page(
             request,
@@ -340,8 +341,8 @@ class Web:
             login,
             views=(self._outlook.events, self._outlook.backups),
             backups=backups,
-            headline=pages.headline(state.health.verdict, backups) if state else None,
-            findings=pages.finding_groups(state.health.findings) if state else {},
+            headline=pages.headline(state.health.verdict, backups, findings) if state else None,
+            findings=pages.finding_groups(findings),
             recovery=pages.recovery_of(state) if state else None,
             load=pages.whole_load([pages.load_of(row) for row in rows]) if traffic else None,
             busy=busy[:5],

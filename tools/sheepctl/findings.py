@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from sheepctl.output import print_facts, print_verdict
-from sheepfs.api.checks.codes import ABSENCES, ADVICE, DOWN, OUTAGE_CAUSES
+from sheepfs.api.checks.codes import ABSENCES, DOWN, OUTAGE_CAUSES
 from sheepfs.api.health import Finding, Health
 from sheepfs.api.text import moment
 
@@ -33,7 +33,7 @@ def print_health(health: Health) -> None:
 
 
 def _headline(findings: Sequence[Finding]) -> list[str]:
-    problems = [each for each in findings if each.severity != ADVICE]
+    problems = [each for each in findings if each.affects_verdict]
     loud = [each for each in problems if not each.muted_until]
     # A warning such as a late scrub explains no outage.
     telling = [each for each in loud if each.code in OUTAGE_CAUSES or each.severity == DOWN]

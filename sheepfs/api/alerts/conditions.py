@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from sheepfs.api.checks.codes import ADVICE, DOWN
-from sheepfs.api.checks.finding import Finding, verdict_of
+from sheepfs.api.checks.codes import ADVICE, DOWN, WARNING
+from sheepfs.api.checks.finding import Finding, digest, verdict_of
 
 if TYPE_CHECKING:
     from sheepfs.api.checks.verdict import Health
 
 HEALTH, ETCD, BACKUP = "health", "etcd", "backup/"
-"""Keys of conditions; the last is a prefix."""
+"""Keys of conditions; the last is the prefix for all warnings."""
 
 MOST_OF_A_CODE = 3
 """An alert is short, and many findings of one code must not push the others out."""
@@ -43,8 +42,22 @@ class Condition:
 
 
 def of_health(health: Health) -> list[Condition]:
-    """Return one condition for all findings, because one failure causes several of them."""
-    found = [each for each in health.findings if each.severity != ADVICE]
+    """Return a condition for the verdict, unless that is `ok`, and one for each warning."""
+    warnings = [_of_warning(each) for each in health.findings if each.severity == WARNING]
+    return [*_of_verdict(health), *warnings]
+
+
+def _of_warning(found: Finding) -> Condition:
+    key, title = BACKUP + found.key, found.text.partition(": ")[0]
+    text, remedy = _describe([found])
+    if found.muted_until:
+        return Condition(key, f"muted: {title}", text, remedy, "muted", is_muted=True)
+    return Condition(key, title, text, remedy, found.gist)
+
+
+def _of_verdict(health: Health) -> list[Condition]:
+    """Return one condition for all its findings, because one failure causes several of them."""
+    found = [each for each in health.findings if each.affects_verdict]
     if not found:
         return []
     loud = [each for each in found if not each.muted_until]
@@ -55,7 +68,8 @@ def of_health(health: Health) -> list[Condition]:
     news = {each.name for each in loud if not each.follows}
     news |= {each.code for each in loud if each.severity == DOWN}
     # Advice may say why the cluster does not heal by itself.
-    text, remedy = _describe([each for each in health.findings if not each.muted_until])
+    advice = [each for each in health.findings if each.severity == ADVICE and not each.muted_until]
+    text, remedy = _describe([*loud, *advice])
     verdict = verdict_of(loud)
     signature = digest("\n".join((verdict, *sorted(news))))
     return [Condition(HEALTH, f"health is {verdict}", text, remedy, signature)]
@@ -77,18 +91,13 @@ def _describe(findings: Sequence[Finding]) -> tuple[str, str]:
 
 
 def of_backup(key: str, text: str, remedy: str, gist: str | None = None) -> Condition:
-    """Return the condition for a problem of a schedule or backup.
+    """Return the condition for a problem of a schedule or backup. Only released callers need it.
 
     Args:
         gist: a change of it is news; None: of anything in the text but amounts.
     """
     signature = digest(_AMOUNTS.sub("N", text) if gist is None else gist)
     return Condition(BACKUP + key, text.partition(": ")[0], text, remedy, signature)
-
-
-def digest(text: str) -> str:
-    """Return a short signature for a text of any length."""
-    return text and hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
 
 
 def of_etcd(host: str, error: str) -> Condition:

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from sheepfs.api.alerts.conditions import BACKUP, Condition, digest
+from sheepfs.api.alerts.conditions import BACKUP, Condition
+from sheepfs.api.checks.finding import digest
 from sheepfs.core.records import Record
 
 KEEP_RESOLVED_S = 7 * 86400.0

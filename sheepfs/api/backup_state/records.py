@@ -30,6 +30,7 @@ class ScheduleKeys:
         self.runs = keys.last_runs
         self.claims = keys.schedule_runs + "claims/"
         self.services = keys.schedule_runs + "services/"
+        self.members = keys.schedule_runs + "disks/"
         self.freezers = keys.freezers
         self.requests = keys.freeze_requests
         self.frozen = keys.frozen

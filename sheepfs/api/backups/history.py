@@ -6,20 +6,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
 
+from sheepfs.api.backup_state.listing import followed as followed
 from sheepfs.api.backup_state.records import LastBackup as LastBackup
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError
-from sheepfs.core.records import Record
-from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft
-
-_R = TypeVar("_R", bound=Record)
-_FOLLOWED: WeakKeyDictionary[Catalog, dict[str, Followed[Any]]] = WeakKeyDictionary()
 
 
 async def all_last(client: Client) -> list[LastBackup]:
@@ -31,14 +24,6 @@ async def last_point(client: Client, target: str, vdi: int) -> str:
     """Return the id of a disk's last good backup; empty if none is recorded."""
     last = await client.catalog.records.get(_key(client, target, vdi), LastBackup)
     return last.point if last else ""
-
-
-async def followed(client: Client, prefix: str, kind: type[_R]) -> list[_R]:
-    """Return the records below a prefix; a client that keeps asking fetches only changes."""
-    caches = _FOLLOWED.setdefault(client.catalog, {})
-    if prefix not in caches:
-        caches[prefix] = Followed(client.catalog.records, prefix, lambda kv: kind.decode(kv.value))
-    return await caches[prefix].all()
 
 
 async def note_success(client: Client, target: str, point: Point) -> None:

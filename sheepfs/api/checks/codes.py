@@ -9,6 +9,8 @@ DOWN = "down"
 """Some reads or writes wait or fail."""
 DEGRADED = "degraded"
 """Data is less safe than it should be, or something will go wrong if it is left."""
+WARNING = "warning"
+"""It needs an operator, and has an alert of its own. It leaves the verdict at `ok`."""
 ADVICE = "advice"
 """Worth knowing. It leaves the verdict at `ok`, and opens no alert."""
 
@@ -19,16 +21,40 @@ class Code(NamedTuple):
     Attributes:
         remedy: for a finding whose check knows no better one.
         follows: it is a stage of another trouble, so it is no news while an alert is open.
+        key: of a warning's alert, with `{}` for the subject. It never changes, because hosts
+            of different releases share the alerts.
     """
 
     severity: str
     remedy: str = ""
     follows: bool = False
+    key: str = ""
 
 
 _WAIT = "wait: this ends by itself"
 _BRING_BACK = "bring back or replace the nodes that are down, and wait for recovery"
 _CHECK_PATH = "check that path's cable, switch port, firewall and MTU"
+
+BACKUP_CODES: dict[str, Code] = {
+    "backups-unknown": Code(
+        WARNING, "run `sheepctl cluster status -v` for details", key="schedules:unknown"
+    ),
+    "guest-frozen": Code(WARNING, key="schedules:frozen:{}"),
+    "no-scheduler": Code(WARNING, key="schedules:no-service"),
+    "schedule-clock": Code(
+        WARNING,
+        "check NTP on the hosts and the target; this ends with the first run after that",
+        key="schedule:{}:clock",
+    ),
+    "schedule-failed": Code(WARNING, key="schedule:{}:failed"),
+    "schedule-overdue": Code(WARNING, key="schedule:{}:overdue"),
+    "backup-failed": Code(WARNING, key="target:{}:failed"),
+    "backup-damaged": Code(WARNING, key="schedule:{}:damaged"),
+    "backup-overdue": Code(WARNING, key="schedule:{}:stale"),
+    "backup-dropped": Code(WARNING, key="schedule:{}:dropped"),
+    "standby-behind": Code(WARNING, key="schedule:{}:lag"),
+    "snapshot-inconsistent": Code(WARNING, key="schedule:{}:inconsistent"),
+}
 
 # Findings are shown in this order, so a code stands above those that it can cause.
 CODES: dict[str, Code] = {
@@ -122,6 +148,9 @@ CODES: dict[str, Code] = {
     "recovery-running": Code(DEGRADED, _WAIT, follows=True),
     "shards-uncounted": Code(DEGRADED, _WAIT, follows=True),
     "pack-removal-waits": Code(DEGRADED, follows=True),
+    # Warnings.
+    **BACKUP_CODES,
+    "folder-over-quota": Code(WARNING, key="folder:{}:quota"),
     # Advice.
     "restore-unfinished": Code(ADVICE),
     "loss-accepted": Code(ADVICE),

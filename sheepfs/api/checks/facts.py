@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from sheepfs.api.analysis.drives import Drive
 from sheepfs.api.analysis.health import PoolHealth, pool_health
 from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.api.analysis.quotas import Quota
+from sheepfs.api.backup_state.status import BackupState
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports, answering, portions_of
 from sheepfs.core.room import Room
@@ -73,6 +75,8 @@ class Facts:
     diverged: Sequence[DivergedRecord] = ()
     newer_copies: Sequence[NewerCopyRecord] = ()
     awaits_adoption: bool = False
+    backups: BackupState = field(default_factory=BackupState)
+    exceeded_quotas: Sequence[Quota] = ()
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -15,9 +16,11 @@ class Finding:
     Attributes:
         code: the kind of trouble, as listed in docs/operation/troubleshooting.md.
         subject: a node's id, or the name of a disk, host or the like; empty for the whole cluster.
-        severity: `down`, `degraded` or `advice`.
+        severity: `down`, `degraded`, `warning` or `advice`.
         follows: it merely follows from another trouble, as missing copies do from a dead node.
         muted_until: in seconds since 1970; None unless it is muted.
+        key: names a warning's alert; empty for other severities.
+        gist: changes when a warning has other causes or victims. Its alert is then sent again.
     """
 
     code: str
@@ -27,6 +30,13 @@ class Finding:
     remedy: str
     follows: bool = False
     muted_until: float | None = None
+    key: str = ""
+    gist: str = ""
+
+    @property
+    def affects_verdict(self) -> bool:
+        """Whether the cluster is not `ok` because of it."""
+        return self.severity in (DOWN, DEGRADED)
 
     @property
     def name(self) -> str:
@@ -46,14 +56,28 @@ class Finding:
         return f"{self.text}{'; ' if ': ' in self.text else ': '}{self.remedy}"
 
 
-def finding(code: str, subject: str | int, text: str, remedy: str = "") -> Finding:
+def finding(code: str, subject: str | int, text: str, remedy: str = "", gist: str = "") -> Finding:
     """Return a finding. A new subject sends a new alert, so keep amounts and times out of it."""
     kind = CODES[code]
-    return Finding(code, str(subject), kind.severity, text, remedy or kind.remedy, kind.follows)
+    return Finding(
+        code,
+        str(subject),
+        kind.severity,
+        text,
+        remedy or kind.remedy,
+        kind.follows,
+        key=kind.key.format(subject),
+        gist=digest(gist),
+    )
+
+
+def digest(text: str) -> str:
+    """Return a short signature for a text of any length."""
+    return text and hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
 
 
 def verdict_of(findings: Iterable[Finding]) -> str:
-    """Return the worst severity; `ok` if there is only advice."""
+    """Return the worst severity; `ok` if there are only warnings and advice."""
     severities = {each.severity for each in findings}
     return next((worst for worst in (DOWN, DEGRADED) if worst in severities), "ok")
 

@@ -1,4 +1,4 @@
-"""Schedules that have met a folder's quota."""
+"""Folders that are over their quota, and schedules that have met one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,23 @@ from collections.abc import Iterator
 
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.units import format_size
+
+
+def check_folders(facts: Facts) -> Iterator[Finding]:
+    """Name each folder with the limits that it exceeds."""
+    for quota in facts.exceeded_quotas:
+        excess = []
+        if quota.max_size is not None and quota.size > quota.max_size:
+            excess.append(f"{format_size(quota.size)} of {format_size(quota.max_size)}")
+        if quota.max_snapshots is not None and quota.snapshots > quota.max_snapshots:
+            excess.append(f"{quota.snapshots} of {quota.max_snapshots} snapshots")
+        yield finding(
+            "folder-over-quota",
+            quota.folder,
+            f"folder {quota.folder} is over its quota: it has {' and '.join(excess)}",
+            "make room in it, or raise its limit with sheepctl quota set",
+        )
 
 
 def check_schedules(facts: Facts) -> Iterator[Finding]:

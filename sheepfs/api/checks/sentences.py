@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sheepfs.api.checks.codes import ABSENCES, ADVICE, DOWN
+from sheepfs.api.checks.codes import ABSENCES, DOWN
 from sheepfs.api.checks.finding import Finding
 
 _REMEDY_IN_ADVICE = ABSENCES | {
@@ -20,7 +20,7 @@ def reasons(findings: Iterable[Finding]) -> list[str]:
     return [
         each.text if each.code in _REMEDY_IN_ADVICE else each.line
         for each in sorted(findings, key=lambda each: each.severity != DOWN)
-        if each.severity != ADVICE
+        if each.affects_verdict
     ]
 
 
@@ -28,7 +28,7 @@ def advice(findings: Iterable[Finding]) -> list[str]:
     """Return what to do, as far as `reasons` does not say it."""
     found = []
     for each in findings:
-        if each.severity == ADVICE:
+        if not each.affects_verdict:
             found.append(each.line)
         elif each.code in _REMEDY_IN_ADVICE and each.has_own_remedy:
             found.append(each.remedy)

@@ -1,6 +1,6 @@
 """Runs all checks, and sums their findings up.
 
-Always holds: the verdict is the worst severity of any finding, whether that is muted or not.
+Always holds: the verdict is `down` or `degraded` if any finding is, whether that is muted or not.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from sheepfs.api.analysis.drives import Drive
 from sheepfs.api.analysis.health import ClassSpace, PoolHealth, class_spaces
 from sheepfs.api.analysis.lost_mounts import LostMount
 from sheepfs.api.checks import (
+    backups,
     certificates,
     cold,
     damage,
@@ -26,7 +27,7 @@ from sheepfs.api.checks import (
     resources,
     sentences,
 )
-from sheepfs.api.checks.codes import ADVICE, CODES
+from sheepfs.api.checks.codes import ADVICE, CODES, WARNING
 from sheepfs.api.checks.facts import ColdSettings, Facts
 from sheepfs.api.checks.finding import Finding, verdict_of
 from sheepfs.core.clustermap import ClusterMap
@@ -39,6 +40,7 @@ from sheepfs.core.room import hot_rooms, together
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
+    backups.check_backups,
     certificates.check_authority,
     certificates.check_certificates,
     certificates.check_clocks,
@@ -65,6 +67,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     placement.check_classes,
     placement.check_spread,
     placement.check_zones,
+    quotas.check_folders,
     quotas.check_schedules,
     resources.check_limits,
     resources.check_space,
@@ -96,13 +99,20 @@ class Health:
     """Work in the background that makes no data less safe."""
     classes: tuple[ClassSpace, ...] = ()
     findings: tuple[Finding, ...] = ()
-    """Causes first, then what follows from them, then advice, and last all that are muted."""
+    """In this order: causes, what follows from them, warnings, advice, and all that are muted."""
 
 
 def judge(facts: Facts) -> Health:
     """Return the health of a cluster."""
     found = [each for check in CHECKS for each in check(facts)]
-    found.sort(key=lambda each: (each.severity == ADVICE, each.follows, _RANKS[each.code]))
+    found.sort(
+        key=lambda each: (
+            each.severity == ADVICE,
+            each.severity == WARNING,
+            each.follows,
+            _RANKS[each.code],
+        )
+    )
     reports, space = facts.answers.values(), together(facts.rooms.values())
     return Health(
         verdict=verdict_of(found),

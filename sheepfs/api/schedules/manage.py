@@ -14,11 +14,12 @@ from dataclasses import asdict, dataclass, replace
 import trio
 
 from sheepfs.api import snapshots, vdis
+from sheepfs.api.backup_state import ages
 from sheepfs.api.backup_state.calendar import DAYS, parse_days, parse_times, parse_zone
 from sheepfs.api.backups import history, restoring, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import ages, leases, members, offsite, status
+from sheepfs.api.schedules import leases, members, offsite, status
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import (
     MAX_LAG_S,

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from sheepfs.api.alerts import conditions
 from sheepfs.api.alerts.conditions import Condition
 from sheepfs.api.alerts.ledger import Ledger
+from sheepfs.api.checks.codes import CODES
 from sheepfs.api.client import Client
 from sheepfs.api.health import get_health
-from sheepfs.api.schedules.status import problems
 from sheepfs.api.session import ask_node
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.quoting import cause
@@ -18,27 +18,23 @@ from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
 
+_BACKUPS_UNKNOWN = conditions.BACKUP + CODES["backups-unknown"].key
+
 
 async def find_conditions(client: Client, ledger: Ledger) -> list[Condition]:
     """Return all that is wrong now. Raises UnreachableError: etcd does not answer."""
-    found = []
-    for prefix, check in ((conditions.HEALTH, _health), (conditions.BACKUP, _backups)):
-        try:
-            found += await check(client)
-        except UnreachableError:
-            raise
-        except Exception as error:  # One broken check must not silence the other.
-            what = prefix.removesuffix("/")
-            log.debug("the %s check failed", what, exc_info=True)
-            title = f"the {what} check fails"
-            remedy = "run `sheepctl alert serve -v` on the sender's host for details"
-            found.append(Condition(f"check/{what}", title, f"{title}: {cause(error)}", remedy))
-            # What could not be checked is not resolved.
-            found += [
-                Condition(key, alert.title, alert.text, alert.remedy, alert.signature)
-                for key, alert in ledger.open.items()
-                if key.startswith(prefix)
-            ]
+    try:
+        found = await _health(client)
+    except UnreachableError:
+        raise
+    except Exception as error:  # A broken check must be an alert, not silence.
+        log.debug("the health check failed", exc_info=True)
+        title = "the health check fails"
+        remedy = "run `sheepctl alert serve -v` on the sender's host for details"
+        failure = Condition("check/health", title, f"{title}: {cause(error)}", remedy)
+        return _with_unchecked([failure], ledger, conditions.HEALTH, conditions.BACKUP)
+    if any(each.key == _BACKUPS_UNKNOWN for each in found):
+        return _with_unchecked(found, ledger, conditions.BACKUP)
     return found
 
 
@@ -46,9 +42,14 @@ async def _health(client: Client) -> list[Condition]:
     return conditions.of_health(await get_health(client.session))
 
 
-async def _backups(client: Client) -> list[Condition]:
-    found = await problems(client, client.catalog.records.clock())
-    return [conditions.of_backup(each.key, each.text, each.remedy, each.gist) for each in found]
+def _with_unchecked(found: list[Condition], ledger: Ledger, *prefixes: str) -> list[Condition]:
+    """Add the open alerts with these prefixes: what could not be checked is not resolved."""
+    checked = {each.key for each in found}
+    return found + [
+        Condition(key, alert.title, alert.text, alert.remedy, alert.signature)
+        for key, alert in ledger.open.items()
+        if key.startswith(prefixes) and key not in checked
+    ]
 
 
 async def any_daemon_answers(addresses: Sequence[str], cluster: str) -> bool:

@@ -19,10 +19,11 @@ from contextlib import suppress
 import trio
 
 from sheepfs.api.alerts.status import open_alerts
+from sheepfs.api.backup_state import ages
 from sheepfs.api.backups import history
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import ages, leases, planning, running, status
+from sheepfs.api.schedules import leases, planning, running, status
 from sheepfs.api.schedules.freezing import Freezer
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys
 from sheepfs.api.schedules.status import Status

@@ -30,7 +30,7 @@ from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
 from sheepfs.api.client import open_client
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
-from sheepfs.api.schedules.status import Report, report
+from sheepfs.api.schedules.status import Report, problems_in
 from sheepfs.api.session import Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
@@ -128,7 +128,8 @@ def _without_certificate(statuses: Reports) -> list[str]:
 
 async def cluster_status(arguments: Namespace) -> int:
     async def look() -> tuple[ClusterStatus, Report]:
-        return await get_status(client), await report(client, time.time())
+        found = await get_status(client)
+        return found, Report(time.time(), found.backup_ages, problems_in(found.health.findings))
 
     def show(seen: tuple[ClusterStatus, Report]) -> int:
         found, backups = seen
@@ -185,8 +186,6 @@ def _as_told(found: ClusterStatus, figure: str) -> str:
 def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
     health = found.health
     print_health(health)
-    for problem in backups.problems:
-        print(printable(f"backups: {problem.text} ({problem.remedy})"))
     waiting = [each.subject for each in health.findings if each.code == "disk-stalled"]
     hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
     space = (

@@ -12,12 +12,17 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from sheepfs.api.backup_state.calendar import SKEW_S
-from sheepfs.api.backups import history
+from sheepfs.api.backup_state.listing import followed
+from sheepfs.api.backup_state.records import (
+    MAX_LAG_S,
+    LastBackup,
+    Member,
+    ScheduleKeys,
+    ScheduleRecord,
+)
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_temporary
-from sheepfs.api.schedules import members
-from sheepfs.api.schedules.members import Member
-from sheepfs.api.schedules.records import MAX_LAG_S, ScheduleRecord
+from sheepfs.api.session import Session
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,21 +39,23 @@ class Age:
     """By then it needs a newer one."""
     is_dropped: bool = False
     """The schedule no longer covers it."""
+    counts_from: float = 0.0
+    """The date from which `deadline` follows. Without a backup, it is when one was first wanted."""
 
     def is_overdue(self, now: float) -> bool:
         """Return whether it is too old, or of unknown age because a clock was wrong."""
-        return now > self.deadline or self.taken > now + SKEW_S
+        return now > self.deadline or max(self.taken, self.counts_from) > now + SKEW_S
 
 
-async def read(client: Client, schedules: Mapping[str, ScheduleRecord]) -> list[Age]:
+async def read(client: Client | Session, schedules: Mapping[str, ScheduleRecord]) -> list[Age]:
     """Return one age for each expected disk and target, the oldest first."""
-    enrolled = await members.list_all(client)
+    enrolled = await followed(client, ScheduleKeys(client.catalog.keys).members, Member)
     if not enrolled and not any(each.backup for each in schedules.values()):
         return []
     disks = await client.catalog.vdis.all()
     names = {disk.id: name for name, disk, _ in disks if not is_temporary(name, disk)}
     born = {disk.id: disk.created for _, disk, _ in disks}
-    taken = {(last.target, last.vdi): last.created for last in await history.all_last(client)}
+    taken = {(last.target, last.vdi): last.created for last in await _last_backups(client)}
     enrolled = [each for each in enrolled if each.vdi in names]
     standbys = {name: one for name, one in schedules.items() if one.standby and not one.promoted}
     following = [
@@ -74,14 +81,18 @@ async def read(client: Client, schedules: Mapping[str, ScheduleRecord]) -> list[
 
 
 async def failures(
-    client: Client, measured: Iterable[Age], now: float
-) -> list[tuple[str, history.LastBackup]]:
+    client: Client | Session, measured: Iterable[Age], now: float
+) -> list[tuple[str, LastBackup]]:
     """Return the failed last backups that no age speaks for, with the names of their disks."""
     told = {(a.target, a.vdi) for a in measured if not a.is_dropped or a.is_overdue(now)}
-    failed = [each for each in await history.all_last(client) if each.error]
+    failed = [each for each in await _last_backups(client) if each.error]
     failed = [each for each in failed if (each.target, each.vdi) not in told]
     names = {disk.id: name for name, disk, _ in await client.catalog.vdis.all()} if failed else {}
     return [(names[each.vdi], each) for each in failed if each.vdi in names]
+
+
+async def _last_backups(client: Client | Session) -> list[LastBackup]:
+    return await followed(client, client.catalog.keys.backups, LastBackup)
 
 
 def _covered(
@@ -97,7 +108,9 @@ def _covered(
         for vdi in ids:
             last = taken.get((schedule.backup, vdi), 0.0)
             start = last or max(born[vdi], schedule.since)
-            yield Age(names[vdi], vdi, schedule.backup, name, last, deadline(start))
+            yield Age(
+                names[vdi], vdi, schedule.backup, name, last, deadline(start), counts_from=start
+            )
 
 
 @lru_cache(maxsize=1)

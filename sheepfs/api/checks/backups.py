@@ -1,0 +1,202 @@
+"""Checks of schedules, backups and standbys.
+
+Always holds:
+- All findings are warnings. Scripts wait for `ok` between reboots, and a failed backup must not
+  stop them.
+- A fault in these checks is a finding too, and hides nothing else about the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from sheepfs.api.backup_state.ages import Age
+from sheepfs.api.backup_state.calendar import SKEW_S
+from sheepfs.api.backup_state.records import GRACE_S, FrozenRecord, LastBackup, ScheduleRecord
+from sheepfs.api.backup_state.status import BackupState, Status
+from sheepfs.api.checks.facts import Facts
+from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.api.text import moment
+from sheepfs.core.quoting import cause
+from sheepfs.units import format_duration
+
+log = logging.getLogger(__name__)
+
+START_SERVICE = "systemctl enable --now sheepfs-scheduler"
+MOST_NAMED = 10
+
+
+def check_backups(facts: Facts) -> list[Finding]:
+    """Return what is wrong with backups, or else why that is unknown."""
+    if facts.backups.error:
+        return [_unknown(facts.backups.error)]
+    try:
+        return list(findings_of(facts.backups, facts.now))
+    except Exception as error:
+        log.debug("the backup check failed", exc_info=True)
+        return [_unknown(cause(error))]
+
+
+def _unknown(why: str) -> Finding:
+    return finding("backups-unknown", "", f"the backup check fails: {why}")
+
+
+def findings_of(state: BackupState, now: float) -> Iterator[Finding]:
+    """Yield overdue backups, failed runs, lagging standbys, and guests that were left frozen."""
+    schedules = {each.name: each.schedule for each in state.schedules}
+    if not state.has_service and not all(each.paused for each in schedules.values()):
+        remedy = f"on each host: {START_SERVICE}"
+        yield finding("no-scheduler", "", "no host runs the schedules", remedy)
+    overdue = list(_overdue_disks(state.ages, schedules, now))
+    yield from overdue
+    # A standby's lag shows in its disks and in its runs. The former finding names the disks.
+    reported = {each.name for each in overdue}
+    for status in state.schedules:
+        yield from (each for each in findings_of_runs(status, now) if each.name not in reported)
+    yield from _failed_backups(state.failures)
+    yield from _frozen_guests(state.left_frozen)
+
+
+def _frozen_guests(guests: Mapping[str, FrozenRecord]) -> Iterator[Finding]:
+    for ident, guest in guests.items():
+        why = guest.error or "its scheduler has died"
+        text = f"{guest.name} on {guest.host} may still be frozen: {why}"
+        remedy = f"on {guest.host}: {START_SERVICE}; or virsh domfsthaw, or reset the guest"
+        # The key has the id, because guests on two hosts may have the same name.
+        yield replace(finding("guest-frozen", ident, text, remedy), subject=guest.name)
+
+
+def _overdue_disks(
+    measured: Sequence[Age], schedules: Mapping[str, ScheduleRecord], now: float
+) -> Iterator[Finding]:
+    """Yield at most two findings for each schedule, however many disks it has."""
+    groups: dict[tuple[str, bool], list[Age]] = {}
+    for each in measured:
+        if each.is_overdue(now):
+            groups.setdefault((each.schedule, each.is_dropped), []).append(each)
+    for (name, is_dropped), late in sorted(groups.items()):
+        disks = f"{len(late)} disk{'s' * (len(late) > 1)}"
+        gist = str(sorted(each.vdi for each in late))
+        release = "if that is intended, sheepctl schedule release VDI"
+        if is_dropped:
+            code, title = "backup-dropped", f"schedule {name} no longer covers {disks}"
+            remedy = f"cover them with a schedule for {late[0].target}; {release}"
+        else:
+            code, title = "backup-overdue", f"schedule {name} has no recent backup of {disks}"
+            remedy = "see sheepctl schedule list, and journalctl -u sheepfs-scheduler"
+            if target := schedules[name].standby:
+                code, title = "standby-behind", f"standby {name} is behind with {disks}"
+                remedy = f"sheepctl backup list {target} shows if the other site stopped; {release}"
+            if schedules[name].paused:
+                remedy = f"it is paused: sheepctl schedule resume {name}"
+            deadlines = [each.deadline for each in late]
+            if len(late) > MOST_NAMED:
+                # Not a message for each that catches up. One that joins has a later deadline.
+                gist = f"{len(late).bit_length()} {max(deadlines) // GRACE_S}"
+            gist += _doublings(now - min(deadlines))
+        shown = {each.name: _last_good(each, now) for each in late[: MOST_NAMED + 1]}
+        text = f"{title}: {summary(shown, MOST_NAMED)}"
+        yield finding(code, name, text, remedy, gist)
+
+
+def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Finding]:
+    for target in sorted({last.target for _, last in failed}):
+        errors = dict(sorted((name, last.error) for name, last in failed if last.target == target))
+        text = f"the last backup to {target} failed: {summary(errors)}"
+        remedy = f"sheepctl backup run {target} VDI; or give it up: sheepctl schedule release VDI"
+        yield finding("backup-failed", target, text, remedy, _causes(errors))
+
+
+def _last_good(age: Age, now: float) -> str:
+    if not age.taken:
+        return "no good backup"
+    return f"last good backup {moment(age.taken)}" + ", by a wrong clock" * (age.taken > now)
+
+
+def _doublings(overdue_s: float) -> str:
+    """Return a text that changes after 1, 2, 4, … days."""
+    return "+" * int(max(overdue_s, 0) // 86400).bit_length()
+
+
+def _causes(reasons: Mapping[str, str]) -> str:
+    """Return what has failed and why, without the ids and amounts that differ in each attempt.
+
+    Records have only the sentences of errors, which come from targets, guests and other hosts.
+    """
+    return str(sorted((what, re.sub(r"\S*\d\S*", "", why)) for what, why in reasons.items()))
+
+
+def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
+    """Yield the findings of one schedule's runs. One that is paused has none."""
+    name, schedule, run = status.name, status.schedule, status.run
+    if schedule.paused:
+        return
+    if run.errors:
+        remedy = f"it is retried; once the cause is fixed, sheepctl schedule run {name}"
+        if run.has_conflict and schedule.standby:
+            remedy = (
+                f"take the other site's version: sheepctl backup restore {schedule.standby} VDI"
+                " --overwrite; a snapshot keeps this site's"
+            )
+        text = f"schedule {name} failed: {summary(run.errors)}"
+        yield finding("schedule-failed", name, text, remedy, f"{run.failed} {_causes(run.errors)}")
+    if run.warnings:
+        text = f"schedule {name} took snapshots as after a power failure: {summary(run.warnings)}"
+        remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
+        yield finding("snapshot-inconsistent", name, text, remedy, _causes(run.warnings))
+    if run.damage and schedule.backup:
+        remedy = (
+            f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"
+            " points, and this ends with the first run after they are forgotten or pruned"
+        )
+        text = f"schedule {name}: {run.damage}"
+        yield finding("backup-damaged", name, text, remedy, run.damage)
+    yield from _wrong_clocks(status, now)
+    yield from _delays(status, now)
+
+
+def _wrong_clocks(status: Status, now: float) -> Iterator[Finding]:
+    name, run = status.name, status.run
+    last = run.ended or status.schedule.since
+    if run.clock:
+        text = f"schedule {name} lets nothing expire while clocks disagree: {run.clock}"
+        yield finding("schedule-clock", name, text)
+    elif last > now + SKEW_S:
+        # `_delays` counts from this date, so it would miss runs that have stopped.
+        text = f"schedule {name} has met a wrong clock: it was last active at {moment(last)}"
+        yield finding("schedule-clock", name, f"{text}, which is in the future")
+
+
+def _delays(status: Status, now: float) -> Iterator[Finding]:
+    name, schedule, run = status.name, status.schedule, status.run
+    calendar = status.calendar()
+    due = calendar.due_since(run.slot, now) if calendar else None
+    if due is not None and now - due > GRACE_S:
+        text = f"schedule {name} is overdue since {moment(due)}"
+        remedy = "systemctl status sheepfs-scheduler"
+        if status.running_on:
+            text += f": its run of {moment(run.started)} has not ended"
+            remedy = (
+                f"on {status.running_on}: journalctl -u sheepfs-scheduler; or run it less often"
+            )
+        yield finding("schedule-overdue", name, text, remedy)
+    elif (last := run.ended or schedule.since) and now > schedule.deadlines()(last):
+        text = f"schedule {name} is overdue: no run has ended since {moment(last)}"
+        remedy = f"on {run.host or 'its host'}: journalctl -u sheepfs-scheduler"
+        yield finding("schedule-overdue", name, text, remedy)
+    lag_s = status.lag_s(now)
+    remedy = f"check that the other site backs up: sheepctl backup list {schedule.standby}"
+    if lag_s is not None and lag_s > schedule.max_lag_s:
+        text = f"standby {name} is {format_duration(lag_s)} behind"
+        yield finding("standby-behind", name, text, remedy, _doublings(lag_s - schedule.max_lag_s))
+    elif schedule.standby and run.ended and not (run.as_of or run.disks):
+        yield finding("standby-behind", name, f"standby {name} has received nothing", remedy, "0")
+
+
+def summary(reasons: Mapping[str, str], most: int = 3) -> str:
+    """Return the first few of a run's errors or warnings in one line."""
+    shown = [f"{what}: {why}" for what, why in list(reasons.items())[:most]]
+    return "; ".join(shown) + ("; and more" if len(reasons) > most else "")
