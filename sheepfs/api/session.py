@@ -20,6 +20,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.node_status import NO_ANSWER, NodeReport, reports_of
 from sheepfs.core.records import ClusterConfig, Record
 from sheepfs.core.wire import Op
+from sheepfs.metadata import clocks
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
@@ -173,6 +174,15 @@ class Session:
                 answers[node] = f"node {status['node']} answers at its address"
         return answers
 
+    async def compare_clocks(self) -> str:
+        """Ask all nodes for their time, and return the `clocks.disagreement`."""
+        reports = await self.reports(await self.cluster_map())
+        offsets_s = {
+            node: (report.clock_offset_s or 0.0) if report.answers else None
+            for node, report in reports.items()
+        }
+        return clocks.disagreement(offsets_s)
+
     async def ask_of_client(self, question: dict[str, Any]) -> list[Mapping[str, Any]]:
         """Ask a mount's witnesses about it (sheepfs.metadata.claims)."""
         known = await self.cluster_map()
@@ -242,6 +252,7 @@ async def open_session(arguments: Where) -> AsyncIterator[Session]:
         catalog = Catalog(store, keys)
         session = Session.over(catalog, await catalog.config())
         catalog.claims.ask = session.ask_of_client
+        catalog.records.compare_clocks = session.compare_clocks
         yield session
 
 

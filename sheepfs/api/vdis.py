@@ -45,7 +45,7 @@ from sheepfs.metadata import audit_events
 from sheepfs.metadata.activity import with_activity
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.relatives import roots_for_report
-from sheepfs.metadata.snapshot_records import check_deletable
+from sheepfs.metadata.snapshot_records import check_clocks, check_deletable
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
@@ -408,6 +408,7 @@ async def _delete(client: Client, vdi: Ref, keep_s: float, with_snapshots: bool)
         name, number = before[0].vdi_name, before[0].record.vdi
         for snapshot in before:
             check_deletable(snapshot.file, snapshot.record)
+            await check_clocks(catalog.records, snapshot.file, snapshot.record.lock)
     else:
         name, number = found.name, found.id
         before = await catalog.snapshots.of(number) if with_snapshots else []

@@ -63,6 +63,7 @@ from sheepfs.core.records import LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking
+from sheepfs.metadata.clocks import compare_through
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.net.router import Router
@@ -105,6 +106,7 @@ class Cluster:
         self.sharing = HostSharing(catalog, self.volumes, owner, nursery)
         catalog.claims.client, catalog.claims.owner = router.client, owner
         catalog.claims.ask = asking(router)
+        catalog.records.compare_clocks = lambda: compare_through(router)
         catalog.claims.is_used_here = self.volumes.holds
         self._remote = RemoteActivity(catalog, asking(router), nursery)
         self._attributes = FileAttributes(catalog, router, self.volumes, self._remote)

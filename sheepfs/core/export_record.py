@@ -40,6 +40,8 @@ class ExportsRecord(Record):
             return {}
         age_s = max(0.0, now - (self.made or self.since))
         is_overdue = age_s > (STALE_S if self.made else FIRST_WITHIN_S)
+        # A date from a clock that was far ahead would hide that the exports have stopped.
+        is_overdue |= (self.made or self.since) > now + STALE_S
         return {"export_age_s": age_s, "export_overdue": is_overdue, "export_host": self.host}
 
 

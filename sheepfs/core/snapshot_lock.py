@@ -30,7 +30,8 @@ class SnapshotLock(NamedTuple):
 
     def is_final(self, now: float) -> bool:
         """Return whether nobody can end it."""
-        return self.holds(now) and 0 < self.final_from <= now
+        # The time at which it was set has passed, even if this host's clock is behind.
+        return self.holds(now) and 0 < self.final_from <= max(now, self.since)
 
     def may_become(self, new: SnapshotLock, now: float) -> bool:
         """Return whether another lock may take its place, or none (`UNLOCKED`)."""

@@ -25,6 +25,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.records import EventRecord, IdentityRecord, Rotation, SecurityRecord
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import Peer
+from sheepfs.metadata.clocks import CompareClocks, assume_agreement
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import EventRecords
 from sheepfs.metadata.identities import Identities
@@ -49,13 +50,20 @@ class AuthorityRotation:
         me: the acting node or admin; None if it has no certificate.
     """
 
-    def __init__(self, store: Etcd, keys: Keys, me: Peer | None) -> None:
+    def __init__(
+        self,
+        store: Etcd,
+        keys: Keys,
+        me: Peer | None,
+        compare_clocks: CompareClocks = assume_agreement,
+    ) -> None:
         self._store = store
         self._keys = keys
         self._records = Records(store, keys)
         self._identities = Identities(store, keys)
         self._secrets = self._identities.secrets
         self._me = me
+        self._compare_clocks = compare_clocks
 
     async def begin(self, cluster: str) -> bool:
         """Create the next authority, for all to trust. False: a rotation is already running.
@@ -96,7 +104,10 @@ class AuthorityRotation:
         """Return the unexpired identities that have not completed the current step."""
         security = await self._identities.security()
         everybody = await self._identities.all()
-        return [who for who in everybody if who.until > time.time() and not who.follows(security)]
+        late = [who for who in everybody if not who.follows(security)]
+        valid = [who for who in late if who.until > time.time()]
+        # Going on without a host locks it out, so its certificate must really have expired.
+        return late if valid != late and await self._compare_clocks() else valid
 
     async def go_on(self) -> bool:
         """Begin the next step if everybody has completed this one; return whether it began.

@@ -24,6 +24,7 @@ from sheepfs.identity.key_holder import ROLES, KeyHolder
 from sheepfs.identity.private_key import PublicKey
 from sheepfs.identity.roles import Role
 from sheepfs.identity.succession import checked_authorities
+from sheepfs.metadata.clocks import CompareClocks, assume_agreement
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.etcd_users import EtcdUsers
 from sheepfs.metadata.secret_records import Secrets
@@ -169,8 +170,10 @@ class Identities:
 
         async def decide(draft: Draft) -> SecurityRecord:
             security = await self._security(draft)
-            now = time.time()
-            left = {id_: until for id_, until in security.revoked.items() if float(until) > now}
+            # A revocation outlasts its certificate, or a clock that is ahead would undo it. With a
+            # clock that is ahead by more than `DAYS`, all certificates seem expired anyway.
+            past = time.time() - DAYS * DAY_S
+            left = {id_: until for id_, until in security.revoked.items() if float(until) > past}
             new = replace(security, revoked={**left, who.id: str(who.until)})
             draft.put(self._keys.setting("security"), new)
             return new
@@ -190,7 +193,7 @@ class Identities:
             if who.id == id_:
                 await self.revoke(who)
 
-    async def forget_ended(self) -> None:
+    async def forget_ended(self, compare_clocks: CompareClocks = assume_agreement) -> None:
         """Remove identities whose last certificate has expired, but for storage hosts.
 
         Those may have renewed theirs without the cluster, which they tell at their next upkeep.
@@ -198,6 +201,8 @@ class Identities:
         for who in await self.all():
             is_host = who.role == Role.NODE.value and who.name != TOKEN
             if who.until < time.time() and not is_host:
+                if await compare_clocks():
+                    return
                 await self._forget(who.id)
                 await self._users.remove(who.id)
 

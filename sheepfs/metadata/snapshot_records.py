@@ -47,6 +47,15 @@ def check_deletable(file: str, record: SnapshotRecord) -> None:
         raise SnapshotProtectedError(f"snapshot {file!r} is locked until {_day(record.lock.until)}")
 
 
+async def check_clocks(records: Records, file: str, lock: SnapshotLock) -> None:
+    """Raise SnapshotProtectedError if there is a lock, and a wrong clock may have misjudged it."""
+    if lock.until and (why := await records.compare_clocks()):
+        raise SnapshotProtectedError(
+            f"snapshot {file!r} is locked until {_day(lock.until)}, and stays locked until the"
+            f" clocks are known to agree: {why}"
+        )
+
+
 SnapshotChange = Callable[[SnapshotRecord], SnapshotRecord]
 
 
@@ -221,6 +230,10 @@ class SnapshotRecords:
             SnapshotProtectedError: it has a lock that is final, and ends later.
         """
         found = await self.get(vdi_name, tag)
+        is_extension = lock.is_final(lock.since) and lock.until >= found.record.lock.until
+        if found.record.lock.final_from and not is_extension:
+            # A final lock seems over if this clock is ahead, and not yet final if it is behind.
+            await check_clocks(self._records, found.file, found.record.lock)
 
         def edit(record: SnapshotRecord) -> SnapshotRecord:
             if not record.lock.may_become(lock, time.time()):
@@ -282,6 +295,7 @@ class SnapshotRecords:
                     f"{snapshot_file(vdi_name, tag)!r} now names a different snapshot"
                 )
             check_deletable(snapshot_file(vdi_name, tag), record)
+            await check_clocks(self._records, snapshot_file(vdi_name, tag), record.lock)
             key = keys.snapshot(record.vdi, tag)
             draft.unchanged(key, revision)
             draft.delete(key)

@@ -20,6 +20,7 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, Usa
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.records import Record
+from sheepfs.metadata.clocks import CompareClocks, assume_agreement
 from sheepfs.metadata.merged_calls import MergedCalls
 from sheepfs.metadata.store import PATIENCE_S, Store
 from sheepfs.tasks import wall_clock
@@ -159,6 +160,7 @@ class Records:
 
     Attributes:
         admit: checks each draft that has charges; see `Quotas.admit`.
+        compare_clocks: asked before a date allows a deletion. Whoever connects to nodes sets it.
     """
 
     def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
@@ -166,6 +168,7 @@ class Records:
         self.keys = keys
         self.clock = clock
         self.admit: Decide[bool] | None = None
+        self.compare_clocks: CompareClocks = assume_agreement
         self._complained: set[str] = set()
         self._repeatable = MergedCalls(self._commit_one, self._commit_many, _MOST_MERGED)
 

@@ -281,8 +281,8 @@ class TrashRecords:
             trashed = await draft.get(self._keys.trashed(item), TrashRecord)
             if trashed is not None:
                 # The leader counts from when it saw this revision first.
-                until = self._records.clock() + trashed.until - trashed.deleted
                 deleted = self._records.clock()
+                until = deleted + trashed.until - trashed.deleted
                 draft.put(
                     self._keys.trashed(item),
                     dataclasses.replace(trashed, deleted=deleted, until=until),

@@ -39,7 +39,7 @@ from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.layer_records import LayerRecords
 from sheepfs.metadata.replacement import Unlinked, pass_snapshots
-from sheepfs.metadata.snapshot_records import check_deletable
+from sheepfs.metadata.snapshot_records import check_clocks, check_deletable
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import PARTIAL_KEEP_S, TRASH_KEEP_S, TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
@@ -445,7 +445,7 @@ class VdiRecords:
         await draft.read(keys.vdi_name(record.id))
         snapshots, _ = await self._records.store.list(keys.snapshots_of(record.id))
         if with_snapshots:
-            snapshots = self._remove_snapshots(name, snapshots, keep_s, draft)
+            snapshots = await self._remove_snapshots(name, snapshots, keep_s, draft)
         if snapshots and successor is not None:
             await pass_snapshots(self._records, name, snapshots, successor, draft)
             snapshots = []
@@ -470,14 +470,17 @@ class VdiRecords:
         self._trash.put(name, "", record, keep_s, draft)
         return bool(snapshots)
 
-    def _remove_snapshots(
+    async def _remove_snapshots(
         self, name: str, snapshots: Sequence[KeyValue], keep_s: float, draft: Draft
     ) -> list[KeyValue]:
         """Draft the deletion of a VDI's snapshots; return those that do not fit."""
-        left, size_bytes = [], 0
+        left, size_bytes, clocks_agree = [], 0, False
         for count, kv in enumerate(snapshots):
             tag, record = kv.key.rpartition("/")[2], SnapshotRecord.decode(kv.value)
             check_deletable(snapshot_file(name, tag), record)
+            if record.lock.until and not clocks_agree:
+                await check_clocks(self._records, snapshot_file(name, tag), record.lock)
+                clocks_agree = True
             size_bytes += len(kv.value)
             if count < SNAPSHOTS_AT_ONCE and size_bytes <= SNAPSHOT_BYTES_AT_ONCE:
                 draft.unchanged(kv.key, kv.mod_revision)

@@ -136,6 +136,16 @@ async def test_a_schedule_that_meets_a_quota_raises_a_finding(client, two):
 
 
 @simulated
+async def test_a_folder_over_its_quota_is_a_finding(client, two):
+    await set_quota(client, "q", size="2M")
+    await vdis.create(client, "q/a.raw", 2 * MIB)
+    for size, is_over in (("1M", True), ("2M", False)):
+        await set_quota(client, "q", size=size)
+        names = [each.name for each in (await get_health(client)).findings]
+        assert ("folder-over-quota q" in names) == is_over
+
+
+@simulated
 async def test_an_open_file_notices_a_new_quota_and_needs_no_etcd_before(client, two):
     two.lose_etcd()
     await completion(partial(two.volume.write, 100 * MIB, b"b"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import datetime
@@ -229,7 +230,9 @@ def test_a_pending_snapshot_without_blocks_is_removed(monkeypatch: pytest.Monkey
         for snapshot in (short, long):
             await direct.put(snapshot, 0, block(b"a"))
         assert len((await shop("DescribeSnapshots"))["Snapshots"]) == 2
-        await trio.sleep(LOOK_S + 11)
+        with monkeypatch.context() as wrong_clock:
+            wrong_clock.setattr(time, "time", lambda right=time.time: right() + 86400)
+            await trio.sleep(2 * LOOK_S + 11)  # The timeout counts from the first look.
         (left,) = (await shop("DescribeSnapshots"))["Snapshots"]
         assert left["SnapshotId"] == long
         found = await direct.refused("PutSnapshotBlock", **direct.brings(short, 0, block(b"a")))

@@ -26,7 +26,9 @@ def check_newest_export(facts: Facts) -> Iterator[Finding]:
         return
     age_s, host = min((report.export_age_s or 0.0, report.export_host or "") for report in known)
     text = "the metadata was never exported"
-    if host:
+    if host and not age_s:
+        text = f"the last metadata export may be stale (a wrong clock on {host} has dated it)"
+    elif host:
         age = format_duration(age_s // 3600 * 3600)
         text = f"the last metadata export is stale ({age} old, on {host})"
     remedy = (

@@ -5,15 +5,18 @@ Always holds:
   future snapshot. So any service can resume another's work.
 - Once sealed, it accepts no blocks. The remaining steps are idempotent; any service may run them.
 - Removal takes two steps: it is hidden first, then deleted.
+- An upload is abandoned once one service has seen it unchanged for its whole timeout, by the
+  monotonic clock (I13). A service that restarts counts anew.
 """
 
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
+
+import trio
 
 from sheepfs.api import audit, snapshots, vdis
 from sheepfs.api.client import Client
@@ -61,6 +64,11 @@ def _pending(name: str, record: VdiRecord) -> Pending | None:
     return Pending(name, record, facts)
 
 
+def _version(record: VdiRecord) -> tuple[int, int, float]:
+    """Return a value that changes when a pending snapshot gets blocks."""
+    return record.id, record.generation, record.modified
+
+
 class PendingSnapshots:
     """The cluster's pending snapshots."""
 
@@ -69,6 +77,8 @@ class PendingSnapshots:
         self._client = Client.over(cluster)
         self._catalog = cluster.catalog
         self._ids = ids
+        self._unchanged_since: dict[tuple[int, int, float], float] = {}
+        """When this service first saw each `_version`."""
 
     async def find(self, snapshot: int) -> Pending | None:
         """Return a pending snapshot by the number that it will have."""
@@ -219,6 +229,11 @@ class PendingSnapshots:
             except SheepError as error:
                 log.info("pending snapshots will be checked later: %s", error)
                 continue
+            versions = (_version(record) for _, record, _ in found if PENDING in record.attributes)
+            now = trio.current_time()
+            self._unchanged_since = {
+                each: self._unchanged_since.get(each, now) for each in versions
+            }
             for name, record, _ in found:
                 if facts := facts_of(record.attributes, PendingFacts, PENDING):
                     try:
@@ -227,11 +242,11 @@ class PendingSnapshots:
                         log.info("%s will be retried later: %s", name, error)
 
     async def _tend(self, pending: Pending) -> None:
-        now, limit_s = time.time(), pending.facts.timeout_s
+        now, limit_s = trio.current_time(), pending.facts.timeout_s
 
         def is_overdue(record: VdiRecord) -> bool:
             # While a service holds it, blocks are still arriving.
-            return record.clean and now - record.modified > limit_s
+            return record.clean and now - self._unchanged_since.get(_version(record), now) > limit_s
 
         if pending.facts.state == "removed":
             await self._clear(pending)

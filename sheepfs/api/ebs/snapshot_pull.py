@@ -204,6 +204,7 @@ class SnapshotPulls:
             if now is None or now.facts.state != "copying":
                 return
             is_stuck = time.time() - now.facts.since > PATIENCE_S
+            is_stuck = is_stuck and not await self._cluster.catalog.records.compare_clocks()
             is_over = is_stuck or isinstance(error, self._permanent)
             state, text = now.facts.state, str(error)
             if is_over:

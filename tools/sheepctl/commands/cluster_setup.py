@@ -154,7 +154,7 @@ async def make_token(etcd: str, cluster: str, role: Role) -> str:
     with tempfile.TemporaryDirectory() as directory:
         async with open_session(Address(etcd, cluster)) as session:
             identities = Identities(session.store, session.keys)
-            await identities.forget_ended()
+            await identities.forget_ended(session.compare_clocks)
             await identities.issue(Path(directory), new_id(role), TOKEN, days=1)
         network = read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")
         return Token.pack(cluster, etcd, Path(directory))._replace(network=network).encode()

@@ -147,7 +147,7 @@ def _sign(directory: Path, authority: Authority, days: int) -> None:
 async def identity_rotate(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         me = TCP.identity.me if TCP.identity else None
-        rotation = AuthorityRotation(session.store, session.keys, me)
+        rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
         if arguments.begin:
             await _refuse_unknown(session)
             await _replace_key(session)

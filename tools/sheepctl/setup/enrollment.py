@@ -272,7 +272,7 @@ async def keep_renewed(session: Session, identity: Identity, *, now: bool = Fals
     The last host to finish a step of the rotation begins the next one.
     """
     me = identity.me
-    rotation = AuthorityRotation(session.store, session.keys, me)
+    rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
     if me.role in (Role.NODE, Role.ADMIN):
         await rotation.endorse()
     is_renewed = False
