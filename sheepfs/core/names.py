@@ -32,6 +32,10 @@ DIGEST = INTERNAL + "digest"
 """Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
 OWN_TAG = INTERNAL + "own-tag"
 """Attribute of a snapshot that a backup or a restore took: the tag that it got then."""
+MADE_BY = INTERNAL + "schedule"
+"""Attribute of a snapshot that a schedule took: `SCHEDULE/TAG`."""
+TAKEN_FOR = INTERNAL + "backup"
+"""Attribute of a snapshot that `backup run` took: the name of the target."""
 LOSS = INTERNAL + "loss"
 """Attribute of a snapshot: new with each accepted loss that may change its contents."""
 
@@ -121,6 +125,14 @@ def user_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in attributes.items() if not is_internal(name)}
 
 
+def is_automatic(tag: str, attributes: Mapping[str, str]) -> bool:
+    """Return whether a schedule, a backup or a restore took a snapshot, and nobody renamed it."""
+    if OWN_TAG in attributes:
+        return attributes[OWN_TAG] == tag
+    is_of_early_release = TAKEN_FOR in attributes and tag.startswith("backup-")
+    return is_of_early_release or attributes.get(MADE_BY, "").endswith(f"/{tag}")
+
+
 def check_vdi_size(size_bytes: int) -> None:
     """Refuse sizes that a VDI cannot have (UsageError)."""
     if not 0 <= size_bytes <= MAX_VDI_SIZE:
@@ -145,6 +157,13 @@ def full_name(name: str) -> str:
     `images/` stays as it is: no VDI can have that name.
     """
     return name if name.endswith((".raw", "/")) else name + ".raw"
+
+
+def with_suffix(name: str, suffix: str) -> str:
+    """Return `vm1-SUFFIX.raw` for `vm1.raw`, shortened to leave room for 35 bytes of suffix."""
+    folder, slash, last = name.rpartition("/")
+    stem = last.removesuffix(".raw").encode()[: MAX_NAME_BYTES - 40].decode(errors="ignore")
+    return f"{folder}{slash}{stem}-{suffix}.raw"
 
 
 def snapshot_file(name: str, tag: str) -> str:

@@ -2,6 +2,7 @@
 
 Always holds:
 - A folder that is removed had nothing in it: no VDI, no snapshot of a deleted one, no folder.
+  Automatic snapshots of deleted VDIs are first moved to `DELETED_DISKS`.
 - Renaming a folder moves its contents too (sheepfs.metadata.folder_moves).
 Source: docs/internals/etcd.md.
 """
@@ -10,6 +11,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
 
 from sheepfs.core.errors import (
     FolderNotEmptyError,
@@ -21,14 +24,16 @@ from sheepfs.core.errors import (
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_vdi_name, folder_of
 from sheepfs.core.quoting import command
-from sheepfs.core.records import EntryRecord, MoveRecord
-from sheepfs.metadata.folder_moves import AT_ONCE, FolderMoves
+from sheepfs.core.records import EntryRecord, MoveRecord, RetiredRecord
+from sheepfs.metadata.folder_moves import AT_ONCE, Below, FolderMoves
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.vdi_names import VdiNames
 
 ROOT = 1
 """Id of the mount's root folder; all other ids start at 2."""
+DELETED_DISKS = ".deleted-disks"
+"""The folder that takes the automatic snapshots of deleted VDIs when their own one is removed."""
 EntryChange = Callable[[EntryRecord], EntryRecord]
 
 
@@ -159,7 +164,7 @@ class EntryRecords:
                 await self._names.take(new, draft)
             elif bool(record.target) != bool(replaced.target):
                 raise NotAFolderError(f"{old!r} and {new!r} are a folder and a link")
-            await self._check_empty(new)
+            await self._vacate(new)
             move = MoveRecord(old, new)
             names = await self._moves.below(old)
             if len(names) > AT_ONCE:
@@ -178,14 +183,49 @@ class EntryRecords:
         await self._records.commit(decide)
         await self._moves.finish()
 
-    async def _check_empty(self, name: str) -> None:
-        if names := await self._moves.below(name):
-            what = names[0].kv.key.removeprefix(names[0].prefix)
-            rest = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            retired = names[0].prefix == self._keys.retired
-            show = command("sheepctl snapshot list", what)
-            hint = f": snapshots of it are left ({show})" if retired else ""
-            raise FolderNotEmptyError(f"folder {name!r} has {what!r}{rest}{hint}")
+    async def _vacate(self, folder: str) -> None:
+        """Move automatic snapshots out of a folder that has nothing else.
+
+        Each deleted VDI takes a transaction of its own, since a folder can have any number.
+
+        Raises:
+            FolderNotEmptyError: it has something else.
+        """
+        while names := await self._moves.below(folder):
+            for each in names:
+                if not await self._gives_way(each):
+                    raise self._not_empty(folder, each, len(names) - 1)
+            target = await self._folder_for_deleted()
+            if target == folder:
+                raise self._not_empty(folder, names[0], len(names) - 1)
+            for prefix, kv in names:
+                name = kv.key.removeprefix(prefix)
+                await self._names.move_aside(name, like=f"{target}/{name.replace('/', '-')}")
+
+    async def _gives_way(self, found: Below) -> bool:
+        is_retired = found.prefix == self._keys.retired
+        return is_retired and await self._names.gives_way(RetiredRecord.decode(found.kv.value).vdi)
+
+    async def _folder_for_deleted(self) -> str:
+        """Return `DELETED_DISKS`, which is made if missing. If a user has that name, number it.
+
+        Only root may enter it, because the folders that the snapshots leave may have been private.
+        """
+        name, numbers = DELETED_DISKS, count(2)
+        while True:
+            with suppress(VdiExistsError):
+                await self.create(name, mode=0o700)
+            found = await self.get(name)
+            if found is not None and not found.target and found.uid == 0:
+                return name
+            name = f"{DELETED_DISKS}-{next(numbers)}"
+
+    def _not_empty(self, folder: str, found: Below, others: int) -> FolderNotEmptyError:
+        what = found.kv.key.removeprefix(found.prefix)
+        rest = f" and {others} more" if others else ""
+        show = command("sheepctl snapshot list", what)
+        hint = f": snapshots of it are left ({show})" if found.prefix == self._keys.retired else ""
+        return FolderNotEmptyError(f"folder {folder!r} has {what!r}{rest}{hint}")
 
     async def delete(self, name: str) -> None:
         """Remove an empty folder, or a link.
@@ -198,7 +238,7 @@ class EntryRecords:
         async def decide(draft: Draft) -> None:
             await self._moves.settle(draft)
             await self.read(name, draft)
-            await self._check_empty(name)
+            await self._vacate(name)
             draft.delete(self._keys.entry(name))
 
         await self._records.commit(decide)

@@ -6,7 +6,7 @@ restored from the trash.
 
 Always holds:
 - Snapshots pass only between VDIs of the same owner, and keep their own permissions.
-- All of them pass in the transaction that gives the new VDI the name, or that transaction fails.
+- All of them pass in the transaction that gives the new VDI the name, or none does.
 - They never join the snapshots of another VDI.
 Source: docs/internals/etcd.md.
 """
@@ -45,7 +45,7 @@ async def pass_snapshots(
     """Draft the move of all snapshots of the VDI that had `name` to the one that gets it.
 
     Raises:
-        VdiExistsError: the new VDI has snapshots too, or they are too many.
+        VdiExistsError: the new VDI has snapshots too, or they are too many. Nothing is drafted.
     """
     keys = records.keys
     await draft.read(keys.vdi_name(new.id))

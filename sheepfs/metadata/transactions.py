@@ -116,6 +116,10 @@ class Draft:
         """Remove a key."""
         self._changes.append(Delete(key))
 
+    def cancel_delete(self, key: str) -> None:
+        """Undo any `delete` of a key that is to be set: etcd refuses to do both."""
+        self._changes = [change for change in self._changes if change != Delete(key)]
+
     async def last_number(self, counter: str) -> int:
         """Read a counter, as `read` does. Raises ProtocolError."""
         found = await self.read(counter)

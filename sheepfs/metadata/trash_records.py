@@ -230,6 +230,8 @@ class TrashRecords:
                     f"this snapshot's disk is deleted, and its name is taken ({error}); restore it"
                     f" under a free one: --name NAME@{tag}"
                 ) from error
+            # `take` may have moved the snapshots of another VDI away from this name.
+            draft.cancel_delete(keys.retired_name(wanted_name))
             draft.put(keys.retired_name(wanted_name), RetiredRecord(record.vdi))
         elif wanted_name != vdi_name:
             raise UsageError(
@@ -264,12 +266,14 @@ class TrashRecords:
             record = VdiRecord.decode(trashed.record.encode())
             if PARTIAL in record.attributes:  # A restore resumes. Any other program may be a VM.
                 draft.charge(trashed.name)
-            await draft.read(keys.vdi_name(vdi))
+            # Its snapshots may have got another name since it was deleted.
+            named = await draft.get(keys.vdi_name(vdi), NameRecord)
+            former = named.shown if named else trashed.name
             draft.delete(keys.trashed(vdi))
             draft.put(
                 keys.deleted(vdi), dataclasses.replace(record, generation=record.generation + 1)
             )
-            draft.put(keys.vdi_name(vdi), NameRecord(f"{DELETED}{vdi}", trashed.name))
+            draft.put(keys.vdi_name(vdi), NameRecord(f"{DELETED}{vdi}", former))
             return True
 
         return await self._records.commit(decide)

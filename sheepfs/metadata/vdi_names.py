@@ -9,22 +9,29 @@ Always holds:
 - Adding or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's record);
   deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept exactly as long
   as it has snapshots, whatever happens concurrently.
-- A name goes to another VDI only together with the snapshots that keep it (replacement.py).
+- Snapshots never appear under a new VDI's name by accident. They pass to it (replacement.py), or
+  they keep the name from it, or, if all are automatic, they get another name in its transaction.
 Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from itertools import count
 
 from sheepfs.core.errors import NotAFolderError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.names import check_vdi_name, folder_of
+from sheepfs.core.names import check_vdi_name, folder_of, is_automatic, with_suffix
 from sheepfs.core.quoting import command
-from sheepfs.core.records import EntryRecord, NameRecord, RetiredRecord, VdiRecord
+from sheepfs.core.records import EntryRecord, NameRecord, RetiredRecord, SnapshotRecord, VdiRecord
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
+
+
+def _is_automatic(snapshot: KeyValue) -> bool:
+    tag = snapshot.key.rpartition("/")[2]
+    return is_automatic(tag, SnapshotRecord.decode(snapshot.value).attributes)
 
 
 class VdiNames:
@@ -69,6 +76,8 @@ class VdiNames:
     async def take(self, name: str, draft: Draft, vdi: int = 0) -> None:
         """Let a transaction add a name, if it is free or kept for snapshots of `vdi` itself.
 
+        If only automatic snapshots of a deleted VDI keep the name, they are moved aside.
+
         Raises:
             VdiExistsError: the name is taken.
             VdiNotFoundError, NotAFolderError: its parent is missing or not a folder.
@@ -81,32 +90,61 @@ class VdiNames:
         if entry is not None:
             raise VdiExistsError(f"a {'link' if entry.target else 'folder'} {name!r} exists")
         retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
-        if retired is not None and retired.vdi != vdi:
+        if retired is None or retired.vdi == vdi:
+            return
+        if not await self.gives_way(retired.vdi):
             raise VdiExistsError(
                 f"snapshots of the deleted disk {name!r} still use its name: delete them"
                 f" ({command('sheepctl snapshot list', name)}), or take another name"
             )
+        new = await self.name_aside(name, retired.vdi, draft)
+        await self._move_retired(name, new, retired, draft)
 
-    async def rename_retired(self, name: str, new: str) -> None:
-        """Free a name that only the snapshots of a deleted VDI keep, by giving them another.
+    async def gives_way(self, vdi: int) -> bool:
+        """Return whether all snapshots of a VDI are automatic, so that none needs its name."""
+        snapshots, _ = await self._records.store.list(self._keys.snapshots_of(vdi))
+        return all(self._records.parsed(kv, _is_automatic) for kv in snapshots)
 
-        Raises: see `take`.
+    async def name_aside(self, name: str, vdi: int, draft: Draft) -> str:
+        """Return a free name such as `vm1-deleted-ID.raw`, for the snapshots of a deleted VDI."""
+        keys, numbers = self._keys, count(vdi)
+        while True:
+            new = with_suffix(name, f"deleted-{next(numbers)}")
+            check_vdi_name(new)
+            users = keys.vdi(new), keys.entry(new), keys.retired_name(new)
+            if not await draft.peek(users):
+                for key in users:
+                    draft.unchanged(key, 0)
+                return new
+
+    async def move_aside(self, name: str, like: str = "") -> str:
+        """Free a name that only the snapshots of a deleted VDI keep, whoever took them.
+
+        Args:
+            like: their new name is derived from this one; by default, from `name`.
+
+        Returns:
+            Their new name; empty if there are none.
         """
-        check_vdi_name(new)
-        keys = self._keys
 
-        async def decide(draft: Draft) -> None:
-            retired = await draft.get(keys.retired_name(name), RetiredRecord)
+        async def decide(draft: Draft) -> str:
+            retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
             if retired is None:
-                return
-            await self.take(new, draft)
-            named = await draft.get(keys.vdi_name(retired.vdi), NameRecord)
-            renamed = NameRecord(named.name, new) if named and named.former else NameRecord(new)
-            draft.delete(keys.retired_name(name))
-            draft.put(keys.retired_name(new), retired)
-            draft.put(keys.vdi_name(retired.vdi), renamed)
+                return ""
+            new = await self.name_aside(like or name, retired.vdi, draft)
+            await self._join(folder_of(new), draft)
+            await self._move_retired(name, new, retired, draft)
+            return new
 
-        await self._records.commit(decide)
+        return await self._records.commit(decide)
+
+    async def _move_retired(self, old: str, new: str, retired: RetiredRecord, draft: Draft) -> None:
+        keys = self._keys
+        named = await draft.get(keys.vdi_name(retired.vdi), NameRecord)
+        renamed = NameRecord(named.name, new) if named and named.former else NameRecord(new)
+        draft.delete(keys.retired_name(old))
+        draft.put(keys.retired_name(new), retired)
+        draft.put(keys.vdi_name(retired.vdi), renamed)
 
     async def _join(self, folder: str, draft: Draft) -> None:
         if not folder:

@@ -251,15 +251,28 @@ class VdiRecords:
         retired = await draft.read(keys.retired_name(name))
         if retired is None or retired.create_revision != after.revision:
             return await self._names.take(name, draft)
-        await self._names.take(name, draft, after.vdi)
-        draft.delete(retired.key)
         # A new snapshot of the former VDI would rewrite one of these two keys.
         await draft.read(keys.vdi_name(after.vdi))
         is_in_use = await draft.read(keys.deleted(after.vdi)) is not None
+        snapshots, _ = await self._records.store.list(keys.snapshots_of(after.vdi))
+        if not await self._try_to_pass(name, after.vdi, snapshots, record, draft):
+            return await self._names.take(name, draft)
+        await self._names.take(name, draft, after.vdi)
+        draft.delete(retired.key)
         if not is_in_use:
             draft.delete(keys.vdi_name(after.vdi))
-        snapshots, _ = await self._records.store.list(keys.snapshots_of(after.vdi))
-        await pass_snapshots(self._records, name, snapshots, record, draft)
+
+    async def _try_to_pass(
+        self, name: str, former: int, snapshots: Sequence[KeyValue], new: VdiRecord, draft: Draft
+    ) -> bool:
+        """Do `pass_snapshots`. Return False if they cannot pass, but may be moved aside."""
+        try:
+            await pass_snapshots(self._records, name, snapshots, new, draft)
+        except VdiExistsError:
+            if await self._names.gives_way(former):
+                return False
+            raise
+        return True
 
     async def update(self, which: str | int, edit: VdiChange) -> VdiRecord:
         """Change a VDI's record; `edit` may be called more than once. Returns the new record.
@@ -315,14 +328,11 @@ class VdiRecords:
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
             if replaced is None:
                 await self._take_name(new, record, draft, after)
-            elif await self._remove(
-                new, replaced, keep_s, draft, lives_on=True,
-                successor=record if inherits and record.uid == replaced.uid else None,
-            ):  # fmt: skip
-                raise VdiExistsError(
-                    f"disk {new!r} has snapshots, which keep its name: delete them or rename it"
-                    " before it is replaced"
-                )
+            else:
+                await self._remove(
+                    new, replaced, keep_s, draft, lives_on=True, is_replaced=True,
+                    successor=record if inherits and record.uid == replaced.uid else None,
+                )  # fmt: skip
             draft.charge(new)
             draft.unchanged(keys.vdi(old), revision)
             draft.delete(keys.vdi(old))
@@ -431,15 +441,17 @@ class VdiRecords:
         *,
         lives_on: bool,
         with_snapshots: bool = False,
+        is_replaced: bool = False,
         successor: VdiRecord | None = None,
-    ) -> bool:
+    ) -> None:
         """Draft the deletion of a VDI, except for its record's own key.
 
         Args:
+            is_replaced: Another VDI gets its name in this transaction.
             successor: The VDI that gets its snapshots.
 
-        Returns:
-            Whether snapshots keep its name.
+        Raises:
+            VdiExistsError: `is_replaced`, and snapshots keep the name.
         """
         keys = self._keys
         await draft.read(keys.vdi_name(record.id))
@@ -447,10 +459,18 @@ class VdiRecords:
         if with_snapshots:
             snapshots = await self._remove_snapshots(name, snapshots, keep_s, draft)
         if snapshots and successor is not None:
-            await pass_snapshots(self._records, name, snapshots, successor, draft)
-            snapshots = []
+            have_passed = await self._try_to_pass(name, record.id, snapshots, successor, draft)
+            snapshots = [] if have_passed else snapshots
+        kept_name = name
+        if snapshots and is_replaced:
+            if not await self._names.gives_way(record.id):
+                raise VdiExistsError(
+                    f"disk {name!r} has snapshots, which keep its name: delete them or rename it"
+                    " before it is replaced"
+                )
+            kept_name = await self._names.name_aside(name, record.id, draft)
         if snapshots:
-            draft.put(keys.retired_name(name), RetiredRecord(record.id))
+            draft.put(keys.retired_name(kept_name), RetiredRecord(record.id))
         lock = await draft.read(keys.lock(record.id))
         try:
             await self._claims.check(name, record, lock, Purpose.WORK)
@@ -460,15 +480,14 @@ class VdiRecords:
                 raise
             now = self._records.clock()
             draft.put(keys.deleted(record.id), dataclasses.replace(record, changed=now))
-            draft.put(keys.vdi_name(record.id), NameRecord(f"{DELETED}{record.id}", name))
-            return bool(snapshots)
+            draft.put(keys.vdi_name(record.id), NameRecord(f"{DELETED}{record.id}", kept_name))
+            return
         draft.delete(keys.holder(record.id))
         if snapshots:
-            draft.put(keys.vdi_name(record.id), NameRecord(name))
+            draft.put(keys.vdi_name(record.id), NameRecord(kept_name))
         else:
             draft.delete(keys.vdi_name(record.id))
         self._trash.put(name, "", record, keep_s, draft)
-        return bool(snapshots)
 
     async def _remove_snapshots(
         self, name: str, snapshots: Sequence[KeyValue], keep_s: float, draft: Draft

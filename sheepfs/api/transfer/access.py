@@ -11,7 +11,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Se
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count
 from typing import TypeAlias
 
 import trio
@@ -54,7 +53,8 @@ from sheepfs.core.names import (
     user_attributes,
 )
 from sheepfs.core.names import OWN_TAG as OWN_TAG
-from sheepfs.core.records import RetiredRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.names import with_suffix as with_suffix
+from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.restore import is_restored
 from sheepfs.feedback import note
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
@@ -417,23 +417,8 @@ async def check_new(access: Access, name: str, *, frees_name: bool = False) -> s
 
 async def free_name(access: Access, name: str) -> None:
     """Move the snapshots of a deleted VDI out of the way, if they keep a name."""
-    catalog = access.connection.catalog
-    retired = await catalog.records.get(catalog.keys.retired_name(name), RetiredRecord)
-    if retired is None:
-        return
-    for number in count(retired.vdi):
-        new = with_suffix(name, f"deleted-{number}")
-        with suppress(VdiExistsError):
-            await catalog.names.rename_retired(name, new)
-            note(f"the snapshots of the deleted {name} are now those of {new}")
-            return
-
-
-def with_suffix(name: str, suffix: str) -> str:
-    """Return `vm1-SUFFIX.raw` for `vm1.raw`, shortened to leave room for 35 bytes of suffix."""
-    folder, slash, last = name.rpartition("/")
-    stem = last.removesuffix(".raw").encode()[: MAX_NAME_BYTES - 40].decode(errors="ignore")
-    return f"{folder}{slash}{stem}-{suffix}.raw"
+    if new := await access.connection.catalog.names.move_aside(name):
+        note(f"the snapshots of the deleted {name} are now those of {new}")
 
 
 def as_temporary(name: str) -> Birth:
