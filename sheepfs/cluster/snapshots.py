@@ -189,7 +189,8 @@ class Snapshots:
                 if isinstance(kept, VdiRecord):
                     catalog.trash.put_crashed(vdi, kept, keep_s, draft)
                 elif kept is not None and keep_as:
-                    await catalog.snapshots.add(keep_as, kept, draft)
+                    # Only restores keep such a snapshot, and a quota must not stop them.
+                    await catalog.snapshots.add(keep_as, kept, draft, is_exempt=True)
                 elif kept is not None:
                     catalog.trash.put_replaced(volume.name, kept, keep_s, draft)
 

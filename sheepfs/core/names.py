@@ -26,12 +26,20 @@ PARTIAL = INTERNAL + "partial"
 """Attribute of the temporary VDI of a restore that can be resumed: its checkpoint."""
 TEMPORARY = INTERNAL + "temporary"
 """Attribute of the VDI that an import or a restore fills: its temporary name, without folders."""
+STAND_IN = INTERNAL + "stand-in"
+"""Attribute of the temporary VDI in which a restore builds the next contents of an existing one.
+
+Quotas count only the existing VDI. The attribute is removed if a user takes the temporary one.
+"""
 _INTERNAL_BYTES = 4 << 10
 """Room for internal attributes that users cannot use up: backups and restores need it."""
 DIGEST = INTERNAL + "digest"
 """Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
 OWN_TAG = INTERNAL + "own-tag"
-"""Attribute of a snapshot that a backup or a restore took: the tag that it got then."""
+"""Attribute of a snapshot that a backup or a restore took: the tag that it got then.
+
+No quota refuses such a snapshot.
+"""
 MADE_BY = INTERNAL + "schedule"
 """Attribute of a snapshot that a schedule took: `SCHEDULE/TAG`."""
 TAKEN_FOR = INTERNAL + "backup"

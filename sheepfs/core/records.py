@@ -14,7 +14,7 @@ from enum import StrEnum
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import pool_of_layer
-from sheepfs.core.names import DEFAULT_COPIES
+from sheepfs.core.names import DEFAULT_COPIES, STAND_IN
 from sheepfs.core.outliers import SLOW_S
 from sheepfs.core.pools import class_of_pool, make_pool
 from sheepfs.core.record_format import FORMAT as FORMAT
@@ -258,7 +258,12 @@ class VdiRecord(Record):
     @property
     def charged_size(self) -> int:
         """The size with which it counts towards a quota."""
-        return max(self.size, self.reserved_size)
+        return 0 if STAND_IN in self.attributes else max(self.size, self.reserved_size)
+
+    def without_exemption(self) -> VdiRecord:
+        """Return the record of a VDI that a user takes, so that quotas count it in any case."""
+        kept = {name: text for name, text in self.attributes.items() if name != STAND_IN}
+        return replace(self, attributes=kept)
 
     @property
     def device_class(self) -> str:

@@ -203,8 +203,10 @@ class EntryRecords:
                 await self._names.move_aside(name, like=f"{target}/{name.replace('/', '-')}")
 
     async def _gives_way(self, found: Below) -> bool:
-        is_retired = found.prefix == self._keys.retired
-        return is_retired and await self._names.gives_way(RetiredRecord.decode(found.kv.value).vdi)
+        if found.prefix != self._keys.retired:
+            return False
+        retired = self._records.parsed(found.kv, lambda kv: RetiredRecord.decode(kv.value))
+        return retired is not None and await self._names.gives_way(retired.vdi)
 
     async def _folder_for_deleted(self) -> str:
         """Return `DELETED_DISKS`, which is made if missing. If a user has that name, number it.

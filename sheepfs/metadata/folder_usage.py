@@ -3,6 +3,7 @@
 Always holds:
 - Usage is computed from the records of disks and snapshots. There is no counter that could drift.
 - A disk that is deleted but still open counts in its former folder. The trash does not count.
+- The disks that backups and restores need for themselves do not count towards the size.
 """
 
 from __future__ import annotations
@@ -14,9 +15,12 @@ from typing import NamedTuple, Self
 from sheepfs.core.kv import Delete, KeyValue, Put
 from sheepfs.core.names import DELETED
 from sheepfs.core.records import NameRecord, RetiredRecord, VdiRecord
+from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.metadata.transactions import Records
 from sheepfs.turns import in_turns
 
+STATE_DISK_BYTES = 16 << 20
+"""The largest state disk of a VM. A larger disk in their folder is a user's, and counts."""
 _PREFIXES_AT_ONCE = 100
 """etcd allows 128 operations in a request."""
 _NO_REVISION = 1 << 62
@@ -78,6 +82,9 @@ class FolderUsage:
         if kv.key.startswith(self.records.keys.retired):
             return _Disk(RetiredRecord.decode(kv.value).vdi, 0)
         record = VdiRecord.decode(kv.value)
+        name = kv.key.removeprefix(self.records.keys.vdis)
+        if is_state_disk(name) and record.uid == 0 and record.charged_size <= STATE_DISK_BYTES:
+            return _Disk(record.id, 0)
         return _Disk(record.id, record.charged_size)
 
     async def after(self, changes: Sequence[Put | Delete]) -> FolderUsage:

@@ -2,7 +2,7 @@
 
 Always holds:
 - A transaction is refused only if it adds to a usage that is then above its limit. So a folder that
-  is over its quota can always be tidied up.
+  is over its quota can always be tidied up. To take over a backup's snapshot counts as adding it.
 - A checked transaction rewrites the record of each folder whose quota it was checked against. Of
   two that were checked against the same usage, one therefore fails, and is decided again.
 - Until its first quota, a cluster has no key `quotas`, and a check is only a condition on that key.
@@ -144,7 +144,9 @@ class Quotas:
         _check_size(limits, before.size_bytes, after.size_bytes - before.size_bytes)
         if entering := after.ids - before.ids:
             await self._hold_still(entering, draft)
-        if limits.snapshots != UNLIMITED:
+        if draft.ends_exemption:
+            await self._check_not_over(limits, before)
+        elif limits.snapshots != UNLIMITED:
             await self._check_snapshots(
                 limits, before, await added_snapshots(before, after, changes)
             )
@@ -171,6 +173,15 @@ class Quotas:
             raise QuotaExceededError(
                 f"quota exceeded: folder {limits.folder or '/'!r} has {used} of"
                 f" {limits.snapshots} snapshots, and this needs {added} more."
+                " Delete snapshots there, or raise the limit with `sheepctl quota set`"
+            )
+
+    async def _check_not_over(self, limits: _Limits, usage: FolderUsage) -> None:
+        used = await count_snapshots(self._records, usage.ids)
+        if used > limits.snapshots:
+            raise QuotaExceededError(
+                f"quota exceeded: folder {limits.folder or '/'!r} has {used} of"
+                f" {limits.snapshots} snapshots, and this one would no longer expire."
                 " Delete snapshots there, or raise the limit with `sheepctl quota set`"
             )
 

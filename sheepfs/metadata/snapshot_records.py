@@ -19,7 +19,7 @@ from sheepfs.core.errors import (
     SnapshotProtectedError,
 )
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.names import check_tag, snapshot_file
+from sheepfs.core.names import OWN_TAG, check_tag, snapshot_file
 from sheepfs.core.quoting import command
 from sheepfs.core.records import NameRecord, SnapshotRecord, VdiRecord
 from sheepfs.core.snapshot_lock import SnapshotLock
@@ -257,6 +257,7 @@ class SnapshotRecords:
             SnapshotNotFoundError: there is none.
             SnapshotExistsError: the new tag is taken.
             UsageError: the new tag is invalid.
+            QuotaExceededError: a backup took it, and its folder has too many snapshots.
         """
         check_tag(new_tag)
 
@@ -267,6 +268,10 @@ class SnapshotRecords:
             old, new = (self._keys.snapshot(record.vdi, each) for each in (tag, new_tag))
             if await draft.read(new) is not None:
                 raise SnapshotExistsError(f"a snapshot {snapshot_file(vdi_name, new_tag)!r} exists")
+            if record.attributes.get(OWN_TAG) == tag:
+                # It will no longer expire, so a user could gain one with each backup.
+                draft.charge(vdi_name, adds_size=False)
+                draft.ends_exemption = True
             draft.unchanged(old, revision)
             draft.delete(old)
             draft.put(new, record)
@@ -316,8 +321,13 @@ class SnapshotRecords:
 
         return await self._records.commit(decide)
 
-    async def add(self, tag: str, record: SnapshotRecord, draft: Draft) -> None:
+    async def add(
+        self, tag: str, record: SnapshotRecord, draft: Draft, *, is_exempt: bool = False
+    ) -> None:
         """Add a snapshot, in a transaction, to a VDI that already has one.
+
+        Args:
+            is_exempt: no quota refuses it.
 
         Raises:
             SnapshotExistsError: the tag is taken.
@@ -329,7 +339,8 @@ class SnapshotRecords:
             raise SnapshotNotFoundError("the last snapshot of the disk was deleted meanwhile")
         if await draft.read(keys.snapshot(record.vdi, tag)) is not None:
             raise SnapshotExistsError(f"{named.shown} has a snapshot {tag!r} already")
-        draft.charge(named.shown, adds_size=False)
+        if not is_exempt:
+            draft.charge(named.shown, adds_size=False)
         draft.put(keys.vdi_name(record.vdi), named)
         draft.put(keys.snapshot(record.vdi, tag), record)
 

@@ -55,12 +55,14 @@ class Draft:
     Attributes:
         is_retry: an earlier draft of the same change has lost a race.
         charges: tell `Records.commit` which quotas to check.
+        ends_exemption: a user takes over a snapshot that no quota has checked.
         later: what further transactions are bound to do after this one. Quotas count it now.
     """
 
     def __init__(self, store: Store, *, is_retry: bool = False) -> None:
         self.is_retry = is_retry
         self.charges: list[Charge] = []
+        self.ends_exemption = False
         self.later = Transaction((), ())
         self._store = store
         self._conditions: list[Unchanged] = []

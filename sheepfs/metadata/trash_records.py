@@ -192,7 +192,7 @@ class TrashRecords:
             await self._names.take(name, draft, trashed.id)
         except VdiExistsError as error:
             raise VdiExistsError(f"{error}; restore it under another name: --name NAME") from error
-        record = VdiRecord.decode(trashed.record.encode())
+        record = VdiRecord.decode(trashed.record.encode()).without_exemption()
         # A holder that deleted it and still lives is not its holder any more.
         generation, now = record.generation + 1, self._records.clock()
         draft.put(keys.vdi(name), dataclasses.replace(record, generation=generation, changed=now))

@@ -333,6 +333,7 @@ class VdiRecords:
                     new, replaced, keep_s, draft, lives_on=True, is_replaced=True,
                     successor=record if inherits and record.uid == replaced.uid else None,
                 )  # fmt: skip
+            record = record.without_exemption()
             draft.charge(new)
             draft.unchanged(keys.vdi(old), revision)
             draft.delete(keys.vdi(old))
@@ -397,11 +398,12 @@ class VdiRecords:
 
         await self._records.commit(decide)
 
-    async def bring_back(self, vdi: int, name: str | None = None) -> str:
+    async def bring_back(self, vdi: int, name: str | None = None, *, by_user: bool = True) -> str:
         """Undelete a VDI that was deleted while in use and is still in use.
 
         Args:
             name: A new name.
+            by_user: False for a restore that links its own temporary VDI (`STAND_IN`).
 
         Returns:
             Its name.
@@ -426,7 +428,7 @@ class VdiRecords:
             retired = await draft.get(keys.retired_name(named.shown), RetiredRecord)
             if retired is not None and retired.vdi == vdi:
                 draft.delete(keys.retired_name(named.shown))
-            draft.put(keys.vdi(wanted), record)
+            draft.put(keys.vdi(wanted), record.without_exemption() if by_user else record)
             draft.put(keys.vdi_name(vdi), NameRecord(wanted))
             return wanted
 

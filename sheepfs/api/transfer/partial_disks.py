@@ -94,7 +94,7 @@ class PartialDisk:
         cluster = self._access.connection
         # Its folder has looked empty all the while.
         await cluster.catalog.entries.make_way(self._name, os.getuid(), os.getgid())
-        await cluster.catalog.vdis.bring_back(self.volume.record.id)
+        await cluster.catalog.vdis.bring_back(self.volume.record.id, by_user=False)
         cluster.names_changed()
 
 

@@ -4,6 +4,7 @@ Always holds:
 - The disk has its old contents or its new ones, whenever the process dies. The new ones are built
   in a temporary disk, to whose snapshot the disk is rolled in one transaction.
 - The temporary disk records all that is left to do after that, so `settle` needs no backup.
+- A quota refuses only the switch, and only if the disk grows beyond it.
 Source: docs/internals/backup-targets.md.
 """
 
@@ -16,11 +17,12 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.api.transfer import partial_disks
-from sheepfs.api.transfer.access import Access, ImageInfo, as_temporary
+from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.partial_disks import PartialDisk
+from sheepfs.cluster.birth import Birth
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
-from sheepfs.core.names import INTERNAL, PARTIAL, is_internal
+from sheepfs.core.names import INTERNAL, PARTIAL, STAND_IN, TEMPORARY, is_internal
 from sheepfs.feedback import note
 
 UPDATED = INTERNAL + "updated"
@@ -73,10 +75,11 @@ async def replacement(
     await access.connection.catalog.claims.check_not_open(disk.name, disk.vdi)
 
     async def make() -> None:
+        birth = Birth(attributes={TEMPORARY: temporary, STAND_IN: "1"})
         if base:
-            await access.clone(base, temporary, as_temporary(temporary))
+            await access.clone(base, temporary, birth)
         else:
-            await access.create_relative(disk, temporary, as_temporary(temporary))
+            await access.create_relative(disk, temporary, birth)
         await access.assign_writes(temporary, disk)
 
     try:
