@@ -127,26 +127,36 @@ def is_dead(mountpoint: str) -> bool:
     return False
 
 
-def mount(mountpoint: str, *, allow_other: bool, read_only: bool, subtype: str = SUBTYPE) -> int:
+def mount(
+    mountpoint: str,
+    *,
+    allow_other: bool,
+    read_only: bool,
+    subtype: str = SUBTYPE,
+    source: str = SOURCE,
+) -> int:
     """Mount and return the connection's /dev/fuse descriptor, not blocking.
 
     Args:
         allow_other: let other users use what an ordinary user mounts. What root mounts is for all
             (libvirt runs each VM as a user of its own); the modes of the files decide.
         subtype: see `SUBTYPE`.
+        source: see `SOURCE`.
 
     Raises:
         MountError: with a sentence that says why.
     """
     if os.geteuid() == 0:
-        device = _mount_as_root(mountpoint, subtype, read_only=read_only)
+        device = _mount_as_root(mountpoint, source, subtype, read_only=read_only)
     else:
-        device = _mount_as_user(mountpoint, subtype, allow_other=allow_other, read_only=read_only)
+        device = _mount_as_user(
+            mountpoint, source, subtype, allow_other=allow_other, read_only=read_only
+        )
     os.set_blocking(device, False)
     return device
 
 
-def _mount_as_root(mountpoint: str, subtype: str, *, read_only: bool) -> int:
+def _mount_as_root(mountpoint: str, source: str, subtype: str, *, read_only: bool) -> int:
     try:
         device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
@@ -157,7 +167,7 @@ def _mount_as_root(mountpoint: str, subtype: str, *, read_only: bool) -> int:
     )
     flags = _MS_NOSUID | _MS_NODEV | (_MS_RDONLY if read_only else 0)
     if _libc.mount(
-        SOURCE.encode(),
+        source.encode(),
         os.fsencode(mountpoint),
         f"fuse.{subtype}".encode(),
         flags,
@@ -192,8 +202,10 @@ def _run_fusermount(*arguments: str, commfd: int | None = None) -> str:
     return result.stderr.decode(errors="replace").strip() or "fusermount3 failed"
 
 
-def _mount_as_user(mountpoint: str, subtype: str, *, allow_other: bool, read_only: bool) -> int:
-    options = [f"fsname={SOURCE}", f"subtype={subtype}", "default_permissions", "nosuid", "nodev"]
+def _mount_as_user(
+    mountpoint: str, source: str, subtype: str, *, allow_other: bool, read_only: bool
+) -> int:
+    options = [f"fsname={source}", f"subtype={subtype}", "default_permissions", "nosuid", "nodev"]
     options += ["allow_other"] if allow_other else []
     options += ["ro"] if read_only else []
     ours, theirs = socket.socketpair()

@@ -165,6 +165,8 @@ _INIT_IN_FLAGS = struct.Struct("<IIII")
 _INIT_OUT = struct.Struct("<IIIIHHIIHHI")
 """major, minor, max_readahead, flags, max_background, congestion, max_write, time_gran,
 max_pages, map_alignment, flags2; 28 unused bytes follow."""
+_MAX_WRITE = struct.Struct("<I")
+_MAX_WRITE_AT = OUT_HEADER_SIZE + 20
 
 
 class Fallocate(NamedTuple):
@@ -421,6 +423,14 @@ def amend_init(reply: bytearray, offered: InitFlag) -> None:
         align,
         flags2 | (wanted >> 32),
     )
+
+
+def limit_writes(reply: bytearray) -> None:
+    """Make libfuse's INIT reply allow no request beyond `RECEIVE_BUFFER`, in place.
+
+    The kernel refuses a buffer that the largest write would not fit in, even on a read-only mount.
+    """
+    _MAX_WRITE.pack_into(reply, _MAX_WRITE_AT, MAX_WRITE)
 
 
 def amend_open(reply: bytearray, op: int) -> Opened | None:

@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from functools import partial
+from itertools import count, product
 from random import Random
 
 import pytest
@@ -60,6 +61,48 @@ async def test_any_range_of_any_point_is_that_of_its_disk(repository, cache):
             start, end = offset - offset % BLOCK, min(offset + length, size)
             expected = (await image.read(start, max(end - start, 0)))[offset - start :]
             assert bytes(await reader.read(offset, length)) == expected
+
+
+async def test_seeks_find_the_data_and_holes_of_any_point(repository, cache):
+    random, size, base = Random(0), (1 << 40) + 700, None
+    borders = (0, index.SEGMENT_BYTES, index.PAGE_BYTES, 5 * index.PAGE_BYTES, size)
+    near = [at // BLOCK + n for at in borders for n in range(-3, 4) if at + n >= 0]
+    image = Blocks(size)
+    for share_of_data in (0.5, 1, 0.5, 0.1, 0):
+        blocks = {n: DATA if random.random() < share_of_data else bytes(BLOCK) for n in near}
+        image = image.changed(blocks)
+        base = await back_up(repository, image, base)
+        reader = PointReader(repository, cache, base.point)
+        for block, within in product(near, (0, 700)):
+            offset = block * BLOCK + within
+            data = min((max(offset, n * BLOCK) for n in image.blocks if n >= block), default=None)
+            hole = next(max(offset, n * BLOCK) for n in count(block) if n not in image.blocks)
+            expected = (data, min(hole, size)) if offset < size else (None, None)
+            assert (await reader.seek_data(offset), await reader.seek_hole(offset)) == expected
+
+
+async def test_a_seek_in_a_full_disk_fetches_only_two_pages(repository, cache):
+    blocks = {number * index.PAGE_BYTES // BLOCK: DATA for number in range(4)}
+    point, _ = await back_up(repository, Blocks(1 << 40, blocks))
+    pieces = (await repository.page(point, 0))[0].pieces
+    full = index.Segment(pieces, bytearray([1]) * index.SEGMENT_BLOCKS)
+    page = index.encode_page(dict.fromkeys(range(index.PAGE_SEGMENTS), full))
+    for number in point.pages:
+        await repository.put_sealed(page_name(point.id, number), page)
+    reader = PointReader(repository, cache, point)
+    repository.store.read.clear()
+    end = await reader.seek_hole(0)
+    assert len(repository.store.read) == 2
+    assert await reader.seek_data(end) == end
+    assert await reader.seek_hole(end) == 4 * index.PAGE_BYTES
+
+
+async def test_a_page_that_cannot_be_read_is_no_hole(repository, cache):
+    start = index.PAGE_BYTES
+    point, _ = await back_up(repository, Blocks(1 << 40, {start // BLOCK + 5: DATA}))
+    repository.store.delete([page_name(point.id, 1)])
+    reader = PointReader(repository, cache, point)
+    assert (await reader.seek_data(0), await reader.seek_hole(start)) == (start, 2 * start)
 
 
 async def test_a_read_fetches_only_its_page_and_piece_and_only_once(repository, cache):
@@ -170,6 +213,21 @@ async def test_every_point_gets_a_file_whatever_its_names(repository, cache):
     assert await tree.find(tree.root, f"{first.point_id}.raw") == first
     assert not await tree.find(folder, f"{first.point_id}@other.raw")
     assert not await tree.find(folder.folders["b"], first.name)
+
+
+@pytest.mark.parametrize(
+    ("disk", "suffix"), [("a.qcow2", ".qcow2"), ("a.qcow2.raw", ".raw"), ("a.img", ".raw")]
+)
+async def test_only_its_disks_name_makes_a_point_qcow2(repository, cache, disk, suffix):
+    header = b"QFI\xfb\0\0\0\3".ljust(BLOCK, b"\0")
+    point, _ = await back_up(repository, Blocks(MIB, {0: header}), name=disk, tag="v1.2")
+    tree = await tree_of(repository, cache)
+    (folder,) = tree.root.folders.values()
+    (file,) = await tree.entries(folder, 0)
+    assert file.name == f"{point.id}@v1.2{suffix}"
+    for parent, stem in ((folder, f"{point.id}@v1.2"), (tree.root, point.id)):
+        found = {end for end in (".raw", ".qcow2", "") if await tree.find(parent, stem + end)}
+        assert found == {suffix, ".raw"}
 
 
 @slow

@@ -2,11 +2,14 @@
 
 import errno
 import os
+import re
 import shutil
 import signal
+import socket
+import struct
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from datetime import UTC, datetime
 from functools import partial
@@ -19,9 +22,11 @@ from backups.in_memory import BLOCK, Blocks, back_up
 from backups.mounted_target import mount_command, needs_fuse
 
 import releases
+from e2e.guest import EMULATOR, IS_ARM, control
 from e2e.mounted_cluster import run
 from e2e.soak import in_soak, slow
 from fakes.waiting import DEADLINE_S
+from harness.prerequisites import needs
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import mountinfo
@@ -30,11 +35,13 @@ from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository, pack_name, page_name
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
+from sheepfs.core.vm_sets import STATE_FOLDER
 from sheepfs.mount import mountpoint
 
 pytestmark = [slow, needs_fuse]
 
 TESTS = Path(__file__).parents[1]
+RUNBOOK = TESTS.parent / "docs/operation/runbooks/open-backup.md"
 MIB, GIB = 1 << 20, 1 << 30
 A, B = b"a" * BLOCK, b"b" * BLOCK
 WITH_TARGETS = list(releases.RELEASES)[2:]
@@ -80,6 +87,14 @@ class Target:
     def files(self, disk):
         return sorted((self.mount / disk).iterdir())
 
+    @contextmanager
+    def lost(self):
+        away = self.path.rename(self.path.with_name("away"))
+        try:
+            yield
+        finally:
+            away.rename(self.path)
+
     def pins(self, point_id):
         return list(self.path.glob(f"backups/reading.{point_id}.*[0-9a-f]"))
 
@@ -91,6 +106,18 @@ def read(path, offset=0, length=BLOCK):
 
 def fails_with(code):
     return pytest.raises(OSError, match=os.strerror(code))
+
+
+def boot_block(offset):
+    """Return a PC's program that writes one sector, and prints 0 for success or 1 for an error."""
+    code = bytes.fromhex(
+        "31c0 8ed8 be007d"  # Point DS:SI at the request.
+        "b80043 cd13"  # Call the BIOS's extended write.
+        "b030 1400 e6e9"  # Print "0" plus the carry flag on QEMU's debug console.
+        "f4 ebfd"  # Halt.
+    )
+    request = struct.pack("<HHIQ", 16, 1, 0x7C00, offset // 512)
+    return struct.pack("<256s254sH", code, request, 0xAA55).ljust(BLOCK, b"\0")
 
 
 def old_target(folder):
@@ -115,6 +142,7 @@ def target(tmp_path_factory, images):
     target.back_up("huge", Blocks(1 << 44, {(1 << 32) - 1: A}))
     target.back_up("many", *[Blocks(0)] * 40)
     target.back_up("pruned", Blocks(MIB, {0: A}), Blocks(MIB, {0: B}), full=True)
+    target.back_up("guest", Blocks(2 * GIB, {0: boot_block(GIB), GIB // BLOCK: B}))
     for disk in ("altered", "short", "missing", "index", "lost"):
         first = Blocks(2 * GIB, {0: A})
         target.back_up(disk, first, first.changed({GIB // BLOCK: B}))
@@ -140,6 +168,18 @@ def test_holes_are_zeros_and_take_no_space(target):
     assert (path.stat().st_size, path.stat().st_blocks * 512) == (1 << 44, MIB)
     assert read(path, 1 << 43, MIB) == bytes(MIB)
     assert read(path, (1 << 44) - 2 * BLOCK, MIB) == bytes(BLOCK) + A
+
+
+def test_a_program_can_skip_the_holes(target):
+    (path,) = target.files("huge")
+    last = (1 << 44) - BLOCK
+    with path.open("rb") as file:
+        seek = partial(os.lseek, file.fileno())
+        assert (seek(0, os.SEEK_HOLE), seek(0, os.SEEK_DATA)) == (0, last)
+        assert seek(last, os.SEEK_HOLE) == 1 << 44
+        for outside in (-1, 1 << 44):
+            with fails_with(errno.ENXIO):
+                seek(outside, os.SEEK_DATA)
 
 
 def test_a_long_listing_has_every_point_that_is_left(target):
@@ -184,11 +224,44 @@ def test_a_lost_target_is_an_error_until_it_is_back(target):
             return os.pread(file.fileno(), BLOCK, 0) == A
 
     with target.files("lost")[0].open("rb") as file:
-        away = target.path.rename(target.path.with_name("away"))
-        with fails_with(errno.EIO):
+        with target.lost(), fails_with(errno.EIO):
             file.read(BLOCK)
-        away.rename(target.path)
         wait_for(reads, DEADLINE_S, "a good read")
+
+
+@in_soak
+@needs(EMULATOR, "qemu-img")
+@pytest.mark.skipif(IS_ARM, reason="not applicable: its guest is a PC")
+def test_with_the_runbooks_options_a_lost_target_pauses_a_guest_that_writes(target, tmp_path):
+    def state():
+        with suppress(OSError):
+            return control(monitor, "query-status")["status"]
+
+    def resume():
+        control(monitor, "cont")
+        return said.read_text()
+
+    overlay, monitor, said = tmp_path / "overlay", tmp_path / "qmp", tmp_path / "said"
+    (point,) = target.files("guest")
+    read(point)  # The guest then boots from the cache, and first needs the target for its write.
+    run("qemu-img", "create", "-f", "qcow2", "-F", "raw", "-b", point, overlay)
+    policy = re.search(r"<driver .* error_policy='(\w+)'", RUNBOOK.read_text())[1]
+    argv = [
+        *(EMULATOR, "-S", "-nodefaults", "-display", "none", "-m", "16"),
+        *("-debugcon", f"file:{said}", "-qmp", f"unix:{monitor},server=on,wait=off"),
+        *("-drive", f"file={overlay},format=qcow2,if=virtio,werror={policy}"),
+    ]
+    with subprocess.Popen(argv) as qemu:
+        try:
+            wait_for(state, DEADLINE_S, "QEMU")
+            with target.lost():
+                resume()
+                wait_for(lambda: said.read_text() or state() == "io-error", DEADLINE_S, "a pause")
+                assert not said.read_text()
+            wait_for(resume, DEADLINE_S, "the write")
+            assert said.read_text() == "0"
+        finally:
+            qemu.kill()
 
 
 def test_bad_input_is_refused(target, tmp_path, capsys, monkeypatch):
@@ -260,6 +333,53 @@ def test_ctrl_c_unmounts_and_unpins_an_open_file_of_the_oldest_format(tmp_path, 
     assert not mountinfo.at(target.mount)
     assert not target.pins("*")
     assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("stop", "end"),
+    [(signal.SIGTERM, "close"), pytest.param(signal.SIGHUP, "Ctrl-C", marks=in_soak)],
+)
+def test_a_stop_waits_for_open_files_and_asks_systemd_for_time(tmp_path, monkeypatch, stop, end):
+    target = old_target(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", f"@points-{os.getpid()}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0points-{os.getpid()}")
+        systemd.settimeout(DEADLINE_S)
+        with mount_command(*target.words, enter=("env", "--default-signal")) as command:
+            assert systemd.recv(100) == b"READY=1"
+            first, second = sorted(target.mount.glob("*/*.raw"))
+            with first.open("rb") as file:
+                for _ in range(2):
+                    command.send_signal(stop)
+                    assert systemd.recv(100).startswith(b"EXTEND_TIMEOUT_USEC=")
+                systemd.close()  # Or further messages would fill it, and block the command.
+                assert file.read(BLOCK) == read(second) == A
+                if end == "Ctrl-C":
+                    command.send_signal(signal.SIGINT)
+                else:
+                    file.close()
+                assert command.wait(DEADLINE_S) == 0
+    assert not mountinfo.at(target.mount)
+    assert not target.pins("*")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give files to another user")
+def test_the_owner_reads_disks_but_no_state_disk_and_others_read_nothing(tmp_path):
+    def can_read(user, name):
+        # From inside the mount, because the test's own folder is closed to other users.
+        done = subprocess.run(["cat", name], cwd=target.mount, user=user, capture_output=True)
+        assert done.stdout == A or b"Permission denied" in done.stderr
+        return done.stdout == A
+
+    target, owner, other = Target(tmp_path), 1234, 1235
+    readers = {"db": {0, owner}, f"{STATE_FOLDER}/db": {0}}
+    trio.run(target.repository.create)
+    for disk in readers:
+        target.back_up(disk, Blocks(BLOCK, {0: A}))
+    with mount_command(*target.words, f"--owner={owner}"):
+        for disk, (point,) in target.points.items():
+            for name in (f"{disk}/{point.id}@t.raw", f"{point.id}.raw"):
+                assert {user for user in (0, owner, other) if can_read(user, name)} == readers[disk]
 
 
 @in_soak

@@ -3,6 +3,7 @@
 Always holds:
 - What cannot be read is an error for that one request, and a note says why.
 - A point is pinned while its file is open, if the target can be written.
+- A VM's state disk has its secrets, so it belongs to the user who mounts, whoever owns the rest.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.core.errors import SheepError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.feedback import note
+from sheepfs.mount.protocol import Seek
 
 _UNPIN_S = 5.0
 """How long the end of the mount waits for the target. A pin that stays expires by its age."""
@@ -46,9 +48,6 @@ class PointFiles(pyfuse3.Operations):
     Args:
         pinning: runs the tasks that hold the pins.
         owner: the ids of the user and the group.
-
-    Attributes:
-        started: set once the kernel's first request has come, which settles the mount's limits.
     """
 
     supports_dot_lookup = False
@@ -56,7 +55,6 @@ class PointFiles(pyfuse3.Operations):
     def __init__(
         self, repository: Repository, tree: PointTree, pinning: trio.Nursery, owner: tuple[int, int]
     ) -> None:
-        self.started = trio.Event()
         self._repository = repository
         self._tree = tree
         self._pinning = pinning
@@ -67,8 +65,9 @@ class PointFiles(pyfuse3.Operations):
         self._open: dict[int, _OpenFile] = {}
         self._handles = count(1)
 
-    def init(self) -> None:
-        self.started.set()
+    def open_files(self) -> list[str]:
+        """Return the names of the files that programs have open."""
+        return sorted({file.name for file in self._open.values()})
 
     def close(self) -> None:
         """Let the tasks in `pinning` remove the remaining pins, and end."""
@@ -90,6 +89,8 @@ class PointFiles(pyfuse3.Operations):
             found.st_mtime_ns = int(entry.created * 1e9)
             found.st_size = entry.size_bytes
             found.st_blocks = -(-entry.allocated_bytes // 512)
+            if entry.is_secret:
+                found.st_uid, found.st_gid = os.getuid(), os.getgid()
         found.st_atime_ns = found.st_ctime_ns = found.st_mtime_ns
         return found
 
@@ -137,11 +138,22 @@ class PointFiles(pyfuse3.Operations):
         async with pins.pinned(self._repository, [point_id]):
             await closed.wait()
 
-    async def read(self, fh: int, off: int, size: int) -> bytes:
+    async def read_range(self, fh: int, offset: int, length: int) -> memoryview:
+        """Answer READ for the tap. Raises OSError."""
         file = self._open[fh]
-        with _as_errno(file.name):
-            # pyfuse3 takes any buffer, which saves a copy.
-            return cast(bytes, await file.reader.read(off, size))
+        try:
+            return await file.reader.read(offset, length)
+        except SheepError as error:
+            raise OSError(_report(file.name, error), str(error)) from None
+
+    async def seek(self, fh: int, offset: int, whence: int) -> int:
+        """Answer LSEEK for the tap. Raises OSError."""
+        reader = self._open[fh].reader
+        find = reader.seek_data if whence == Seek.DATA else reader.seek_hole
+        found = await find(offset)
+        if found is None:
+            raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
+        return found
 
     async def release(self, fh: int) -> None:
         self._open.pop(fh).closed.set()
@@ -155,13 +167,17 @@ class PointFiles(pyfuse3.Operations):
 
 @contextmanager
 def _as_errno(name: str) -> Iterator[None]:
-    """Fail the request for an error in the block. Its program gets only a number, so note why."""
+    """Fail pyfuse3's request for an error in the block."""
     try:
         yield
     except SheepError as error:
-        advice = ""
-        if isinstance(error, DamagedError):
-            advice = ". The point is pruned or damaged: run sheepctl backup verify"
-        note(f"cannot read {name}: {error}{advice}")
-        is_gone = isinstance(error, VdiNotFoundError)
-        raise FUSEError(errno.ENOENT if is_gone else errno.EIO) from None
+        raise FUSEError(_report(name, error)) from None
+
+
+def _report(name: str, error: SheepError) -> int:
+    """Return the errno for an error. Its program gets only that number, so note the reason."""
+    advice = ""
+    if isinstance(error, DamagedError):
+        advice = ". The point is pruned or damaged: run sheepctl backup verify"
+    note(f"cannot read {name}: {error}{advice}")
+    return errno.ENOENT if isinstance(error, VdiNotFoundError) else errno.EIO

@@ -9,9 +9,13 @@ Source: docs/internals/backup-targets.md.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterator
+import select
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import pyfuse3
 import trio
@@ -22,6 +26,7 @@ from sheepfs.api.backups.fetch_cache import FetchCache
 from sheepfs.api.backups.filesystem import PointFiles
 from sheepfs.api.backups.point_tree import PointTree
 from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.tap import LIBFUSE_TASKS, Tap
 from sheepfs.api.transfer.files import file_errors
 from sheepfs.core.errors import UsageError
 from sheepfs.mount import mountpoint
@@ -30,8 +35,16 @@ from sheepfs.tasks import plain_errors
 SOURCE = "sheepfs-backup"
 """First column of `mount`. Other commands find the VMs' mounts by the source `sheepfs`."""
 _READ_AHEAD_KIB = 1024
-_IDLE_TASKS = 8
-"""Of pyfuse3. With its default of one, it starts and ends a task for almost every read."""
+_SOCKET_BYTES = 1 << 20
+"""Capped by net.core.wmem_max, whose usual value of 200 KiB is enough."""
+
+
+class Mounted(NamedTuple):
+    """A target that is being served."""
+
+    points: int
+    open_files: Callable[[], list[str]]
+    """Returns the names of the files that programs have open."""
 
 
 @asynccontextmanager
@@ -42,8 +55,8 @@ async def mounted(
     cache_bytes: int,
     timeout_s: float,
     owner: tuple[int, int] | None = None,
-) -> AsyncIterator[int]:
-    """Serve a target's points during the block, and yield their number. One for each process.
+) -> AsyncIterator[Mounted]:
+    """Serve a target's points during the block. A process can mount only one target.
 
     The block is cancelled when somebody unmounts the directory.
 
@@ -64,11 +77,10 @@ async def mounted(
                 cache = FetchCache(fetching, cache_bytes, timeout_s)
                 tree = PointTree(repository, cache, listing.finished, disks)
                 files = PointFiles(repository, tree, pinning, owner or (os.getuid(), os.getgid()))
-                with _attached(files, path, allow_other=owner is not None):
-                    async with _serving():
-                        await files.started.wait()
+                with _attached(path) as device, _libfuse(files) as libfuse:
+                    async with _serving(Tap(device, libfuse, files)):
                         _enlarge_reads(path)
-                        yield len(disks)
+                        yield Mounted(len(disks), files.open_files)
                 fetching.cancel_scope.cancel()
             files.close()
 
@@ -91,23 +103,48 @@ def _checked(directory: str, target_url: str) -> Path:
 
 
 @contextmanager
-def _attached(files: PointFiles, path: Path, allow_other: bool) -> Iterator[None]:
-    options = {"ro", "default_permissions", f"fsname={SOURCE}", f"subtype={SOURCE}"}
-    if allow_other:
-        options.add("allow_other")
+def _attached(path: Path) -> Iterator[int]:
+    """Mount, and yield the descriptor of /dev/fuse."""
     try:
-        pyfuse3.init(files, str(path), options)
-    except RuntimeError:  # libfuse has printed the reason.
+        device = mountpoint.mount(
+            str(path), allow_other=False, read_only=True, subtype=SOURCE, source=SOURCE
+        )
+    except mountpoint.MountError as error:
         raise mountpoint.MountError(
-            f"cannot mount {path}: that needs /dev/fuse, and either root, or the package fuse3 and"
+            f"{error}. Mounting needs /dev/fuse, and either root, or the package fuse3 and"
             " a directory of your own"
         ) from None
     ours = mountinfo.at(path)
     try:
-        yield
+        yield device
     finally:
-        # After `umount --lazy`, the path may have another mount by now.
-        pyfuse3.close(unmount=mountinfo.at(path) == ours)
+        # After an umount, the path may have another mount by now, even with the same number.
+        is_mounted = _is_connected(device) and mountinfo.at(path) == ours
+        # Close first: nothing answers any more, so unmounting must not wait for a request.
+        os.close(device)
+        if is_mounted:
+            mountpoint.unmount(str(path))
+
+
+def _is_connected(device: int) -> bool:
+    """Return whether the kernel still has the file system of a descriptor of /dev/fuse."""
+    errors = select.poll()
+    errors.register(device, select.POLLERR)
+    return not errors.poll(0)
+
+
+@contextmanager
+def _libfuse(files: PointFiles) -> Iterator[socket.socket]:
+    """Start libfuse on one end of a socket pair, and yield the other end."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours:
+        ours.setblocking(False)
+        theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
+        pyfuse3.init(files, f"/dev/fd/{theirs.detach()}", set())
+        try:
+            yield ours
+        finally:
+            pyfuse3.close(unmount=False)
 
 
 def _enlarge_reads(path: Path) -> None:
@@ -119,14 +156,16 @@ def _enlarge_reads(path: Path) -> None:
 
 
 @asynccontextmanager
-async def _serving() -> AsyncIterator[None]:
+async def _serving(tap: Tap) -> AsyncIterator[None]:
     """Answer the kernel until the block ends, or cancel the block when the mount is gone."""
 
     async def serve() -> None:
-        await pyfuse3.main(min_tasks=_IDLE_TASKS)
+        await tap.serve()
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve)
+        nursery.start_soon(partial(pyfuse3.main, max_tasks=LIBFUSE_TASKS))
+        await tap.started.wait()
         yield
         nursery.cancel_scope.cancel()

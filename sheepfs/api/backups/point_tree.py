@@ -3,6 +3,8 @@
 Always holds:
 - A file's name has the id of its point. So a path never leads to other data after a new mount,
   which would corrupt an overlay that has it as its backing file.
+- A file ends in `.qcow2` if its disk's name did. The contents never decide, because a guest can
+  write a qcow2 header to its raw disk, and name any file of the host as the backing file.
 - The folders come from the catalogue. A point's manifest is read only when its file is asked for,
   and only a few facts of it are kept, since a manifest grows with its disk.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from os.path import splitext
 from typing import NamedTuple
 
 from sheepfs.api.backups.fetch_cache import FetchCache
@@ -23,12 +26,14 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.core.names import check_tag, check_vdi_name
+from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.feedback import note
 from sheepfs.tasks import gather
 
 _UNNAMED = "unnamed"
 """Stands for a disk's name or a tag that cannot be part of a path."""
 _LISTED_AT_ONCE = 32
+_RAW, _QCOW2 = ".raw", ".qcow2"
 
 
 @dataclass(slots=True, eq=False)
@@ -47,11 +52,19 @@ class Folder:
 class File(NamedTuple):
     """What a listing shows of a point."""
 
-    name: str
+    stem: str
+    suffix: str
     point_id: str
     size_bytes: int
     allocated_bytes: int
     created: float
+    is_secret: bool
+    """It is a VM's state disk."""
+
+    @property
+    def name(self) -> str:
+        """`<id>@<tag>.raw` or `<id>@<tag>.qcow2`."""
+        return self.stem + self.suffix
 
 
 class PointTree:
@@ -81,14 +94,17 @@ class PointTree:
             folder.points.append(point_id)
 
     async def find(self, folder: Folder, name: str) -> Folder | File | None:
-        """Look up a name. The root also has each point as `<id>.raw`, without listing it."""
+        """Look up a name. The root also has each point without its tag, but does not list it."""
         if name in folder.folders:
             return folder.folders[name]
-        point_id = name.removesuffix(".raw").partition("@")[0]
-        if folder is self.root and name == f"{point_id}.raw" and point_id in self._manifests:
-            return await self._file(point_id)
-        file = await self._file(point_id) if point_id in folder.points else None
-        return file if file and file.name == name else None
+        stem, suffix = splitext(name)
+        point_id = stem.partition("@")[0]
+        is_by_id = folder is self.root and stem in self._manifests
+        file = await self._file(point_id) if is_by_id or point_id in folder.points else None
+        # Earlier releases named every point `.raw`, and overlays may still have those paths.
+        if file is None or suffix not in (file.suffix, _RAW):
+            return None
+        return file if is_by_id or stem == file.stem else None
 
     async def entries(self, folder: Folder, start: int) -> Sequence[Folder | File | None]:
         """Return a folder's next few entries from a position; None for a point that is left out."""
@@ -137,4 +153,12 @@ def _file_of(point: Point) -> File:
         tag = _UNNAMED
     # Never 0 for a point with data: `tar --sparse` would take the whole file for a hole.
     allocated = min(point.allocated or len(point.pages) * PAGE_BYTES, point.size)
-    return File(f"{point.id}@{tag}.raw", point.id, point.size, allocated, point.created)
+    return File(
+        stem=f"{point.id}@{tag}",
+        suffix=_QCOW2 if point.name.lower().endswith(_QCOW2) else _RAW,
+        point_id=point.id,
+        size_bytes=point.size,
+        allocated_bytes=allocated,
+        created=point.created,
+        is_secret=is_state_disk(point.name),
+    )

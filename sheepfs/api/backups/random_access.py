@@ -1,7 +1,7 @@
 """Reading any range of a point, from the same authenticated pages and pieces as a restore.
 
 Always holds:
-- A block reads as zeros only if the point's index says so (I3).
+- A block reads as zeros, or is reported as a hole, only if the point's index says so (I3).
 - A read fetches only its own pages and pieces, unless it continues a long sequential read.
 """
 
@@ -10,16 +10,25 @@ from __future__ import annotations
 import re
 import struct
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from functools import partial
 
 from sheepfs.api.backups import index
 from sheepfs.api.backups.fetch_cache import Fetch, FetchCache
-from sheepfs.api.backups.index import PAGE_SEGMENTS, SEGMENT_BLOCKS, Page, Piece, Segment
+from sheepfs.api.backups.index import (
+    PAGE_BYTES,
+    PAGE_SEGMENTS,
+    SEGMENT_BLOCKS,
+    SEGMENT_BYTES,
+    Page,
+    Piece,
+    Segment,
+)
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository, pack_name
 from sheepfs.api.backups.store import DamagedError
+from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 
 _CHUNK_BYTES = 1 << 20
@@ -30,6 +39,9 @@ _RECENT_CHUNKS = 256
 _REFERENCE_BYTES = 300
 """About what a `Piece` takes in memory."""
 _SAME_OWNER = re.compile(rb"(.)\1*", re.DOTALL)
+_DATA, _HOLE = re.compile(rb"[^\0]"), re.compile(rb"\0")
+"""Match a block in `Segment.owners`."""
+_PAGES_PER_SEEK = 2
 
 
 class _PieceData:
@@ -78,6 +90,7 @@ class PointReader:
         self.point = point
         self._repository = repository
         self._cache = cache
+        self._pages_with_data = sorted(point.pages)
         self._streaks: dict[int, int] = {}
         """For each chunk that was read recently: how many chunks in a row end with it.
 
@@ -110,6 +123,45 @@ class PointReader:
                 parts += (await self._cache.wait(fetch)).blocks(first, last)
         data = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
         return data[offset % BLOCK_SIZE :][: end - offset]
+
+    async def seek_data(self, offset: int) -> int | None:
+        """Return the first offset from this one on that may have data; None if there is none."""
+        pages = self._pages_with_data
+        for position in range(bisect_left(pages, offset // PAGE_BYTES), len(pages)):
+            start = max(offset, pages[position] * PAGE_BYTES)
+            if (found := await self._find_in_page(_DATA, start)) is not None:
+                return found if found < self.point.size else None
+        return None
+
+    async def seek_hole(self, offset: int) -> int | None:
+        """Return where the data at an offset ends; None if the offset is outside the disk.
+
+        Gigabytes of unbroken data are reported in several parts, with empty holes between them.
+        QEMU stands still during a seek, so a seek must not fetch the whole index of a full disk.
+        """
+        if offset >= self.point.size:
+            return None
+        for _ in range(_PAGES_PER_SEEK):
+            if (found := await self._find_in_page(_HOLE, offset)) is not None:
+                return min(found, self.point.size)
+            offset = _end_of_page(offset)
+        return min(offset, self.point.size)
+
+    async def _find_in_page(self, kind: re.Pattern[bytes], offset: int) -> int | None:
+        """Return the first offset of `_DATA` or a `_HOLE` in the rest of an offset's page."""
+        try:
+            page = await self._cache.wait(self._page(offset // SEGMENT_BYTES))
+        except SheepError:
+            # The page counts as data, so the program reads it and gets the error then. If the
+            # seek failed instead, a program might take that for the end of the data.
+            return offset if kind is _DATA else None
+        for number, first, _ in _segments(offset, _end_of_page(offset)):
+            if number not in page:
+                if kind is _HOLE:
+                    return max(offset, number * SEGMENT_BYTES)
+            elif block := kind.search(page[number].owners, first):
+                return max(offset, number * SEGMENT_BYTES + block.start() * BLOCK_SIZE)
+        return None
 
     def _page(self, segment: int) -> Fetch[Page]:
         """Begin to fetch the page that has a segment."""
@@ -174,6 +226,10 @@ def _segments(offset: int, end: int) -> Iterator[tuple[int, int, int]]:
         count = min(SEGMENT_BLOCKS - first, end_block - block)
         yield number, first, first + count
         block += count
+
+
+def _end_of_page(offset: int) -> int:
+    return (offset // PAGE_BYTES + 1) * PAGE_BYTES
 
 
 def _page_bytes(page: Page) -> int:

@@ -241,7 +241,7 @@ def test_a_vm_starts_from_its_backup_and_moves_into_the_cluster(hosts, mounted) 
         vm.disk = "overlay.qcow2"
         backing = ("-F", "raw", "-b", f"/mnt/points/{point}.raw")
         run(*host.enter(), "qemu-img", "create", "-f", "qcow2", *backing, DISKS / vm.disk)
-        vm.boot(driver="detect_zeroes='unmap' rerror_policy='stop'")
+        vm.boot(driver="detect_zeroes='unmap' error_policy='stop' rerror_policy='stop'")
         vm.commits()
         assert "busy" in run(*host.enter(), "umount", "/mnt/points", check=False)
         vm.disk = "returned.raw"

@@ -189,7 +189,7 @@ AREA = Area(
     Command(
         "mount",
         """
-        Show each point as a read-only raw file, without restoring it.
+        Show each point as a read-only file, without restoring it.
 
           sheepctl backup mount offsite /mnt/points
           sheepctl backup mount s3://bucket/site1 /mnt/points --key-file KEY
@@ -197,6 +197,8 @@ AREA = Area(
         The second form needs no cluster. Each disk gets a folder, and DIR/POINT.raw
         opens a point by its id. Only what is read is fetched, and what is damaged
         reads as an error. The command runs until Ctrl-C or umount, then exits with 0.
+        SIGTERM and SIGHUP end it only once no file is open. The points of a disk
+        named *.qcow2 end in .qcow2.
         To copy a file out, or start a VM: docs/operation/runbooks/open-backup.md
         """,
         *_TARGET,
@@ -205,7 +207,7 @@ AREA = Area(
         Argument(
             "--owner",
             metavar="USER",
-            help="who may read the files beside root, such as libvirt-qemu",
+            help="who may read the disks beside root, such as libvirt-qemu",
         ),
         Argument(
             "--cache", metavar="SIZE", default="256M", help="memory for fetched data (default 256M)"

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from argparse import Namespace
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from importlib.util import find_spec
 
@@ -17,16 +18,20 @@ from sheepctl.output import print_json, say
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.text import printable
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.feedback import SHOW_NOTE, note
 from sheepfs.service import notify
 from sheepfs.units import parse_size
 
 _LEAST_CACHE_BYTES = 32 << 20
 _REPEAT_NOTES_AFTER_S = 60.0
+_STOPS = (signal.SIGTERM, signal.SIGHUP)
+"""Sent without regard for a VM: by a restart after a library's update, or by a lost terminal."""
+_CHECK_OPEN_FILES_S = 0.5
+_EXTEND_STOP_US = 90_000_000
 
 
 async def mount_and_wait(arguments: Namespace, repository: Repository) -> None:
-    """Keep a target mounted until Ctrl-C or umount."""
+    """Keep a target mounted until Ctrl-C or umount, or until it is stopped and not in use."""
     cache_bytes = parse_size(arguments.cache, "--cache", _LEAST_CACHE_BYTES)
     owner = None if arguments.owner is None else _ids_of(arguments.owner)
     if not arguments.directory:
@@ -43,11 +48,26 @@ async def mount_and_wait(arguments: Namespace, repository: Repository) -> None:
         cache_bytes=cache_bytes,
         timeout_s=arguments.timeout,
         owner=owner,
-    ) as points:
-        # sheepctl turns SIGTERM and SIGHUP into SIGINT.
-        with trio.open_signal_receiver(signal.SIGINT) as interrupts:
-            _announce(arguments, repository.name, points)
-            await anext(interrupts)
+    ) as mount:
+        # Under nohup, SIGHUP stays ignored.
+        stops = [each for each in _STOPS if signal.getsignal(each) is not signal.SIG_IGN]
+        with trio.open_signal_receiver(signal.SIGINT, *stops) as signals:
+            _announce(arguments, repository.name, mount.points)
+            if await anext(signals) != signal.SIGINT:
+                await _wait_until_unused(mount.open_files, signals)
+
+
+async def _wait_until_unused(
+    open_files: Callable[[], list[str]], signals: AsyncIterator[int]
+) -> None:
+    """Return once no file is open, or at Ctrl-C. No later mount could serve an open file."""
+    while names := open_files():
+        note(f"the mount stays until these files are closed: {', '.join(names)}")
+        # Or systemd would kill this process when the stop has taken too long.
+        notify(f"EXTEND_TIMEOUT_USEC={_EXTEND_STOP_US}")
+        with trio.move_on_after(_CHECK_OPEN_FILES_S):
+            if await anext(signals) == signal.SIGINT:
+                return
 
 
 def _ids_of(user: str) -> tuple[int, int]:
