@@ -46,6 +46,7 @@ redirect(
         "sheepfs.api.schedules.calendar": "sheepfs.api.backup_state.calendar",
         "sheepfs.api.schedules.guests": "sheepfs.api.hypervisor.guests",
         "sheepfs.api.schedules.service": "sheepfs.api.services.scheduler",
+        "sheepfs.api.schedules.status:GRACE_S": "sheepfs.api.backup_state.records",
         "sheepfs.api.schedules.taking:expire,expired,outlived": "sheepfs.api.schedules.expiry",
         "sheepfs.api.snapshot_cache": "sheepfs.api.ebs.snapshot_cache",
         "sheepfs.api.snapshot_pull": "sheepfs.api.ebs.snapshot_pull",
