@@ -45,6 +45,9 @@ redirect(
         "sheepfs.api.schedules.ages": "sheepfs.api.backup_state.ages",
         "sheepfs.api.schedules.calendar": "sheepfs.api.backup_state.calendar",
         "sheepfs.api.schedules.guests": "sheepfs.api.hypervisor.guests",
+        "sheepfs.api.schedules.running:DISK_S,GROUPS_AT_ONCE,HOST_S": (
+            "sheepfs.api.schedules.capturing"
+        ),
         "sheepfs.api.schedules.service": "sheepfs.api.services.scheduler",
         "sheepfs.api.schedules.status:GRACE_S": "sheepfs.api.backup_state.records",
         "sheepfs.api.schedules.taking:expire,expired,outlived": "sheepfs.api.schedules.expiry",

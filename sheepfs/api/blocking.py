@@ -262,6 +262,14 @@ class Connection:
         """Return what a backup target can restore, oldest first."""
         return self._run(at_target, target, lambda _, repository: repository.points())
 
+    def back_up(
+        self, target: str, disks: Sequence[str | int] | None = None, *, full: bool = False
+    ) -> list[sending.BackedUp]:
+        """Back up these disks, or all, as `sheepctl backup run` does: each VM at one instant."""
+        from sheepfs.api.schedules.manual import back_up
+
+        return self._run(at_target, target, partial(back_up, items=disks, full=full))
+
     def restore_point(
         self, target: str, point: str, name: str | None = None, *, update: bool = False,
         device_class: str | None = None,
@@ -604,6 +612,4 @@ def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force:
 
 
 def _back_up(source: Vdi | Snapshot, target: str, full: bool) -> sending.BackedUp:
-    from sheepfs.api.backups.sending import run
-
-    return source._connection._run(at_target, target, partial(run, item=source.id, full=full))
+    return source._connection.back_up(target, [source.id], full=full)[0]

@@ -14,8 +14,16 @@ from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError, VdiNotFoundError
 from sheepfs.core.names import DELETED, TEMPORARY, full_name, snapshot_file, split_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
+
+_PROXMOX_SCRATCH = re.compile(
+    r"(?:^|/)images/[0-9]+/"
+    r"(?:vm-[0-9]+-(?:fleece|import)-[0-9]+\.\w+"  # For vzdump, and for an import.
+    r"|tmp_[0-9_]+/.+"  # Where an import unpacks its disks.
+    r"|vm-[0-9]+-state-(?!suspend-)[^/]+)$"  # The RAM of a snapshot, which no backup includes.
+)
 
 
 def mount_name(text: str) -> str:
@@ -127,6 +135,14 @@ async def find_id(catalog: Catalog, text: str) -> int:
 def is_temporary(name: str, record: VdiRecord) -> bool:
     """Return whether an import or a restore is still filling this disk, or died doing so."""
     return record.attributes.get(TEMPORARY) == name.rpartition("/")[2]
+
+
+def is_data_disk(name: str, record: VdiRecord) -> bool:
+    """Return whether a schedule's patterns, or `backup run --all`, may select a disk.
+
+    Scratch files are not worth a backup, and a state disk goes only with its VM.
+    """
+    return not (is_temporary(name, record) or is_state_disk(name) or _PROXMOX_SCRATCH.search(name))
 
 
 def is_incoming(name: str) -> bool:

@@ -54,10 +54,11 @@ PROGRESS_S = 1.0
 
 OnProgress = Callable[[int, int], None]
 """Called with (objects done, objects in all)."""
-Handler = Callable[[str, RequestRecord, OnProgress], Awaitable[bool]]
+Handler = Callable[[str, RequestRecord, OnProgress], Awaitable[bool | Mapping[str, str]]]
 """`await handler(of, request, on_progress)`: True: done; False: the subject is not here.
 
-`of` is the subject of the request, from its key: a VDI's id."""
+`of` is the subject of the request, from its key: a VDI's id. A handler that is done may return an
+answer instead of True, which replaces the request's arguments."""
 
 
 class NoAnswerError(UnreachableError):
@@ -120,8 +121,8 @@ async def ask(
     on_progress: OnProgress,
     is_free: Callable[[], Awaitable[bool]],
     watched: Sequence[str] = (),
-) -> None:
-    """Send a request to another host, and wait for its outcome.
+) -> Mapping[str, str]:
+    """Send a request to another host, wait for its outcome, and return its answer (`Handler`).
 
     Args:
         requests: key prefix of the requests for this subject.
@@ -156,7 +157,7 @@ async def ask(
                         before = request.done
                         on_progress(request.done, request.total)
                     if request.outcome == DONE:
-                        return
+                        return request.arguments
                     if request.outcome:
                         code, owner = (request.arguments.get(key, "") for key in _ABOUT_ERROR)
                         raise _refusal(request.outcome.removeprefix(ERROR), code, owner)
@@ -289,7 +290,9 @@ class RequestServer:
                             nursery.start_soon(self._renew, key, request, lambda: latest)
                             held = await self._handler(of, request, on_progress)
                             nursery.cancel_scope.cancel()
-                    if not held:
+                    if isinstance(held, Mapping):
+                        latest = dataclasses.replace(latest, arguments=dict(held))
+                    elif not held:
                         return
                     outcome = DONE
                 except SheepError as error:

@@ -200,6 +200,7 @@ async def beside_a_slow_disk(client, two, known, **options):
 
     hypervisor = SimpleNamespace(
         with_sockets=lambda disks: {Guest(g): [d for d in disks if d.name[0] == g] for g in known},
+        libvirt=guests.LIBVIRT,
         in_libvirt=nothing,
         ping=nothing,
         frozen=lambda _: nullcontext(Frozen(0)),

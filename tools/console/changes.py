@@ -27,7 +27,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.disk_classes import parse_class
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
 from sheepfs.api.hosts import known_host, maintain
-from sheepfs.api.schedules import manage, members, status, taking
+from sheepfs.api.schedules import manage, manual, members, status, taking
 from sheepfs.api.session import Session
 from sheepfs.api.text import message, moment
 from sheepfs.api.transfer.access import Access
@@ -299,7 +299,7 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
         try:
             vdi, opening = disk.record.id, targets.opened(desk.client, target.name)
             async with sending.opened_for(desk.client, target.name, [vdi], opening) as repository:
-                done = await sending.run(desk.client, repository, vdi)
+                done, *_ = await manual.back_up(desk.client, repository, [vdi])
         except DeniedError as error:
             if getattr(error.__cause__, "errno", None) != errno.EROFS:
                 raise

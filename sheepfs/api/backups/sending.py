@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
@@ -19,11 +19,12 @@ from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.source import Source
 from sheepfs.api.backups.writing import Base, BaseLostError, write_point
 from sheepfs.api.client import Client
-from sheepfs.api.records import SnapshotInfo
+from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import OWN_TAG, Access, ImageInfo, image_info
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
+from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.doubt import found_name
 from sheepfs.core.errors import (
     SheepError,
@@ -32,7 +33,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.names import INTERNAL, LOSS
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.core.vm_sets import VM_SET, VmSet
 from sheepfs.feedback import note, progress
 from sheepfs.units import format_size
 
@@ -77,30 +78,67 @@ async def run(
     *,
     full: bool = False,
     inventory: Inventory | None = None,
+    vm_set: VmSet | None = None,
 ) -> BackedUp:
     """Back up a snapshot, or a disk as it is now.
 
     Of the snapshots that this takes, the last good one stays, as the base of the next increment.
     That of a failed backup goes: the next one resumes by content.
+
+    Args:
+        vm_set: for the disk's snapshot to record. `schedules.manual` backs up whole VMs.
     """
     found = await snapshots.get_either(client, item)
     if isinstance(found, SnapshotInfo):
         return await back_up(client, repository, found.id, full=full, inventory=inventory)
     await doubts.check_may_back_up(client.catalog, found.id)
-    tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
-    birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name, OWN_TAG: tag})
-    async with client.connected() as client, client.connect() as cluster:
-        access = Access(cluster, exact_names=True)
+    async with client.connected() as client:
         async with _noting_failure(client, repository.name, found.id):
-            taken = await snapshots.create(client, found.id, tag, birth=birth)
-        try:
-            done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
-        except BaseException:
-            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
-                for own in await _taken_for(access, taken, repository.name):
-                    if own.snapshot == taken.id:
+            sets = {found.id: vm_set} if vm_set else {}
+            (taken,) = await take_own(client, repository.name, [found], sets)
+        return await send_own(client, repository, taken, full, inventory)
+
+
+async def take_own(
+    client: Client, target: str, disks: Sequence[VdiInfo], sets: Mapping[int, VmSet]
+) -> list[SnapshotInfo]:
+    """Snapshot disks at one instant, for `send_own`. `sets` has what each records, by disk."""
+    tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
+    wanted: dict[Ref, Wanted] = {}
+    for disk in disks:
+        attributes = {**disk.attributes, TAKEN_FOR: target, OWN_TAG: tag}
+        if disk.id in sets:
+            attributes[VM_SET] = sets[disk.id].encode()
+        wanted[disk.id] = Wanted(tag, Birth(attributes=attributes))
+    return await snapshots.take(client, wanted)
+
+
+async def discard_own(client: Client, target: str, taken: Sequence[SnapshotInfo]) -> None:
+    """Try to delete snapshots of `take_own` that were not backed up, even if cancelled."""
+    with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+        async with client.connect() as cluster:
+            access = Access(cluster, exact_names=True)
+            for each in taken:
+                for own in await _taken_for(access, each, target):
+                    if own.snapshot == each.id:
                         await access.delete_snapshot(own, keep_s=0)
-            raise
+
+
+async def send_own(
+    client: Client,
+    repository: Repository,
+    taken: SnapshotInfo,
+    full: bool,
+    inventory: Inventory | None,
+) -> BackedUp:
+    """Back up a snapshot of `take_own`. Then delete the earlier ones, or after a failure itself."""
+    try:
+        done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
+    except BaseException:
+        await discard_own(client, repository.name, [taken])
+        raise
+    async with client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
         for old in await _taken_for(access, taken, repository.name):
             if old.snapshot < taken.id and not await in_use.is_marked(client.catalog, old.snapshot):
                 await access.delete_snapshot(old)
@@ -261,7 +299,7 @@ class _Backup:
             listing.next_id(), found.name, found.tag, found.created, found.size, found.copies,
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
             await access.settings(found), found.allocated, versions=versions_of(earlier, known),
-            vm_set=VmSet.of(found.attributes),
+            vm_set=_own_set(found),
         )  # fmt: skip
         # The snapshot that the restore left may be deleted by now.
         inherited = on[1].continues if on and on[1].disk == draft.disk else ""
@@ -299,6 +337,12 @@ class _Backup:
                 sums=source.sums, skipped=show, listing=listing,
             )  # fmt: skip
         return BackedUp(point, True, on[0].tag if on else "", self._data)
+
+
+def _own_set(snapshot: ImageInfo) -> VmSet | None:
+    """Return a snapshot's set, unless the attribute came from another disk or cluster."""
+    vm_set = None if snapshot.is_restored else VmSet.of(snapshot.attributes)
+    return vm_set if vm_set and snapshot.vdi in vm_set.disks else None
 
 
 def _fitting(points: Sequence[Point], snapshot: ImageInfo) -> list[Point]:

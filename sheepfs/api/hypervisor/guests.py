@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -18,6 +18,7 @@ from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
 from sheepfs.api.hypervisor.virsh import run_virsh
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.errors import SheepError
+from sheepfs.core.vm_sets import proxmox_vm
 
 LIBVIRT = "qemu:///system"
 AGENTS = "/run/sheepfs/qga"
@@ -33,6 +34,21 @@ class Guest:
     name: str
     uuid: str = ""
     socket: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Domain:
+    """A libvirt domain, running or not."""
+
+    name: str
+    uuid: str
+    xml: str = field(repr=False)
+    """Its definition, with passwords."""
+    is_running: bool
+    disks: Sequence[ElementTree.Element]
+    """Those that it has now, and then those of its next start; without CD and floppy drives."""
+    pools: Mapping[str, str]
+    """The directory of each storage pool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +106,30 @@ class Hypervisor:
             )
         raise GuestAgentError("the files of libvirt's domains do not answer")
 
+    async def domains(self, only: Collection[str] | None = None) -> list[Domain]:
+        """Return all domains, or those with these UUIDs. Raises GuestAgentError."""
+        running = set((await self._virsh("list --uuid")).split())
+        uuids = running.union((await self._virsh("list --all --uuid")).split())
+        uuids = uuids if only is None else uuids.intersection(only)
+        live = {e.findtext("uuid"): e for e in await self._described("dumpxml", running & uuids)}
+        said = await self._for_each("dumpxml --inactive --security-info", sorted(uuids))
+        found, folders = [], dict[str, str]()
+        for text in re.split(r"^(?=<domain[ >])", said, flags=re.MULTILINE)[1:]:
+            defined = _parsed(text)
+            name, uuid = defined.findtext("name", ""), defined.findtext("uuid", "")
+            disks = [
+                disk
+                for each in (live.get(uuid, defined), defined)
+                for disk in each.iterfind("devices/disk")
+                if disk.get("device") not in ("cdrom", "floppy")
+            ]
+            found.append(Domain(name, uuid, text.strip() + "\n", uuid in live, disks, folders))
+        sources = (s for each in found for d in each.disks for s in d.iterfind(".//source[@pool]"))
+        names = {source.attrib["pool"] for source in sources}
+        for pool in await self._described("pool-dumpxml --pool", names):
+            folders[pool.findtext("name", "")] = pool.findtext("target/path", "")
+        return found
+
     async def ping(self, guest: Guest) -> None:
         """Refuse a guest whose agent does not answer: no thaw could be confirmed either.
 
@@ -138,13 +178,12 @@ class Hypervisor:
 
     async def _described(self, command: str, names: Iterable[str]) -> ElementTree.Element:
         """Return the XML that `command` prints for each name, under one root."""
+        return _parsed(f"<all>{await self._for_each(command, names)}</all>")
+
+    async def _for_each(self, command: str, names: Iterable[str]) -> str:
         # One process for all, as virsh is slow to start. `echo` succeeds even if one is gone.
         commands = "".join(f"{command} {shlex.quote(name)}; " for name in names)
-        said = commands and await self._virsh(f"{commands}echo")
-        try:
-            return ElementTree.fromstring(f"<all>{said}</all>")
-        except ElementTree.ParseError as error:
-            raise GuestAgentError(f"libvirt answers with invalid XML: {error}") from error
+        return commands and await self._virsh(f"{commands}echo")
 
     async def _virsh(self, commands: str) -> str:
         try:
@@ -153,10 +192,17 @@ class Hypervisor:
             raise GuestAgentError(f"libvirt: {error}") from error
 
 
+def _parsed(xml: str) -> ElementTree.Element:
+    try:
+        return ElementTree.fromstring(xml)
+    except ElementTree.ParseError as error:
+        raise GuestAgentError(f"libvirt answers with invalid XML: {error}") from error
+
+
 def _proxmox_socket(name: str) -> Path | None:
     """Return the agent's socket of the Proxmox VM that owns a disk, if that runs here with one."""
-    owner = re.search(r"(?:^|/)images/([0-9]+)/[^/]+$", name)
-    path = owner and Path(PROXMOX_AGENTS, f"{owner[1]}.qga")
+    vmid = proxmox_vm(name)
+    path = vmid and Path(PROXMOX_AGENTS, f"{vmid}.qga")
     return path if path and os.path.exists(path) else None
 
 

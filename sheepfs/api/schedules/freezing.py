@@ -16,7 +16,7 @@ import re
 import secrets
 import socket
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -27,16 +27,17 @@ from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import status
+from sheepfs.api.schedules import host_requests, status
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import LEASE_S
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome, reason
 from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
 from sheepfs.api.schedules.taking import FLAW, GROUP_S, MAX_GROUP, Taker, split
-from sheepfs.cluster.holder_requests import OnProgress, ask, ignore_progress
-from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, UsageError
+from sheepfs.cluster.holder_requests import OnProgress
+from sheepfs.core.errors import MALFORMED, SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import RequestRecord
+from sheepfs.core.vm_sets import VmSet
 
 log = logging.getLogger(__name__)
 
@@ -56,30 +57,12 @@ async def ask_host(
     Raises:
         SheepError: it has no service, or cannot list its guests.
     """
-    client = taker.client
-    keys, store = ScheduleKeys(client.session.keys), client.session.store
-
-    async def is_gone(service: str) -> bool:
-        return not (
-            await store.get(keys.services + service) or await store.get(keys.freezers + service)
-        )
-
-    ids = json.dumps([disk.id for disk in disks])
-    arguments = {"schedule": taker.name, "tag": taker.tag, "disks": ids, "flaw": flaw}
+    ids = [disk.id for disk in disks]
+    arguments = {"schedule": taker.name, "tag": taker.tag, "disks": json.dumps(ids), "flaw": flaw}
+    arguments["sets"] = json.dumps({vdi: each.encode() for vdi, each in taker.sets.items()})
+    arguments["unsaved"] = json.dumps(taker.unsaved)
     request = RequestRecord(FREEZE if freeze else SNAPSHOT, arguments)
-    # After a crash, the host is also listed under its dead service, until that lease ends.
-    for service, there in (await status.freezers(client)).items():
-        if there == host:
-            requests = f"{keys.requests}{service}/"
-            try:
-                await ask(
-                    store, requests, request, lease, ignore_progress, partial(is_gone, service)
-                )
-                return
-            except RetryableError:
-                if not await is_gone(service):
-                    raise
-    raise UnreachableError(f"sheepfs-scheduler does not run on {host}")
+    await host_requests.ask_service(taker.client, host, request, lease)
 
 
 def unknown_on(host: str) -> str:
@@ -100,57 +83,104 @@ async def _take_unfrozen(taker: Taker, disks: Sequence[VdiInfo], flaw: str) -> N
             await taker.somehow(group, flaw, Outcome())
 
 
+def _with_whole_sets(
+    guests: Mapping[Guest, list[VdiInfo]], disks: Sequence[VdiInfo], sets: Mapping[int, VmSet]
+) -> dict[Guest, list[VdiInfo]]:
+    """Give each guest all disks of its VM's set: also its state disk, and its other free ones."""
+    vms = {vdi: each.vm_key for vdi, each in sets.items() if each.vm}
+    owners: dict[str | int, Guest] = {}
+    for guest, its in guests.items():
+        for disk in its:
+            owners.setdefault(vms.get(disk.id, disk.id), guest)
+    whole: dict[Guest, list[VdiInfo]] = defaultdict(list)
+    for disk in disks:
+        if owner := owners.get(vms.get(disk.id, disk.id)):
+            whole[owner].append(disk)
+    return whole
+
+
+def _narrowed(sets: Mapping[int, VmSet], jobs: Sequence[Sequence[VdiInfo]]) -> dict[int, VmSet]:
+    """Divide the sets without a VM by job: this host may know guests that the requester did not."""
+    job_of = {disk.id: number for number, disks in enumerate(jobs) for disk in disks}
+    return {
+        vdi: each
+        if each.vm
+        else replace(each, disks=tuple(v for v in each.disks if job_of.get(v, job) == job))
+        for vdi, job in job_of.items()
+        if (each := sets.get(vdi))
+    }
+
+
 class Freezer:
-    """Serves `ask_host` for the service with the id `service`."""
+    """Serves `ask_host` and `host_requests` for the service with the id `service`."""
 
     def __init__(self, client: Client, service: str, hypervisor: Hypervisor) -> None:
         self._client = client
         self._service = service
         self._hypervisor = hypervisor
+        self._vms = host_requests.VmServer(client, hypervisor)
         self._host = socket.gethostname()
         self._frozen = ScheduleKeys(client.session.keys).frozen
         self._turns: defaultdict[Guest, trio.Lock] = defaultdict(trio.Lock)
         """Two schedules may be due at once, and one's thaw would end the other's freeze."""
 
-    async def serve(self, of: str, request: RequestRecord, _: OnProgress) -> bool:
+    async def serve(self, of: str, request: RequestRecord, _: OnProgress) -> bool | dict[str, str]:
         """See `holder_requests.Handler`. The requester snapshots the disks that this leaves."""
         if of != self._service:
             return False
+        if request.what in (host_requests.FIND, host_requests.SAVE):
+            return await self._vms.serve(request)
         if request.what not in (SNAPSHOT, FREEZE):
             raise UsageError(f"the scheduler of {self._host} is too old to do {request.what!r}")
         try:
             name, tag = request.arguments["schedule"], request.arguments["tag"]
             wanted = set(json.loads(request.arguments["disks"]))
-        except (KeyError, TypeError, ValueError, RecursionError) as error:
+            texts = json.loads(request.arguments.get("sets", "{}"))
+            sets = {int(vdi): each for vdi, text in texts.items() if (each := VmSet.decode(text))}
+            texts = json.loads(request.arguments.get("unsaved", "{}"))
+            unsaved = {vm: str(why)[: 2 * MAX_REASON] for vm, why in texts.items()}
+        except MALFORMED as error:
             raise UsageError(f"the request is invalid: {error!r}") from error
         async with self._client.connected() as client:
-            taker = Taker(client, name, tag)
+            taker = Taker(client, name, tag, sets, unsaved)
             disks = [disk for disk in await vdis.list_all(client) if disk.id in wanted]
-            guests, failure = self._hypervisor.with_sockets(disks), None
-            known = {disk.id for its in guests.values() for disk in its}
-            if others := [disk for disk in disks if disk.id not in known]:
-                try:
-                    guests |= await self._hypervisor.in_libvirt(others)
-                except SheepError as error:
-                    failure = error
-            freeze, flaw = request.what == FREEZE, request.arguments.get("flaw", "")[:MAX_REASON]
-            jobs = [
-                partial(self._take_guest, taker, guest, its)
-                if freeze
-                else partial(_take_unfrozen, taker, its, flaw)
-                for guest, its in guests.items()
-            ]
-            known = {disk.id for its in guests.values() for disk in its}
-            rest = [disk for disk in disks if disk.id not in known]
-            # The requester would take these only after a guest that hangs.
-            if guests and 0 < len(rest) <= MAX_GROUP:
-                if freeze:
-                    flaw = f"not frozen: {reason(failure) if failure else unknown_on(self._host)}"
-                jobs.append(partial(_take_unfrozen, taker, rest, flaw))
-            await Lanes(1).each(lambda job: job(), jobs)
-            if failure:
-                raise failure
+            flaw = request.arguments.get("flaw", "")[:MAX_REASON]
+            await self._take_by_guest(taker, disks, flaw, freeze=request.what == FREEZE)
         return True
+
+    async def _take_by_guest(
+        self, taker: Taker, disks: list[VdiInfo], flaw: str, *, freeze: bool
+    ) -> None:
+        def without(guests: Mapping[Guest, list[VdiInfo]]) -> list[VdiInfo]:
+            known = {disk.id for its in guests.values() for disk in its}
+            return [disk for disk in disks if disk.id not in known]
+
+        guests = _with_whole_sets(self._hypervisor.with_sockets(disks), disks, taker.sets)
+        failure = None
+        if others := without(guests):
+            try:
+                domains = await self._hypervisor.in_libvirt(others)
+                guests |= _with_whole_sets(domains, others, taker.sets)
+            except SheepError as error:
+                failure = error
+        rest: dict[VmSet | None, list[VdiInfo]] = defaultdict(list)
+        for disk in without(guests):
+            rest[taker.sets.get(disk.id)].append(disk)
+        taker = replace(taker, sets=_narrowed(taker.sets, [*guests.values(), *rest.values()]))
+        jobs = [
+            partial(self._take_guest, taker, guest, its)
+            if freeze
+            else partial(_take_unfrozen, taker, its, flaw)
+            for guest, its in guests.items()
+        ]
+        if freeze:
+            flaw = f"not frozen: {reason(failure) if failure else unknown_on(self._host)}"
+        if guests:  # The requester would take the rest only after a guest that hangs.
+            fitting = [its for its in rest.values() if len(its) <= MAX_GROUP]
+            jobs += [partial(_take_unfrozen, taker, its, flaw) for its in fitting]
+        await Lanes(1).each(lambda job: job(), jobs)
+        if failure:
+            raise failure
 
     async def _take_guest(self, taker: Taker, guest: Guest, disks: list[VdiInfo]) -> None:
         try:

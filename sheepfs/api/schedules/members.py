@@ -13,7 +13,7 @@ from sheepfs.api import vdis
 from sheepfs.api.backup_state.records import Member as Member
 from sheepfs.api.backups.history import followed
 from sheepfs.api.client import Client
-from sheepfs.api.names import is_temporary
+from sheepfs.api.names import is_data_disk, is_temporary
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -23,9 +23,14 @@ _AT_ONCE = 100
 
 
 async def covered(client: Client, schedule: ScheduleRecord) -> list[VdiInfo]:
-    """Return the disks that a schedule matches, without those of unfinished transfers."""
+    """Return the disks that a schedule matches, without those of unfinished transfers.
+
+    Only a standby's include state disks and scratch files.
+    """
     matching = (disk for disk in await vdis.list_all(client) if schedule.matches(disk.name))
-    return [disk for disk in matching if not is_temporary(disk.name, disk.record)]
+    if schedule.standby:
+        return [disk for disk in matching if not is_temporary(disk.name, disk.record)]
+    return [disk for disk in matching if is_data_disk(disk.name, disk.record)]
 
 
 async def given_up(client: Client) -> set[str]:

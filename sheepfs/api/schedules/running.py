@@ -11,19 +11,27 @@ from __future__ import annotations
 import logging
 import socket
 import time
-from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 import trio
 
-from sheepfs.api import attachments, doubts, vdis
+from sheepfs.api import doubts
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.schedules import expiry, freezing, leases, members, offsite, planning, taking
-from sheepfs.api.schedules.lanes import Lanes
+from sheepfs.api.schedules import (
+    discovery,
+    expiry,
+    leases,
+    members,
+    offsite,
+    planning,
+    state_disks,
+    taking,
+)
+from sheepfs.api.schedules.capturing import Capture
 from sheepfs.api.schedules.leases import Claim
-from sheepfs.api.schedules.outcome import Outcome, reason
+from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import (
     FIRST_RETRY_S,
     LAST_RETRY_S,
@@ -31,18 +39,14 @@ from sheepfs.api.schedules.records import (
     ScheduleKeys,
     ScheduleRecord,
 )
-from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 
-GROUPS_AT_ONCE = 4
 POLL_S = 2.0
 SLOW_S = 30.0
 """After this long, later runs may start beside a run."""
-HOST_S, DISK_S = 5.0, 0.5
-"""How long a host's guests wait for each other's snapshots, and how much longer for each disk."""
 GATHER_S = 5.0
 """How long backups wait for the run's other snapshots."""
 _EXPIRING = object()
@@ -204,18 +208,22 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
         outcome.errors["patterns"] = "no disk matches " + schedule.patterns.replace("\n", " ")
     if schedule.backup:
         await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
-    for disk in disks:
-        if disk.record.doubt:
-            outcome.errors[disk.name] = f"it is doubtful, and was skipped. To decide: {ADOPT}"
-    disks = [disk for disk in disks if not disk.record.doubt]
+    found = await discovery.search(client, await taking.snapshots_near(client, schedule))
+    ids = {disk.id for disk in disks}
+    states = [vm.state for vm in found.vms if vm.state and any(d.id in ids for d in vm.disks)]
+    expected = [disk for disk in (*disks, *states) if not disk.record.doubt]
     has_all = trio.Event()
     async with trio.open_nursery() as nursery:
         if schedule.backup:
-            nursery.start_soon(_send, client, held, outcome, disks, has_all)
-        await _take_missing(client, held, disks, outcome)
+            nursery.start_soon(_send, client, held, outcome, expected, has_all)
+        await _take_missing(client, held, disks, outcome, found)
         has_all.set()
     if outcome.may_start(_EXPIRING):
         with outcome.reserve(_EXPIRING):
+            if schedule.backup:
+                await state_disks.delete_unused(
+                    client, {vm.state.id for vm in found.vms if vm.state}
+                )
             await expiry.expire(client, name, schedule, outcome, held.run.tag)
 
 
@@ -246,93 +254,6 @@ async def _send(
 
 
 async def _take_missing(
-    client: Client, held: Claim, disks: list[VdiInfo], outcome: Outcome
+    client: Client, held: Claim, disks: list[VdiInfo], outcome: Outcome, found: discovery.Found
 ) -> None:
-    taker = taking.Taker(client, held.name, held.run.tag)
-    taken = await taker.taken(held.schedule)
-    disks = [d for d in disks if d.id not in taken and outcome.may_start(("snapshot", d.id))]
-    # Apart, because the errors of backups have the same names.
-    own = Outcome(busy=outcome.busy, over_quota=outcome.over_quota)
-    with outcome.reserve(*(("snapshot", disk.id) for disk in disks)) as release:
-        await _snapshot(taker, held, disks, own, lambda disk: release(("snapshot", disk.id)))
-    taken = await taker.taken(held.schedule)
-    left = {disk.id for disk in await vdis.list_all(client)}
-    for disk in disks:
-        # Its snapshot may exist although the answer was lost; or it was deleted meanwhile.
-        if disk.id in taken or disk.id not in left:
-            own.errors.pop(disk.name, None)
-    outcome.errors |= own.errors
-    outcome.notes += own.notes
-    outcome.disks = len(taken)
-    outcome.warnings = {
-        each.vdi_name: flaw
-        for each in taken.values()
-        if (flaw := each.record.attributes.get(taking.FLAW))
-    }
-
-
-async def _promptly(taker: taking.Taker, group: Sequence[VdiInfo]) -> str:
-    """Snapshot a host's disks together, or else return the flaw of taking them apart."""
-    limit_s = HOST_S + DISK_S * len(group)
-    try:
-        with trio.move_on_after(limit_s):
-            await taker.together(group)
-            return ""
-    except SheepError as error:
-        return f"{taking.APART}: {reason(error)}"
-    return f"{taking.APART}: no answer within {limit_s:g} s"
-
-
-async def _snapshot(
-    taker: taking.Taker,
-    held: Claim,
-    disks: list[VdiInfo],
-    out: Outcome,
-    done: Callable[[VdiInfo], None],
-) -> None:
-    """Snapshot the disks that one mount holds together, and the free ones each on its own."""
-    users = await attachments.users(taker.client.catalog)
-    freeze, lease = held.schedule.freeze, held.lease
-    by_holder: dict[str, list[VdiInfo]] = {}
-    for disk in disks:
-        if disk.id in users:
-            by_holder.setdefault(users[disk.id], []).append(disk)
-
-    async def lacking(group: Sequence[VdiInfo]) -> list[VdiInfo]:
-        taken = await taker.taken(held.schedule)
-        for disk in group:
-            if disk.id in taken:
-                done(disk)
-        return [disk for disk in group if disk.id not in taken]
-
-    async def free_for_later_runs(group: Sequence[VdiInfo]) -> None:
-        while True:
-            await trio.sleep(SLOW_S)
-            with suppress(SheepError):
-                await lacking(group)
-
-    async def take(group: Sequence[VdiInfo]) -> None:
-        host, flaw = users.get(group[0].id, "").partition(":")[0], ""
-        is_by_guest = freeze or len(group) > taking.MAX_GROUP
-        if len(group) > 1 and not is_by_guest and not (flaw := await _promptly(taker, group)):
-            for disk in group:
-                done(disk)
-            return
-        if host and (is_by_guest or flaw):
-            why, count = freezing.unknown_on(host), len(group)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(free_for_later_runs, group)
-                try:
-                    await freezing.ask_host(taker, host, group, lease, freeze=freeze, flaw=flaw)
-                except SheepError as error:
-                    why = reason(error)
-                nursery.cancel_scope.cancel()
-            group = await lacking(group)
-            # If no guest is known, any of them may belong together: they get more time as one.
-            flaw = f"not frozen: {why}" if freeze else flaw if len(group) < count else ""
-            if len(group) > taking.MAX_GROUP:
-                out.notes.append(f"the disks of {host} were grouped by name: {why}")
-        await Lanes(1).each(lambda part: taker.somehow(part, flaw, out, done), taking.split(group))
-
-    free = [[disk] for disk in disks if disk.id not in users]
-    await Lanes(GROUPS_AT_ONCE).each(take, [*by_holder.values(), *free])
+    await Capture(client, held, found, outcome, SLOW_S).run(disks)

@@ -4,12 +4,13 @@ Always holds:
 - A snapshot belongs to a schedule only while `MADE_BY` has that schedule's name and the snapshot's
   own tag. So one that was renamed, or made by hand under a similar tag, is never deleted.
 - A snapshot that is less consistent than asked for says why, in `FLAW`.
+- Each attempt gives its sets new ids, so snapshots of different instants never share one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 import trio
@@ -20,19 +21,25 @@ from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
-from sheepfs.core.errors import SheepError
-from sheepfs.core.vm_sets import VM_SET, VmSet
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.vm_sets import VM_SET, VmSet, is_state_disk
+from sheepfs.tasks import sleep_about
 
 MADE_BY = "sheepfs.schedule"
 FLAW = "sheepfs.schedule-flaw"
 BACKED_UP = "sheepfs.schedule-backup"
+UNSAVED = "sheepfs.schedule-unsaved"
+"""Says why the state of the snapshot's VM was not saved."""
 MAX_GROUP = 32
 """The disks of a group wait for each other, and one transaction publishes them."""
 GROUP_S = 60.0
 """How long they wait."""
 APART = "not taken at the same instant as the other disks of its host"
+PARTED = "not taken at the same instant as the other disks of its VM"
+AGAIN_S = 2.0
 MIN_SHARE = 0.02
 """A schedule with less than this share of all disks reads their snapshots disk by disk."""
 
@@ -44,18 +51,24 @@ class Taker:
     client: Client
     name: str
     tag: str
+    sets: Mapping[int, VmSet] = field(default_factory=dict)
+    """By disk. A runner of release 0.5 names none when it asks a host's service."""
+    unsaved: Mapping[str, str] = field(default_factory=dict)
+    """The value of `UNSAVED`, by `VmSet.vm_key`."""
 
     async def together(self, disks: Sequence[VdiInfo], flaw: str = "") -> None:
         """Snapshot disks at one instant, or none of them."""
-        marks = {MADE_BY: f"{self.name}/{self.tag}", **({FLAW: flaw} if flaw else {})}
-        marks[VM_SET] = VmSet(tuple(disk.id for disk in disks)).encode()
-        await snapshots.take(
-            self.client,
-            {
-                disk.id: Wanted(self.tag, Birth(attributes={**disk.attributes, **marks}))
-                for disk in disks
-            },
-        )
+        ids, wanted = {disk.id for disk in disks}, dict[Ref, Wanted]()
+        recorded = sets_to_record(self.sets, ids)
+        for disk in disks:
+            marks = {MADE_BY: f"{self.name}/{self.tag}", FLAW: flaw}
+            if vm_set := recorded.get(disk.id):
+                marks |= {VM_SET: vm_set.encode(), UNSAVED: self.unsaved.get(vm_set.vm_key, "")}
+                if vm_set.vm and any(v in self.sets and v not in ids for v in vm_set.disks):
+                    marks[FLAW] = flaw or PARTED
+            attributes = {**disk.attributes, **{key: text for key, text in marks.items() if text}}
+            wanted[disk.id] = Wanted(self.tag, Birth(attributes=attributes))
+        await snapshots.take(self.client, wanted)
 
     async def somehow(
         self,
@@ -65,29 +78,62 @@ class Taker:
         done: Callable[[VdiInfo], None] = lambda _: None,
     ) -> None:
         """Snapshot disks together; if that fails, each alone, so that one cannot stop the rest."""
+        states = [disk for disk in disks if is_state_disk(disk.name)]
+        data = [disk for disk in disks if disk not in states]
         if len(disks) > 1:
-            why = f"no answer within {GROUP_S:g} s"
-            try:
-                with trio.move_on_after(GROUP_S):
-                    await self.together(disks, flaw)
-                    for disk in disks:
-                        done(disk)
-                    return
-            except SheepError as error:
-                why = reason(error)
-            flaw = f"{APART}: {why}"
+            if not (why := await self._patiently(disks, flaw)):
+                for disk in disks:
+                    done(disk)
+                return
+            vm_set = self.sets.get(disks[0].id)
+            flaw = f"{PARTED if vm_set and vm_set.vm else APART}: {why}"
+        if states and data:
+            await self.somehow(data, flaw, outcome, done)
+            if all(disk.name in outcome.errors for disk in data):
+                return  # A retry can still take the whole set.
 
         async def alone(disk: VdiInfo) -> None:
             with outcome.step(disk.name):
                 await self.together([disk], flaw)
             done(disk)
 
-        await Lanes().each(alone, disks)
+        await Lanes().each(alone, states or data)
+
+    async def _patiently(self, disks: Sequence[VdiInfo], flaw: str) -> str:
+        """Snapshot disks together, or else return why that has failed."""
+        try:
+            with trio.move_on_after(GROUP_S):
+                try:
+                    await self.together(disks, flaw)
+                except SheepError as error:
+                    if error.code != UsageError.code:
+                        raise
+                    # Two programs hold them. One may be another run, which soon lets go.
+                    await sleep_about(AGAIN_S)
+                    await self.together(disks, flaw)
+                return ""
+        except SheepError as error:
+            return reason(error)
+        return f"no answer within {GROUP_S:g} s"
 
     async def taken(self, schedule: ScheduleRecord | None = None) -> dict[int, SnapshotInfo]:
         """Return the run's snapshots, by the ids of their disks."""
         made = await made_by(self.client, self.name, schedule)
         return {each.vdi_id: each for each in made if each.tag == self.tag}
+
+
+def sets_to_record(planned: Mapping[int, VmSet], ids: Collection[int]) -> dict[int, VmSet]:
+    """Return the set that each of these disks records if they are snapshotted together now."""
+    sets = {planned[vdi] for vdi in ids if vdi in planned}
+    shared = {vdi for each in sets if each.vm for vdi in each.left_out if vdi in ids}
+    # A shared disk's snapshot has only one id, so all sets that include the disk need that id.
+    common, new = VmSet(()).id, {}
+    for each in sets:
+        disks = (*each.disks, *(vdi for vdi in each.left_out if vdi in shared))
+        left_out = tuple(vdi for vdi in each.left_out if vdi not in shared)
+        ident = common if shared.intersection(disks) else VmSet(()).id
+        new[each] = replace(each, disks=disks, left_out=left_out, id=ident)
+    return {vdi: new[planned[vdi]] for vdi in ids if vdi in planned}
 
 
 def split(disks: Sequence[VdiInfo]) -> list[Sequence[VdiInfo]]:
@@ -112,12 +158,19 @@ def _shared(one: str, other: str) -> int:
 
 
 async def snapshots_near(client: Client, schedule: ScheduleRecord | None) -> list[SnapshotInfo]:
-    """Return at least the snapshots of the disks, also deleted, that a schedule matches, or all."""
+    """Return at least the snapshots of the disks, also deleted, that a schedule matches, or all.
+
+    Those of their VMs' state disks are included.
+    """
     names = await client.catalog.names.all() if schedule else {}
     disks = [vdi for vdi, name in names.items() if schedule and schedule.matches(name)]
     if not 0 < len(disks) < MIN_SHARE * len(names):
         return await snapshots.list_all(client)
-    return [each for vdi in disks for each in await snapshots.list_all(client, vdi)]
+    found = [each for vdi in disks for each in await snapshots.list_all(client, vdi)]
+    states = {vm_set.state for each in found if (vm_set := VmSet.of(each.record.attributes))}
+    for vdi in sorted(states.difference(disks, [0])):
+        found += await snapshots.list_all(client, vdi)
+    return found
 
 
 async def made_by(

@@ -14,7 +14,7 @@ from sheepctl.commandline.backup import KEEP_RULES
 from sheepctl.commands.backup_mount import mount_and_wait
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import snapshots
 from sheepfs.api.backups import (
     catalogue,
     last_points,
@@ -25,15 +25,14 @@ from sheepfs.api.backups import (
     targets,
     verifying,
 )
-from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.names import is_temporary, mount_name
+from sheepfs.api.names import mount_name
 from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.schedules import offsite
+from sheepfs.api.schedules import manual, offsite
 from sheepfs.api.text import command, moment, printable
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
@@ -129,23 +128,24 @@ async def backup_run(arguments: Namespace) -> int:
     _check_names_or_all(arguments)
     _tune_malloc()
     async with open_client(arguments) as client, client.connected() as client:
-        found = [await snapshots.resolve_either(client, text) for text in arguments.names] or [
-            disk for disk in await vdis.list_all(client) if not is_temporary(disk.name, disk.record)
-        ]
+        found = [await snapshots.resolve_either(client, text) for text in arguments.names]
+        if arguments.all:
+            found += await manual.all_disks(client)
         disks = [each.vdi_id if isinstance(each, SnapshotInfo) else each.id for each in found]
         opening = _opened(arguments, client)
-        async with sending.opened_for(client, arguments.target, disks, opening) as repository:
-            inventory, repository.shares_listing = Inventory(repository), True
+        async with (
+            sending.opened_for(client, arguments.target, disks, opening) as repository,
+            manual.prepared(client, repository, found, full=arguments.full) as run,
+        ):
+            repository.shares_listing = True
 
             async def work(item: int) -> tuple[str, dict[str, Any]]:
-                done = await sending.run(
-                    client, repository, item, full=arguments.full, inventory=inventory
-                )
+                done = await run.back_up(item)
                 more = {"is_new": done.is_new, "since": done.since, "data": done.data}
                 return str(done), _facts(done.point) | more
 
             finish = partial(offsite.finish_run, client, repository)
-            return await _each(arguments, {each.name: each.id for each in found}, work, finish)
+            return await _each(arguments, run.items, work, finish)
 
 
 async def backup_list(arguments: Namespace) -> int:

@@ -1,0 +1,300 @@
+"""Which VMs use the cluster's disks: from the hosts' answers, the disks' names and their last sets.
+
+Always holds:
+- A host that does not answer takes no disk out of its VM.
+- A disk that several VMs use is one VM's own, because its snapshot can record only one set.
+Source: docs/internals/finding-vms.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from uuid import NAMESPACE_URL, uuid5
+
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.client import Client
+from sheepfs.api.hypervisor.local_vms import AGENT, DOMAIN, PROXMOX, Sighting, Survey
+from sheepfs.api.names import is_data_disk
+from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.api.schedules import host_requests, state_disks
+from sheepfs.api.transfer.access import image_info
+from sheepfs.core.errors import SheepError
+from sheepfs.core.names import folder_of
+from sheepfs.core.vm_sets import VmSet, proxmox_vm
+
+
+@dataclass(frozen=True, slots=True)
+class Vm:
+    """A VM that has disks in the cluster."""
+
+    name: str
+    """The domain's name, or Proxmox's VMID."""
+    uuid: str
+    """Of a domain. A Proxmox guest gets one only if another Proxmox cluster uses its VMID too."""
+    host: str
+    """Empty if it is unknown."""
+    disks: tuple[VdiInfo, ...]
+    """With their backing files; without CD images and the state disk."""
+    state: VdiInfo | None = None
+    uncovered: tuple[str, ...] = ()
+    """What a backup of all these disks would still lack."""
+    shared: frozenset[int] = frozenset()
+    """The ids of those of `disks` that are another VM's own."""
+    local_id: str = ""
+    """By which `host` can save its state; empty if it cannot."""
+    unsaved: str = ""
+    """Why it has state that cannot be saved now."""
+
+    @property
+    def key(self) -> str:
+        """See `VmSet.vm_key`."""
+        return self.uuid or self.name
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The result of a search."""
+
+    vms: Sequence[Vm] = ()
+    last_sets: Mapping[int, VmSet] = field(default_factory=dict)
+    """By the id of a disk."""
+    answered: frozenset[str] = frozenset()
+    """The hosts that have told all their VMs."""
+
+
+async def find_vms(client: Client) -> list[Vm]:
+    """Return the VMs of all hosts, also stopped ones, by name."""
+    return list((await search(client, await snapshots.list_all(client))).vms)
+
+
+async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
+    """Find all VMs. `taken` has the snapshots of at least the disks that matter to the caller."""
+    surveys = await host_requests.survey_hosts(client)
+    disks = await vdis.list_all(client)
+    states = await state_disks.among(client, disks)
+    finder = Finder(disks, states, surveys, last_sets(taken))
+    restored = {each.vdi_id for each in taken if image_info(each).is_restored}
+    # Until a restored domain is defined, only its archive knows its disks.
+    if waiting := {disk.name: disk.id for disk in finder.unclaimed() if disk.id in restored}:
+        used = {vm.state.id for vm in finder.vms.values() if vm.state}
+        for state in (each for each in states.values() if each.id not in used):
+            with suppress(SheepError):
+                archive = await state_disks.read(client, state)
+                ids = [waiting[e.name] for e in archive.disks.values() if e.name in waiting]
+                finder.add(Vm(archive.name, archive.uuid, "", ()), ids)
+    vms = sorted(finder.vms.values(), key=lambda vm: (vm.name, vm.uuid))
+    answered = frozenset(host for host, survey in surveys.items() if not survey.error)
+    return Found(vms, finder.last, answered)
+
+
+def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
+    """Return the set that each disk's snapshots have last recorded, the newest first."""
+    found: dict[int, VmSet] = {}
+    for each in sorted(taken, key=lambda each: -each.id):
+        vm_set = None if each.vdi_id in found else VmSet.of(each.record.attributes)
+        if vm_set and each.vdi_id in vm_set.disks and not image_info(each).is_restored:
+            found[each.vdi_id] = vm_set
+    return found
+
+
+def _holder(disk: VdiInfo) -> str:
+    """Return the host whose mount holds a disk. A tool that holds it briefly does not count."""
+    host, *_, where = (disk.held_by or ":").split(":", 2)
+    return host if where.startswith("/") else ""
+
+
+class Finder:
+    """Assigns disks to VMs, by the best evidence first. Pure.
+
+    Args:
+        states: the state disks, by name.
+        surveys: by host.
+        last: see `last_sets`.
+    """
+
+    def __init__(
+        self,
+        disks: Sequence[VdiInfo],
+        states: Mapping[str, VdiInfo],
+        surveys: Mapping[str, Survey],
+        last: Mapping[int, VmSet],
+    ) -> None:
+        self.vms: dict[str, Vm] = {}
+        self.last = last
+        self._disks = {disk.id: disk for disk in disks if is_data_disk(disk.name, disk.record)}
+        self._states = states
+        self._surveys = surveys
+        self._owners: dict[int, str] = {}
+        self._former: dict[str, VmSet] = {}
+        """Each VM's newest set."""
+        for vm_set in last.values():
+            self._former.setdefault(vm_set.vm_key, vm_set)
+        self._add_domains()
+        self._add_remembered(each for each in self._former.values() if self._is_of_domain(each))
+        self._add_proxmox()
+        self._add_agents()
+        self._add_remembered(each for each in self._former.values() if each.vm)
+
+    def unclaimed(self) -> list[VdiInfo]:
+        """Return the disks of no VM so far."""
+        return [disk for vdi, disk in self._disks.items() if vdi not in self._owners]
+
+    def add(self, vm: Vm, ids: Iterable[int]) -> None:
+        """Add a VM with these disks, unless it is known already or none of them exists."""
+        disks = sorted(self._existing(ids), key=lambda disk: disk.name)
+        if not disks or vm.key in self.vms:
+            return
+        shared = [disk for disk in disks if self._owners.setdefault(disk.id, vm.key) != vm.key]
+        texts = [f"{disk.name} is shared, and is backed up with another VM" for disk in shared]
+        if vm.unsaved:
+            texts.append(f"its definition cannot be saved: {vm.unsaved}")
+        self.vms[vm.key] = replace(
+            vm,
+            disks=tuple(disks),
+            state=self._states.get(state_disks.name_of(vm.key)),
+            uncovered=(*vm.uncovered, *texts),
+            shared=frozenset(disk.id for disk in shared),
+        )
+
+    def _existing(self, ids: Iterable[int]) -> list[VdiInfo]:
+        return [self._disks[vdi] for vdi in sorted(set(ids)) if vdi in self._disks]
+
+    def _holder_of(self, ids: Iterable[int]) -> str:
+        return next(filter(None, map(_holder, self._existing(ids))), "")
+
+    def _sightings(self, kind: str) -> dict[str, dict[str, Sighting]]:
+        """Return the VMs of one kind, by UUID or name, and then by host."""
+        found: dict[str, dict[str, Sighting]] = defaultdict(dict)
+        for host, survey in self._surveys.items():
+            for vm in survey.vms:
+                if vm.kind == kind:
+                    found[vm.uuid or vm.name][host] = vm
+        return found
+
+    def _silence(self, host: str) -> str:
+        """Return why a host's VMs are unknown; empty if they are known."""
+        if host not in self._surveys:
+            return host and host_requests.no_service(host)
+        error = self._surveys[host].error
+        return error and f"{host} does not tell its VMs: {error}"
+
+    def _former_disks(self, key: str) -> list[int]:
+        former = self._former.get(key, VmSet(()))
+        return [disk.id for disk in self._existing((*former.disks, *former.left_out))]
+
+    def _was_of(self, vdi: int, key: str) -> bool:
+        return vdi in self.last and self.last[vdi].vm_key == key
+
+    def _is_of_domain(self, vm_set: VmSet) -> bool:
+        vmids = {proxmox_vm(disk.name) for disk in self._existing(vm_set.disks)}
+        return bool(vm_set.uuid) and vm_set.vm not in vmids
+
+    def _add_domains(self) -> None:
+        chosen = [self._choose(uuid, hosts) for uuid, hosts in self._sightings(DOMAIN).items()]
+        # A shared disk goes to a VM that writes it, then to one that runs, then to its last owner.
+        claims = []
+        for vm, seen in chosen:
+            for vdi in (*seen.written, *seen.read):
+                rank = vdi in seen.written, seen.is_running, self._was_of(vdi, vm.key)
+                claims.append((rank, vm.key, vdi))
+        for _, key, vdi in sorted(claims, reverse=True):
+            self._owners.setdefault(vdi, key)
+        for vm, seen in chosen:
+            former = self._former_disks(vm.key) if vm.unsaved else []
+            self.add(vm, (*seen.written, *seen.read, *former))
+
+    def _choose(self, uuid: str, hosts: Mapping[str, Sighting]) -> tuple[Vm, Sighting]:
+        """Choose among a domain's hosts. Only the one where it ran last has its current state."""
+        former = self._former.get(uuid, VmSet(()))
+        holder = self._holder_of(vdi for seen in hosts.values() for vdi in seen.written)
+
+        def rank(host: str) -> tuple[bool, bool, float, bool]:
+            return hosts[host].is_running, host == holder, hosts[host].last_run, host == former.host
+
+        host = max(hosts, key=rank)
+        seen, unsaved = hosts[host], ""
+        if not seen.is_running and (unsaved := self._silence(holder or former.host)):
+            host = holder or former.host
+        elif set(self._former_disks(uuid)).difference(seen.written, seen.read):
+            unsaved = seen.error
+        texts = [f"{source} is not a disk of this cluster" for source in seen.outside]
+        if seen.error and seen.error != unsaved:
+            texts.append(seen.error)
+        vm = Vm(seen.name, uuid, host, (), uncovered=tuple(texts), unsaved=unsaved)
+        return replace(vm, local_id="" if unsaved else uuid), seen
+
+    def _add_remembered(self, sets: Iterable[VmSet]) -> None:
+        """Add VMs that no host reports. Pacemaker's domains, for example, vanish when they stop."""
+        for former in sets:
+            ids = self._former_disks(former.vm_key)
+            own = [v for v in ids if v not in self._owners and self._was_of(v, former.vm_key)]
+            if own:
+                host = self._holder_of(own) or former.host
+                unsaved = self._silence(host) if former.uuid or former.state else ""
+                texts = () if unsaved else ("no host reports it now",)
+                vm = Vm(former.vm, former.uuid, host, (), uncovered=texts, unsaved=unsaved)
+                self.add(vm, ids)
+
+    def _add_proxmox(self) -> None:
+        by_vmid: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
+        for disk in self.unclaimed():
+            if vmid := proxmox_vm(disk.name):
+                by_vmid[vmid][folder_of(disk.name)].append(disk.id)
+        configured = self._sightings(PROXMOX)
+        for vmid, folders in by_vmid.items():
+            hosts = configured[vmid]
+            guests = self._proxmox_guests(vmid, folders, hosts)
+            for its in guests:
+                ids = [vdi for folder in its for vdi in folders[folder]]
+                former = self._last_of(vmid, ids)
+                uuid = "" if former.uuid in self.vms else former.uuid
+                if len(guests) > 1:
+                    uuid = uuid or str(uuid5(NAMESPACE_URL, min(its)))
+                host = _claimant(hosts, ids) or self._holder_of(ids) or former.host
+                if not host and len(guests) == len(hosts) == 1:
+                    (host,) = hosts
+                vm = Vm(vmid, uuid, host, (), local_id=vmid)
+                if host not in hosts:
+                    unsaved = self._silence(host)
+                    texts = () if unsaved else ("no host reports its configuration",)
+                    vm = replace(vm, local_id="", unsaved=unsaved, uncovered=texts)
+                self.add(vm, ids)
+
+    def _last_of(self, vmid: str, ids: Iterable[int]) -> VmSet:
+        sets = (self.last[vdi] for vdi in ids if vdi in self.last)
+        return next((each for each in sets if each.vm == vmid), VmSet(()))
+
+    def _proxmox_guests(
+        self, vmid: str, folders: Mapping[str, list[int]], hosts: Mapping[str, Sighting]
+    ) -> list[list[str]]:
+        """Group a VMID's folders by guest: two Proxmox clusters may each have one of that id."""
+        former = {folder: self._last_of(vmid, ids) for folder, ids in folders.items()}
+        # During a migration, two hosts may hold the disks of one guest.
+        was_one = len({each.id for each in former.values()}) == 1
+        places = {
+            folder: _claimant(hosts, ids) or ("" if was_one else self._holder_of(ids))
+            for folder, ids in folders.items()
+        }
+        known = {former[folder].uuid: host for folder, host in places.items() if host}
+        guests: dict[str, list[str]] = defaultdict(list)
+        for folder, host in places.items():
+            uuid = former[folder].uuid
+            guests[host or known.get(uuid, uuid)].append(folder)
+        return list(guests.values())
+
+    def _add_agents(self) -> None:
+        for name, hosts in self._sightings(AGENT).items():
+            holder = self._holder_of(vdi for seen in hosts.values() for vdi in seen.written)
+            host = holder if holder in hosts else min(hosts)
+            disks = self._existing(vdi for vdi in hosts[host].written if vdi not in self._owners)
+            texts = ("its definition is not saved, as neither libvirt nor Proxmox VE runs it",)
+            ids = [disk.id for disk in disks if _holder(disk) in ("", host)]
+            self.add(Vm(name, "", host, (), uncovered=texts), ids)
+
+
+def _claimant(hosts: Mapping[str, Sighting], ids: Sequence[int]) -> str:
+    """Return the host whose Proxmox guest has any of these disks in its storages."""
+    return next((host for host, seen in hosts.items() if set(seen.written).intersection(ids)), "")

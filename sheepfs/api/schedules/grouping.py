@@ -1,0 +1,130 @@
+"""Which disks a run snapshots together, and which set each of them records. Pure.
+
+Source: docs/internals/finding-vms.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules.discovery import Found, Vm
+from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.api.schedules.taking import MAX_GROUP, split
+from sheepfs.core.vm_sets import VmSet
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """The disks of one set that are to be snapshotted."""
+
+    disks: tuple[VdiInfo, ...]
+    vm_set: VmSet
+    """Each attempt gives it a new id."""
+    holder: str
+    """The mount that uses them; empty if they are free."""
+    vm: Vm | None = None
+    is_recorded: bool = True
+    """False if its snapshots are to record no set."""
+
+    def with_state(self, state: VdiInfo | None) -> Group:
+        """Return it with its VM's state disk, if there is one."""
+        if state is None:
+            return self
+        vm_set = replace(self.vm_set, disks=(*self.vm_set.disks, state.id), state=state.id)
+        return replace(self, disks=(*self.disks, state), vm_set=vm_set)
+
+    def only(self, ids: Collection[int]) -> Group:
+        """Return it with fewer disks to snapshot. Its set still lists all."""
+        return replace(self, disks=tuple(disk for disk in self.disks if disk.id in ids))
+
+
+def disks_of(groups: Iterable[Group]) -> list[VdiInfo]:
+    """Return the disks of some groups."""
+    return [disk for group in groups for disk in group.disks]
+
+
+def sets_of(groups: Iterable[Group]) -> dict[int, VmSet]:
+    """Return the set of each disk of some groups, by the disk's id."""
+    return {disk.id: group.vm_set for group in groups for disk in group.disks}
+
+
+def plan(
+    covered: Sequence[VdiInfo],
+    found: Found,
+    users: Mapping[int, str],
+    others: Sequence[ScheduleRecord] = (),
+    troubled: Collection[int] = (),
+) -> list[Group]:
+    """Divide disks into sets, still without state disks.
+
+    Args:
+        users: the mount that holds each disk.
+        others: the other schedules that back up to the same target.
+        troubled: the disks that will probably fail. Unless their VM is known, they get a set of
+            their own.
+    """
+    left, groups = {disk.id: disk for disk in covered}, []
+    for vm in found.vms:
+        own = [disk for disk in vm.disks if disk.id not in vm.shared]
+        if disks := tuple(left.pop(disk.id) for disk in own if disk.id in left):
+            ids = {disk.id for disk in disks}
+            theirs = [{disk.id for disk in own if each.matches(disk.name)} for each in others]
+            # Otherwise a restore would prefer this newer set to one that has more of the VM.
+            listed = ids.union(*(more for more in theirs if more > ids))
+            left_out = tuple(disk.id for disk in vm.disks if disk.id not in listed)
+            vm_set = VmSet(tuple(sorted(listed)), vm.name, vm.uuid, vm.host, left_out=left_out)
+            holder = next((users[disk.id] for disk in disks if disk.id in users), "")
+            groups.append(Group(disks, vm_set, holder, vm))
+    for holder, together in _without_vm(left, found.last_sets, users):
+        for part in split(together):
+            ids = {disk.id for disk in part}
+            for some in filter(None, (ids.difference(troubled), ids.intersection(troubled))):
+                vm_set = VmSet(tuple(sorted(some)), left_out=tuple(sorted(ids - some)))
+                groups.append(Group(tuple(part), vm_set, holder).only(some))
+    return groups
+
+
+def _without_vm(
+    disks: Mapping[int, VdiInfo], last: Mapping[int, VmSet], users: Mapping[int, str]
+) -> Iterator[tuple[str, list[VdiInfo]]]:
+    """Group disks by their mount. A free disk stays with the disks of its last set."""
+    former = {(*last[v].disks, *last[v].left_out) for v in disks if v in last and not last[v].vm}
+    roots = _connect([vdi for vdi in ids if vdi in disks] for ids in former)
+    holders = {roots.get(vdi, vdi): users[vdi] for vdi in disks if vdi in users}
+    groups: dict[tuple[str, int], list[VdiInfo]] = defaultdict(list)
+    for vdi, disk in disks.items():
+        root = roots.get(vdi, vdi)
+        holder = users.get(vdi) or holders.get(root, "")
+        groups[holder, 0 if holder else root].append(disk)
+    for (holder, _), its in groups.items():
+        yield holder, sorted(its, key=lambda disk: disk.name)
+
+
+def _connect(links: Iterable[Collection[int]]) -> dict[int, int]:
+    """Map each id to the lowest id to which it is linked, directly or through others."""
+    components: dict[int, frozenset[int]] = {}
+    for ids in links:
+        merged = frozenset(ids).union(*{components[vdi] for vdi in ids if vdi in components})
+        components |= dict.fromkeys(merged, merged)
+    lowest = {component: min(component) for component in set(components.values())}
+    return {vdi: lowest[component] for vdi, component in components.items()}
+
+
+def related(groups: Sequence[Group]) -> list[list[Group]]:
+    """Join the groups that need each other's disks, where one transaction can take them."""
+    roots = _connect((*group.vm_set.disks, *group.vm_set.left_out) for group in groups)
+    families: dict[int, list[Group]] = defaultdict(list)
+    for group in groups:
+        families[roots[group.vm_set.disks[0]]].append(group)
+    joined = []
+    for family in families.values():
+        holders = {group.holder for group in family} - {""}
+        with_states = len(disks_of(family)) + sum(bool(group.vm) for group in family)
+        if len(holders) <= 1 and with_states <= MAX_GROUP:
+            joined.append([replace(group, holder=min(holders, default="")) for group in family])
+        else:
+            joined += [[group] for group in family]
+    return joined

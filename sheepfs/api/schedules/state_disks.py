@@ -1,0 +1,150 @@
+"""State disks: each holds one VM's definition, UEFI variables and TPM state, as an archive.
+
+Always holds:
+- A state disk has a whole archive at every instant. A new archive is written to a temporary disk,
+  which one transaction then puts in its place.
+- Nothing is written to, or taken from, a file or folder that a user other than root controls.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import trio
+
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.client import Client
+from sheepfs.api.hypervisor.vm_archive import MAX_BYTES, Archive
+from sheepfs.api.names import is_temporary
+from sheepfs.api.open_vdi import open_vdi
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.transfer.access import Access, as_temporary, free_name, image_info, incoming_name
+from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.names import OWN_TAG
+from sheepfs.core.vm_sets import STATE_FOLDER, VmSet, is_state_disk
+
+_DRAFT = f"{STATE_FOLDER}/draft.raw"
+_ABANDONED_S = 3600
+_CLEAN_UP_S = 5.0
+
+
+def name_of(vm_key: str) -> str:
+    """Return the name of the state disk of the VM with this `VmSet.vm_key`."""
+    return f"{STATE_FOLDER}/{vm_key}.raw"
+
+
+def _is_private(disk: VdiInfo) -> bool:
+    return disk.uid == 0 and not disk.mode & 0o077
+
+
+async def _is_folder_trusted(client: Client) -> bool:
+    folder = await client.catalog.entries.get(STATE_FOLDER)
+    return folder is not None and not (folder.uid or folder.target or folder.mode & 0o022)
+
+
+async def among(client: Client, disks: Sequence[VdiInfo]) -> dict[str, VdiInfo]:
+    """Return the state disks that only root controls, by name."""
+    found = {
+        disk.name: disk
+        for disk in disks
+        if is_state_disk(disk.name) and _is_private(disk)
+        if not is_temporary(disk.name, disk.record)
+    }
+    return found if found and await _is_folder_trusted(client) else {}
+
+
+async def prepare_folder(client: Client) -> None:
+    """Create the folder of state disks if it is missing. Raises UsageError if it is not root's."""
+    if await client.catalog.entries.get(STATE_FOLDER) is None:
+        with suppress(VdiExistsError):
+            await client.catalog.entries.create(STATE_FOLDER, 0o700)
+    if not await _is_folder_trusted(client):
+        raise UsageError(
+            f"{STATE_FOLDER} in the mount is not a folder that only root can change: move it away"
+        )
+
+
+async def _contents(access: Access, disk: VdiInfo) -> bytes:
+    image = await access.image(image_info(disk))
+    await access.confirm_images()
+    return await image.read(0, min(image.size, MAX_BYTES))
+
+
+async def read(client: Client, disk: VdiInfo) -> Archive:
+    """Return the archive in a state disk. Raises SheepError."""
+    async with client.connect() as cluster:
+        return Archive.decode(await _contents(Access(cluster), disk))
+
+
+async def write(client: Client, vm_key: str, archive: bytes, copies: int) -> None:
+    """Store a VM's archive, unless its state disk has it already. Call `prepare_folder` first.
+
+    Args:
+        copies: for a new state disk.
+
+    Raises:
+        SheepError: the state disk has the former archive, or the new one.
+    """
+    name = name_of(vm_key)
+    try:
+        old = VdiInfo.of(name, (await client.catalog.vdis.get(name))[0])
+    except VdiNotFoundError:
+        old = None
+    if old and not _is_private(old):
+        raise UsageError(f"{name} in the mount is not a file that only root can use: delete it")
+    async with client.connect() as cluster:
+        access, draft = Access(cluster, exact_names=True), incoming_name(_DRAFT)
+        with suppress(SheepError):  # A damaged archive is replaced.
+            if old and (await _contents(access, old)).startswith(archive):
+                return
+        try:
+            if old:
+                await access.create_relative(image_info(old), draft, as_temporary(draft))
+                await _fill(client, draft, archive)
+                await access.snapshot(draft, "new", {OWN_TAG: "new"})
+                await access.roll_to(image_info(old), draft, "new")
+            else:
+                await access.create(draft, 0, copies, as_temporary(draft))
+                await client.catalog.vdis.update(draft, lambda new: replace(new, uid=0, gid=0))
+                await _fill(client, draft, archive)
+                await free_name(access, name)
+                await access.rename(draft, name)
+        finally:
+            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+                await access.delete(draft)
+
+
+async def _fill(client: Client, name: str, archive: bytes) -> None:
+    async with open_vdi(client, name, writable=True) as opened:
+        await opened.write(0, archive + bytes(-len(archive) % BLOCK_SIZE))
+
+
+async def delete_unused(client: Client, used: Collection[int]) -> None:
+    """Delete the state disks of VMs whose disks are all gone, and the drafts of dead writers.
+
+    Args:
+        used: the ids of state disks that are known to be needed.
+    """
+    disks = await vdis.list_all(client)
+    ids, names = {disk.id for disk in disks}, {disk.name for disk in disks}
+    for disk in disks:
+        is_draft = is_state_disk(disk.name) and disk.name.endswith("-draft.raw")
+        is_old = abs(time.time() - disk.created) > _ABANDONED_S
+        if is_draft and is_old and is_temporary(disk.name, disk.record):
+            with suppress(SheepError):
+                await vdis.delete(client, disk.id, keep_s=0, with_snapshots=True)
+    for disk in (await among(client, disks)).values():
+        if disk.id in used:
+            continue
+        taken = sorted(await snapshots.list_all(client, disk.id), key=lambda each: each.id)
+        # A restore's snapshot records no set, and the VM's disks may still be on their way.
+        last = VmSet.of(taken[-1].record.attributes) if taken else None
+        if last and ids.intersection((*last.disks, *last.left_out)) == {disk.id}:
+            with suppress(SheepError):  # The next run tries again.
+                # Disks that were deleted and then restored have new ids, but their old names.
+                if names.isdisjoint(e.name for e in (await read(client, disk)).disks.values()):
+                    await vdis.delete(client, disk.id)
