@@ -39,6 +39,7 @@ SUBCOMMANDS = (
     "neighbours",
     "copying",
     "restarts",
+    "vms",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -52,7 +53,7 @@ EPILOG = (
     " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes,"
     " `tools/bench neighbours` a quiet disk beside a busy one, `tools/bench copying` the"
     " processor time of rebuilds and packing, `tools/bench restarts` the pause of many disks when"
-    " their mount restarts: see their --help."
+    " their mount restarts, `tools/bench vms` a scheduled backup of many VMs: see their --help."
 )
 
 
