@@ -87,6 +87,14 @@ def only_flushes_sync(monkeypatch):
     monkeypatch.setattr("storaged.store.opening._direct_writer", lambda disk: None)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _no_libvirt() -> Iterator[None]:
+    """Keep backups in this process from asking the machine's own libvirt for its VMs."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sheepfs.api.hypervisor.local_vms.LIBVIRT_SIGNS", ())
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
     """Undo a program's setup of logging. Events go to etcd, so levels change a story's course."""

@@ -263,12 +263,15 @@ class Connection:
         return self._run(at_target, target, lambda _, repository: repository.points())
 
     def back_up(
-        self, target: str, disks: Sequence[str | int] | None = None, *, full: bool = False
+        self, target: str, disks: Sequence[Vdi | Ref] | None = None, *, full: bool = False
     ) -> list[sending.BackedUp]:
         """Back up these disks, or all, as `sheepctl backup run` does: each VM at one instant."""
         from sheepfs.api.schedules.manual import back_up
 
-        return self._run(at_target, target, partial(back_up, items=disks, full=full))
+        if isinstance(disks, str | bytes):
+            raise UsageError("give a list of disks, not one name")
+        refs = None if disks is None else [e.id if isinstance(e, Vdi) else e for e in disks]
+        return self._run(at_target, target, partial(back_up, items=refs, full=full))
 
     def restore_point(
         self, target: str, point: str, name: str | None = None, *, update: bool = False,

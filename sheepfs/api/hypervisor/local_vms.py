@@ -146,7 +146,8 @@ class _Files:
         if (disk := self._by_id.get(file.st_ino)) is None:
             return None
         # In a mount the inode is the disk's id, but other file systems use the same numbers.
-        host, *_, mountpoint = (disk.held_by or ":").split(":", 2)
+        owner = (disk.held_by or "").split(":", 2)
+        host, mountpoint = owner[0], owner[-1]
         with suppress(OSError):
             if host == socket.gethostname() and os.stat(mountpoint).st_dev == file.st_dev:
                 return disk

@@ -102,8 +102,8 @@ def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
 
 def _holder(disk: VdiInfo) -> str:
     """Return the host whose mount holds a disk. A tool that holds it briefly does not count."""
-    host, *_, where = (disk.held_by or ":").split(":", 2)
-    return host if where.startswith("/") else ""
+    owner = disk.held_by or ""
+    return owner.partition(":")[0] if ":/" in owner else ""
 
 
 class Finder:
