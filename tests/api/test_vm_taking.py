@@ -103,7 +103,7 @@ async def test_a_vm_is_one_set_with_a_state_disk_that_is_always_whole(client, tw
             run = await run_now(client, "s")
         assert run.warnings[STATE].endswith("has the last saved one: cut off")
         assert (await complete(client, run.tag), await saved_tpm(client)) == ([WHOLE], b"one")
-        assert "schedule:s:inconsistent" not in await keys_of_problems(client)
+        assert await keys_of_problems(client) == ["schedules:no-service", "schedule:s:unsaved"]
         state = await vdis.get(client, STATE)
         assert not (await run_now(client, "s")).warnings
         assert await saved_tpm(client) == b"two"
@@ -212,8 +212,8 @@ async def test_a_restored_vm_is_known_by_its_archive_and_passes_on_no_set(client
 @simulated
 async def test_a_backup_by_hand_records_a_set_only_for_a_whole_vm(client, two):
     notes = []
-    SHOW_NOTE.set(notes.append)
     async with host(client) as here:
+        SHOW_NOTE.set(notes.append)
         await manual.back_up(client, here.engine, ["data.raw"])
         assert notes == ["this is no backup of the whole VM db: for that, also name v1.raw"]
         (taken,) = await snapshots.list_all(client)

@@ -21,7 +21,7 @@ from sheepfs.api.backup_state.records import (
     ScheduleRecord,
 )
 from sheepfs.api.client import Client
-from sheepfs.api.names import is_temporary
+from sheepfs.api.names import is_data_disk
 from sheepfs.api.session import Session
 
 
@@ -53,7 +53,7 @@ async def read(client: Client | Session, schedules: Mapping[str, ScheduleRecord]
     if not enrolled and not any(each.backup for each in schedules.values()):
         return []
     disks = await client.catalog.vdis.all()
-    names = {disk.id: name for name, disk, _ in disks if not is_temporary(name, disk)}
+    names = {disk.id: name for name, disk, _ in disks if is_data_disk(name, disk)}
     born = {disk.id: disk.created for _, disk, _ in disks}
     taken = {(last.target, last.vdi): last.created for last in await _last_backups(client)}
     enrolled = [each for each in enrolled if each.vdi in names]

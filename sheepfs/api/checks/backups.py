@@ -21,6 +21,7 @@ from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.api.text import moment
 from sheepfs.core.quoting import cause
+from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.units import format_duration
 
 log = logging.getLogger(__name__)
@@ -143,10 +144,14 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
             )
         text = f"schedule {name} failed: {summary(run.errors)}"
         yield finding("schedule-failed", name, text, remedy, f"{run.failed} {_causes(run.errors)}")
-    if run.warnings:
-        text = f"schedule {name} took snapshots as after a power failure: {summary(run.warnings)}"
+    if unsaved := {what: why for what, why in run.warnings.items() if is_state_disk(what)}:
+        text = f"schedule {name} could not save the state of VMs: {summary(unsaved)}"
+        remedy = "on each VM's host: systemctl status sheepfs-scheduler"
+        yield finding("vm-state-unsaved", name, text, remedy, _causes(unsaved))
+    if flaws := {what: why for what, why in run.warnings.items() if what not in unsaved}:
+        text = f"schedule {name} took snapshots as after a power failure: {summary(flaws)}"
         remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
-        yield finding("snapshot-inconsistent", name, text, remedy, _causes(run.warnings))
+        yield finding("snapshot-inconsistent", name, text, remedy, _causes(flaws))
     if run.damage and schedule.backup:
         remedy = (
             f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"
