@@ -32,6 +32,7 @@ redirect(
         "sheepfs.api.analysis.shortages:etcd_alarms,etcd_shortages": "sheepfs.api.checks.released",
         "sheepfs.api.analysis.shortages:node_shortages": "sheepfs.api.checks.released",
         "sheepfs.api.analysis.zones:zone_advice,zone_reasons": "sheepfs.api.checks.released",
+        "sheepfs.api.backups.catalogue:choose_all": "sheepfs.api.backups.choosing",
         "sheepfs.api.changed_blocks": "sheepfs.api.ebs.changed_blocks",
         "sheepfs.api.client_tokens": "sheepfs.api.ebs.client_tokens",
         "sheepfs.api.ebs_records": "sheepfs.api.ebs.records",

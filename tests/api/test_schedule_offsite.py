@@ -9,11 +9,12 @@ from backups.in_memory import MemoryStore
 
 from api.scheduling import add, ended, keys_of_problems, serving, tags, until
 from api.simulated import simulated
-from sheepfs.api.backups import catalogue, pruning, restoring, sending, targets
+from sheepfs.api.backups import catalogue, choosing, pruning, restoring, sending, targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
+from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.schedules import manage, running
 from sheepfs.core.errors import UnreachableError
@@ -44,7 +45,8 @@ class Engine(Repository):
         return [self.point]
 
     async def read(self, repository):
-        return catalogue.Catalogue([], {point.name: point for point in await self.points()}, [], [])
+        current = {point.name: point for point in await self.points()}
+        return choosing.Choice(catalogue.Catalogue([], current, [], []), Sets([]))
 
     async def back_up(self, client, repository, snapshot, schedule, inventory):
         self.calls.append(snapshot)
@@ -52,7 +54,7 @@ class Engine(Repository):
     async def prune(self, repository, keep, **which):
         raise DeniedError("append only")
 
-    async def update(self, client, repository, point, *, deep):
+    async def update(self, client, repository, point, *, deep, of_set):
         self.calls.append("begin")
         await self.may_end.wait()
         self.calls.append("end")
@@ -65,7 +67,7 @@ def fake_engine():
         targets: "get opened",
         sending: "back_up",
         pruning: "prune",
-        catalogue: "read",
+        choosing: "read",
         restoring: "update",
     }
     with pytest.MonkeyPatch.context() as patch:

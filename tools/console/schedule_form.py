@@ -27,6 +27,9 @@ def schedule_in(form: Mapping[str, str]) -> ScheduleRecord:
     if every_s is not None and not manage.MIN_EVERY_S <= every_s <= manage.MAX_EVERY_S:
         raise UsageError("use an interval from 1m to 366d")
     rules = [rule.name for rule in fields(Keep)]
+    local = parse_count(text("snapshots") or "0", "snapshots in the cluster")
+    if local and not text("target"):
+        raise UsageError("a separate number of snapshots needs a backup target")
     return manage.define(
         [each.strip() for each in text("disks").split(",") if each.strip()],
         every_s=every_s,
@@ -36,6 +39,7 @@ def schedule_in(form: Mapping[str, str]) -> ScheduleRecord:
         freeze=text("freeze") == "yes",
         keep=Keep(*(parse_count(text(rule) or "0", f"keep {rule}") for rule in rules)),
         backup=text("target"),
+        keep_snapshots=local or None,
     )
 
 
@@ -58,13 +62,21 @@ def edited_schedule(old: ScheduleRecord, form: Mapping[str, str]) -> ScheduleRec
     )
     if old.standby:
         return edited
-    if _keeps_less(old.keep, new.keep) and form.get("fewer") != "yes":
+    if "snapshots" not in form and new.backup:
+        new = replace(new, keep_snapshots=old.keep_snapshots)
+    edited = replace(edited, keep_snapshots=new.keep_snapshots)
+    is_less = _keeps_less(old.keep, new.keep) or _keeps_less(_local_rules(old), _local_rules(new))
+    if is_less and form.get("fewer") != "yes":
         raise UsageError(
             "with these numbers, the next run may delete snapshots and backups that are kept now."
             " If you want that, tick the box in the form and save again"
         )
     max_lag_s = old.max_lag_s if new.backup else 0
     return replace(edited, freeze=new.freeze, keep=new.keep, backup=new.backup, max_lag_s=max_lag_s)
+
+
+def _local_rules(schedule: ScheduleRecord) -> Mapping[str, str]:
+    return {"last": str(schedule.keep_snapshots)} if schedule.keep_snapshots else schedule.keep
 
 
 def _keeps_less(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
@@ -83,6 +95,7 @@ def form_of(schedule: Mapping[str, Any]) -> dict[str, str]:
         "days": ",".join(schedule["days"]),
         "zone": schedule["time_zone"],
         "every": _exactly(schedule["every_s"]) if schedule["every_s"] else "",
+        "snapshots": str(schedule.get("keep_snapshots") or ""),
         **{rule: str(count) for rule, count in schedule["keep"].items()},
     }
 

@@ -25,9 +25,11 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sheepfs.api import vdis
+from sheepfs.api.backups import target_clock
 from sheepfs.api.backups.index import backup_id
 from sheepfs.api.backups.points import Point, by_disk, oldest_first
 from sheepfs.api.backups.repository import BACKUPS, ID, IN_FLIGHT, Listing, Repository
+from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
 from sheepfs.api.client import Client
 from sheepfs.core.errors import MALFORMED, UsageError, VdiNotFoundError
@@ -86,6 +88,11 @@ class Catalogue:
     """The earlier namesakes."""
     deleted: Sequence[Disk]
 
+    @property
+    def deleted_ids(self) -> set[str]:
+        """The `Point.disk` of each disk that is reported deleted."""
+        return {disk.point.disk for disk in self.disks if disk.deleted_by}
+
     @classmethod
     def of(cls, disks: Sequence[Disk]) -> Catalogue:
         """Sort out disks, which are in the order of their newest points."""
@@ -113,6 +120,14 @@ async def read(repository: Repository) -> Catalogue:
     return _OF_LISTING[listing]
 
 
+async def read_with_sets(repository: Repository) -> tuple[Catalogue, Sets]:
+    """Like `read`, with the newest sets, and the older ones of the VMs that need them."""
+    listing = await repository.recent_listing()
+    index = await _Index.load(repository, listing)
+    found = _OF_LISTING[listing] = Catalogue.of(await index.disks())
+    return found, await index.sets(found.deleted_ids)
+
+
 async def disk_names(repository: Repository, listing: Listing) -> dict[str, str]:
     """Return the latest name of each listed point's disk, by the point's id."""
     index = await _BriefIndex.load(repository, listing)
@@ -125,40 +140,6 @@ async def disk_names(repository: Repository, listing: Listing) -> dict[str, str]
         if name := names.get((cluster, vdi, born)) or by_id.get((cluster, vdi)):
             found |= dict.fromkeys(points.keys() & listing.finished.keys(), name)
     return found
-
-
-async def choose_all(repository: Repository, skip_deleted: bool = False) -> list[Point]:
-    """Return the points that restore a whole site, and note each disk that is left out.
-
-    Deleted disks are included unless `skip_deleted` is set: the deletion may be the very mistake
-    or attack that the restore is to undo, or a forgery in the catalogue.
-
-    Raises:
-        VdiNotFoundError: there is none.
-    """
-    found = await read(repository)
-    chosen = dict(found.current)
-    for point in found.displaced:
-        taken = chosen[point.name]
-        if taken.cluster == point.cluster or not taken.follows(point.identity):
-            whose = "an earlier" if point.cluster == taken.cluster else "another cluster's"
-            note(f"{whose} {point.name} is point {point.id}; taking {taken.id}")
-    for point, _, _ in reversed(found.deleted):
-        if point.name in chosen:
-            note(f"a deleted {point.name} is point {point.id}; taking {chosen[point.name].id}")
-        elif skip_deleted:
-            note(f"{point.name} was deleted, and is left out")
-        else:
-            chosen[point.name] = point
-            note(f"{point.name} was deleted, and is restored too: --skip-deleted leaves it out")
-    heirs = {disk.point.took_over: disk.point for disk in found.disks}
-    for point, _, _ in found.disks:
-        heir = heirs.get(point.disk, point)
-        if heir.id > point.id and heir.name != point.name:
-            note(f"{point.name} (point {point.id}) became {heir.name} at another site")
-    if not chosen:
-        raise VdiNotFoundError("there is no backup" + " of an existing disk" * bool(found.deleted))
-    return list(chosen.values())
 
 
 async def publish(client: Client, repository: Repository, given_up: Collection[str] = ()) -> None:
@@ -184,11 +165,17 @@ async def publish(client: Client, repository: Repository, given_up: Collection[s
     tombstones = {TOMBSTONES + max(each.points) for each in own if each.is_deleted}
     revived = {TOMBSTONES + max(each.points) for each in own if not each.is_deleted}
     listed = {each.name for each in index.listing.objects}
+    if tombstones - listed and await _is_clock_wrong(client, repository):
+        tombstones.clear()  # A date that is too early would shorten the life of the points.
     await for_each(lambda new: repository.put(new, b"\n"), tombstones - listed, IN_FLIGHT)
     # The previous catalogue stays, for a reader that has just listed it.
     old = {each.name for each in stored if each.name.startswith(prefix)} - index.sources.keys()
     with suppress(DeniedError):  # Then a prune with other credentials deletes them.
         await repository.delete(sorted(old | (revived & listed)))
+
+
+async def _is_clock_wrong(client: Client, repository: Repository) -> bool:
+    return bool(await target_clock.disagreement(client, repository, await repository.listing()))
 
 
 async def _own_entries(client: Client, index: _Index) -> list[Entry]:
@@ -378,6 +365,17 @@ class _Index:
             for point in ordered
             if point.id in newest
         ]
+
+    async def sets(self, deleted: Collection[str]) -> Sets:
+        """After `disks`, read as many more manifests as it takes to find each disk's best point."""
+        done: set[tuple[str, int]] = set()
+        while True:
+            sets = Sets(oldest_first(self._manifests.values()), deleted)
+            if not (more := sets.undecided() - done):
+                return sets
+            wanted = (points for disk, points in self.points.items() if disk[:2] in more)
+            await self._read([backup for points in wanted for backup in points])
+            done |= more
 
 
 class _BriefIndex(_Index):

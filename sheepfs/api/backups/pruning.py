@@ -9,6 +9,8 @@ Always holds, with any number of backups and prunes at once, and if any of them 
   one that is marked as damaged.
 - A disk's newest point is forgotten only if its cluster's last catalogue reports the disk deleted,
   and the target's own clock shows that this was first reported long enough ago.
+- The rules count a VM's complete sets too, so incomplete ones never displace them.
+- Nothing is forgotten while the clocks of this host and the target disagree.
 - Retention forgets no point that a restore has pinned.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
 - Locks are renewed also if damage, or a lack of rights, stops the deleting.
@@ -22,12 +24,13 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from sheepfs.api import doubts
-from sheepfs.api.backups import catalogue, locking, metadata_copies, pins, retention
+from sheepfs.api.backups import catalogue, locking, metadata_copies, pins, retention, target_clock
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
-from sheepfs.api.backups.points import Point, by_disk
+from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import (
     DATA,
     Listing,
@@ -38,6 +41,7 @@ from sheepfs.api.backups.repository import (
 )
 from sheepfs.api.backups.resuming import RECEIPT
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.sets import Sets, vm_of
 from sheepfs.api.backups.store import (
     Bucket,
     DamagedError,
@@ -46,10 +50,12 @@ from sheepfs.api.backups.store import (
     MissingError,
     in_thread,
 )
+from sheepfs.api.backups.target_clock import ClockError
 from sheepfs.api.backups.versions import is_overwritten
 from sheepfs.api.client import Client
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
+from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note, progress
 
 ABANDONED_AFTER_S = 86400.0
@@ -92,6 +98,7 @@ async def prune(
     interval_s: float = 0.0,
     deleted_s: float | None = None,
     spared: Collection[tuple[str, int]] = (),
+    arriving: Collection[str] = (),
 ) -> Pruned:
     """Forget each disk's points that `keep` does not keep; then free space.
 
@@ -106,33 +113,43 @@ async def prune(
         interval_s: the time between two points, which says how far `keep.last` reaches back.
         deleted_s: instead, all points of a disk expire this long after its deletion.
         spared: the cluster id and the id of each disk that keeps all its points.
+        arriving: the ids of the sets that are still being sent, which keep their points.
 
     Raises:
+        ClockError: this host's clock differs from the target's; nothing was changed.
         DamagedError: a point that should stay is damaged; the disk's older ones are kept.
         DeniedError: the credentials cannot delete, and no damage was found.
     """
     keep = keep or Keep(last=1 if within_s else 0)
-    has_rule = keep or deleted_s is not None
-    arrivals = await _arrivals(repository, schedule, cluster, names) if has_rule else {}
+    listing = await repository.listing()
+    now = await _confirmed_time(repository, listing)
+    # Pins and silent backups do not age during a time that the target has not confirmed.
+    if (unconfirmed_s := time.time() - now) > retention.CLOCK_SKEW_S and abandoned_after_s:
+        abandoned_after_s += unconfirmed_s
+    arrivals = await _arrivals(repository, listing) if keep or deleted_s is not None else {}
+    ruled = {
+        point
+        for point in arrivals
+        if schedule in (None, point.schedule)
+        and cluster in (None, point.cluster)
+        and (not names or point.name in names)
+    }
     grace_s = max(DELETED_S, keep.reach_s(interval_s)) if deleted_s is None else deleted_s
-    expired = await _expired(repository, max(grace_s, within_s)) if arrivals else {}
+    expired = await _expired(repository, listing, now - max(grace_s, within_s)) if ruled else {}
+    sets = await _sets(repository, list(arrivals))
+    surplus = partial(_surplus, keep=keep, arrivals=arrivals, period=period)
+    old = {
+        point
+        for point in _outdated(sets, ruled, surplus, expired, is_explicit=deleted_s is not None)
+        if (point.cluster, point.vdi) not in spared
+        and not (within_s and arrivals[point] >= now - within_s)
+        and not (point.vm_set and point.vm_set.id in arriving)
+    }
     data = await repository.objects(DATA)
-    sizes = {each.name: each.size_bytes for each in data}
-    forgotten: list[Point] = []
     overwritten = await _find_overwritten(repository)
-    failure: SheepError | None = overwritten
-    for group in by_disk(arrivals):
-        if (group[-1].cluster, group[-1].vdi) in spared:
-            continue
-        old = _surplus(group, keep, arrivals, period)
-        old = _with_expired(group, old, expired, also_manual=deleted_s is not None)
-        old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
-        try:
-            kept = [each for each in group if each not in old]
-            await _check_present(repository, kept, sizes, group[-1] if old else None)
-            forgotten += old
-        except DamagedError as error:
-            failure = failure or error
+    checked = {point for point in ruled if (point.cluster, point.vdi) not in spared}
+    forgotten, damage = await _unless_damaged(repository, sets, checked, old, data)
+    failure = overwritten or damage
     forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
     if not dry_run:
         return await _carry_out(
@@ -141,6 +158,70 @@ async def prune(
     if failure is not None:
         raise failure
     return Pruned(tuple(forgotten), 0, 0)
+
+
+async def _confirmed_time(repository: Repository, listing: Listing) -> float:
+    try:
+        return await target_clock.confirmed_time(repository, listing)
+    except ClockError as error:
+        raise ClockError(f"nothing was pruned, because {error}") from error
+
+
+async def _sets(repository: Repository, points: Sequence[Point]) -> Sets:
+    """Return the sets as a restore sees them. Deletions matter only for points that record none."""
+    is_plain = all(point.vm_set for point in points) or not any(
+        point.vm_set or proxmox_vm(point.name) for point in points
+    )
+    return Sets(points, () if is_plain else (await catalogue.read(repository)).deleted_ids)
+
+
+def _outdated(
+    sets: Sets,
+    ruled: Collection[Point],
+    surplus: Callable[[list[Point]], list[Point]],
+    expired: Mapping[tuple[str, float], str],
+    *,
+    is_explicit: bool,
+) -> set[Point]:
+    """Return which of the `ruled` points neither their disk nor their VM keeps.
+
+    Args:
+        is_explicit: the caller has said how long deleted disks are kept.
+    """
+    old: set[Point] = set()
+    due: set[Point] = set()
+    for points in sets.disks:
+        if own := [point for point in points if point in ruled]:
+            old.update(surplus(own))
+            due.update(_expiring(own, expired, also_manual=is_explicit))
+    kept = sets.kept(surplus, ruled)
+
+    def completes_a_vm(point: Point) -> bool:
+        if is_explicit or point not in kept or not (point.vm_set and vm_of(point)):
+            return False
+        data = (each for each in sets.members(point) if each.vdi != point.vm_set.state)
+        return not sets.missing(point) and any(each not in due for each in data)
+
+    return (old - kept) | {point for point in due if not completes_a_vm(point)}
+
+
+async def _unless_damaged(
+    repository: Repository, sets: Sets, ruled: set[Point], old: set[Point], data: Sequence[Listed]
+) -> tuple[list[Point], DamagedError | None]:
+    """Return the `old` points except those of VMs with a damaged disk, and the first damage."""
+    sizes = {each.name: each.size_bytes for each in data}
+    failure, needed = None, set()
+    for points in sets.disks:
+        own = [point for point in points if point in ruled]
+        kept = [point for point in own if point not in old]
+        heirs = (own[-1], sets.best(points)) if len(kept) < len(own) else ()
+        try:
+            await _check_present(repository, kept, sizes, heirs)
+        except DamagedError as error:
+            failure = failure or error
+            needed.update(own, *(sets.members(point) for point in own))
+    old = old - needed
+    return [point for points in sets.disks for point in points if point in old], failure
 
 
 async def disks_to_spare(client: Client) -> dict[tuple[str, int], str]:
@@ -191,30 +272,26 @@ async def _carry_out(
     return done
 
 
-def _with_expired(
-    group: Sequence[Point],
-    old: list[Point],
-    expired: Mapping[tuple[str, float], str],
-    *,
-    also_manual: bool,
+def _expiring(
+    group: Sequence[Point], expired: Mapping[tuple[str, float], str], *, also_manual: bool
 ) -> list[Point]:
-    """Return one disk's `old` points, and those that expire because the disk was deleted."""
+    """Return one disk's points that expire because the disk was deleted."""
     if (spared := expired.get((group[-1].disk, group[-1].born))) is None:
-        return old
+        return []
     # A backup that was made by hand may be the archive of a disk that was then deleted.
-    due = {each for each in group if (each.schedule or also_manual) and each.id != spared}
-    return [each for each in group if each in due or each in old]
+    return [each for each in group if (each.schedule or also_manual) and each.id != spared]
 
 
-async def _expired(repository: Repository, grace_s: float) -> dict[tuple[str, float], str]:
-    """Return `disk` and `born` of the disks that were deleted more than `grace_s` ago.
+async def _expired(
+    repository: Repository, listing: Listing, before: float
+) -> dict[tuple[str, float], str]:
+    """Return `disk` and `born` of the disks that were deleted before a time.
 
     Each comes with the id of a point that must stay all the same, or an empty text.
     """
-    before = time.time() - grace_s
     old = {
         each.name.removeprefix(catalogue.TOMBSTONES)
-        for each in (await repository.listing()).others
+        for each in listing.others
         if each.name.startswith(catalogue.TOMBSTONES) and each.modified <= before
     }
     disks = (await catalogue.read(repository)).disks if old else ()
@@ -227,11 +304,8 @@ async def _expired(repository: Repository, grace_s: float) -> dict[tuple[str, fl
     }
 
 
-async def _arrivals(
-    repository: Repository, schedule: str | None, cluster: str | None, names: Collection[str]
-) -> dict[Point, float]:
-    """Return the chosen points, oldest first, with the times at which the target got them."""
-    listing = await repository.listing()
+async def _arrivals(repository: Repository, listing: Listing) -> dict[Point, float]:
+    """Return all points, oldest first, with the times at which the target got them."""
     modified = {each.name: each.modified for each in listing.objects}
     points, _ = await repository.read_points(listing, listing.finished)
     arrivals = {point: modified[listing.finished[point.id]] for point in points}
@@ -241,13 +315,7 @@ async def _arrivals(
             f" {moment(arrivals[early[0]])}: a clock is wrong, or it is forged"
             + (f"; likewise {len(early) - 1} more" if early[1:] else "")
         )
-    return {
-        point: at
-        for point, at in arrivals.items()
-        if schedule in (None, point.schedule)
-        and cluster in (None, point.cluster)
-        and (not names or point.name in names)
-    }
+    return arrivals
 
 
 async def _find_overwritten(repository: Repository) -> DamagedError | None:
@@ -300,11 +368,15 @@ async def _count_and_lock(
 
 
 async def _check_present(
-    repository: Repository, points: Sequence[Point], sizes: Mapping[str, int], newest: Point | None
+    repository: Repository,
+    points: Sequence[Point],
+    sizes: Mapping[str, int],
+    heirs: Collection[Point | None],
 ) -> None:
     """Raise DamagedError if a listed point lacks an object; an increment would not notice.
 
-    Marks of damage count only for `newest`, so that the next backup lets pruning go on.
+    Marks of damage count only for `heirs`, the points that a restore would choose.
+    So the next backup lets pruning go on.
     """
     checked: set[tuple[int, str]] = set()
     for point in points[::-1]:
@@ -316,7 +388,7 @@ async def _check_present(
                         needed.add(name := pack_name(piece.backup, piece.pack))
                         if sizes.get(name, 0) < piece.offset + piece.length:
                             raise DamagedError(f"{name} is missing or cut off")
-                if point is newest and (bad := [n for n in needed if mark_name(n) in sizes]):
+                if point in heirs and (bad := [n for n in needed if mark_name(n) in sizes]):
                     raise DamagedError(f"{min(bad)} was found damaged")
                 checked.add((number, backup))
         except DamagedError as error:
@@ -373,6 +445,7 @@ async def _delete_unneeded(
     garbage = [each for each in (*data, *listing.objects) if not marks.needs(each)]
     garbage += pins.expired(listing, abandoned_after_s)
     garbage += await catalogue.outdated(repository, listing)
+    garbage += target_clock.stale_probes(listing)
     garbage += metadata_copies.outdated(listing.objects)
     with progress(f"pruning {repository.name}", len(garbage), things=True) as moved:
         for start in range(0, len(garbage), _DELETE_AT_ONCE):

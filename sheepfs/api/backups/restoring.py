@@ -27,6 +27,7 @@ from sheepfs.api.backups.index import SEGMENT_BYTES
 from sheepfs.api.backups.lineage import COPY_OF, Lineage, holds, original_of
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.points import newest as newest
+from sheepfs.api.backups.received_sets import RECEIVED
 from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
@@ -150,24 +151,28 @@ async def update(
     *,
     overwrite: bool = False,
     deep: bool = True,
+    of_set: str = "",
 ) -> Restored:
     """Bring a disk up to a point, fetching what differs or is damaged; create it if missing.
 
     Args:
         overwrite: even if the disk has changes that the point lacks. A snapshot keeps them.
         deep: read all data that stays; else only what nodes have on record as damaged.
+        of_set: from `received_sets.mark_of`. The snapshots of earlier updates then stay, unless
+            the disk was written to since, and the caller deletes them.
 
     Raises:
         ConflictError: the disk has such changes.
         HeldElsewhereError: it is in use.
     """
     name = name or point.name
+    marks = {RECEIVED: of_set} if of_set else {}
     async with client.connected() as client, client.connect() as cluster:
         access = Access(cluster, exact_names=True, deep=deep)
         try:
             disk = await access.find(name)
         except VdiNotFoundError:
-            return await _create(access, repository, point, name, None, _BY_UPDATE)
+            return await _create(access, repository, point, name, None, _BY_UPDATE | marks)
         await switching.settle(access, disk)
         lineage = Lineage(access, repository, point)
         has_reached = not overwrite and await lineage.has_reached(disk)
@@ -183,7 +188,8 @@ async def update(
                 if not (overwrite or is_replaced or await lineage.was_left_behind(disk)):
                     raise await _refusal(access, repository, disk, point)
                 keep_as = await free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
-            data = await _switch(access, repository, disk, point, keep_as, deep)
+            is_fallback = bool(of_set) and await lineage.is_as_restored(disk)
+            data = await _switch(access, repository, disk, point, keep_as, deep, marks)
         if overwrite:
             change = audit_events.rolled_back(disk.name, disk.vdi, f"the backup of {point}")
             await audit.record(client, change)
@@ -191,7 +197,8 @@ async def update(
             kept = await access.find(disk.name, keep_as)
             await access.annotate(kept, {_REPLACED: "1", OWN_TAG: keep_as})
         for old in () if overwrite else local:
-            if old.is_marked(UPDATED) or (is_replaced and old.is_marked(_REPLACED)):
+            is_outdated = old.is_marked(UPDATED) and not is_fallback
+            if is_outdated or (is_replaced and old.is_marked(_REPLACED)):
                 await access.delete_snapshot(old)
         client.on_change()
     return Restored(point, name, data)
@@ -267,13 +274,19 @@ def _conflict(why: str, repository: Repository, disk: ImageInfo, point: Point) -
 
 
 async def _switch(
-    access: Access, repository: Repository, disk: ImageInfo, point: Point, keep_as: str, deep: bool
+    access: Access,
+    repository: Repository,
+    disk: ImageInfo,
+    point: Point,
+    keep_as: str,
+    deep: bool,
+    marks: dict[str, str],
 ) -> int:
     """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
     check_tag(point.tag)
     known_as = {f"{access.cluster}/{disk.vdi}", original_of(access, await access.snapshots(disk))}
     is_copy = disk.name == point.name or (known_as - {""}) & {point.disk, point.continues}
-    marks = {COPY_OF: point.disk if is_copy else ""}
+    marks = marks | {COPY_OF: point.disk if is_copy else ""}
     new = switching.NewState(point.tag, point.identity, point.settings, marks=marks)
 
     async def build_on(base: _Base | None) -> int:

@@ -5,17 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import accumulate, takewhile
 
-from sheepfs.api import doubts
+from sheepfs.api import clocks, doubts
 from sheepfs.api.backups import in_use
-from sheepfs.api.backups.retention import surplus
+from sheepfs.api.backups.retention import Keep, surplus
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.schedules.taking import BACKED_UP, made_by
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
+
+
+def _rules(schedule: ScheduleRecord) -> Keep:
+    """Return what a schedule keeps in the cluster."""
+    if schedule.backup and schedule.keep_snapshots:
+        return Keep(last=schedule.keep_snapshots)
+    return schedule.retention()
 
 
 def _bases(made: Sequence[SnapshotInfo]) -> set[int]:
@@ -33,7 +40,7 @@ def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[Snap
     by_disk: dict[int, list[SnapshotInfo]] = {}
     for each in made:
         by_disk.setdefault(each.vdi_id, []).append(each)
-    keep, period, spared = schedule.retention(), schedule.calendar().format, _bases(made)
+    keep, period, spared = _rules(schedule), schedule.calendar().format, _bases(made)
     return [
         each
         for of_disk in by_disk.values()
@@ -51,7 +58,7 @@ def outlived(
         made: all of the schedule, oldest first.
         tag: of the current run.
     """
-    keep, calendar = schedule.retention(), schedule.calendar()
+    keep, calendar = _rules(schedule), schedule.calendar()
     if not keep:
         return []
     runs = {each.tag: each.created for each in made}
@@ -61,14 +68,22 @@ def outlived(
     old = set(takewhile(old.__contains__, runs))
     # Without another disk, the runs since have left no snapshots to count.
     reach_s = keep.reach_s(calendar.interval_s)
-    deleted = [each for each in made if each.vdi_deleted and not each.protected]
-    return [each for each in deleted if each.tag in old or each.created < now - reach_s]
+    # A snapshot is no older than those before it, even if its host's clock was behind.
+    dates = accumulate((each.created for each in made), max)
+    return [
+        each
+        for each, date in zip(made, dates, strict=True)
+        if each.vdi_deleted and not each.protected and (each.tag in old or date < now - reach_s)
+    ]
 
 
 async def expire(
     client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome, tag: str = ""
 ) -> None:
     """Put a schedule's surplus snapshots into the trash, except those that a backup reads."""
+    if wrong := await clocks.disagreement(client):
+        outcome.clock = wrong
+        return
     made = await made_by(client, name, schedule)
     last_run = max((each.created for each in made if each.tag != tag), default=time.time())
     if last_run // 86400 != time.time() // 86400:

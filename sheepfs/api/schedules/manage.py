@@ -37,6 +37,7 @@ from sheepfs.metadata.transactions import Draft
 
 MIN_EVERY_S, MAX_EVERY_S = 60, 366 * 86400
 WAIT_POLL_S = 0.5
+_LONG_RULES = {"monthly", "yearly"}
 RUN_PATIENCE_S = 10.0
 """How long a standby's run may go on before it is stopped. Its transfers can be resumed."""
 
@@ -65,6 +66,7 @@ def define(
     standby: str = "",
     max_lag_s: float | None = None,
     verify_every_s: float | None = None,
+    keep_snapshots: int | None = None,
 ) -> ScheduleRecord:
     """Check what a schedule is to do; the arguments are the options of `sheepctl schedule add`.
 
@@ -85,6 +87,11 @@ def define(
         raise UsageError("--max-lag needs --standby or --backup, and a time like 1h")
     if verify_every_s is not None and not (backup and (verify_every_s >= 1 or not verify_every_s)):
         raise UsageError("--verify-every needs --backup, and a time like 30d, or 0 for never")
+    if keep_snapshots is not None and not (backup and keep_snapshots >= 1):
+        raise UsageError(
+            "--keep-snapshots needs --backup, and at least 1: the next backup builds on the last"
+            " snapshot"
+        )
     record = ScheduleRecord(
         "\n".join(each + "*" if each.endswith("/") else each for each in patterns),
         every_s=round(every_s or 0),
@@ -97,6 +104,7 @@ def define(
         standby=standby,
         max_lag_s=round(max_lag_s or (MAX_LAG_S if standby else 0)),
         verify_every_s=VERIFY_EVERY_S if verify_every_s is None else round(verify_every_s),
+        keep_snapshots=keep_snapshots or 0,
     )
     record.calendar()
     return record
@@ -154,7 +162,12 @@ async def _advise(client: Client, schedule: ScheduleRecord) -> None:
             if not any(map(replace(schedule, patterns=pattern).matches, disks)):
                 note(f"no disk matches {pattern!r} yet")
         if not schedule.keep:
-            note("it keeps all its snapshots and backups: --keep-daily and the like limit them")
+            what = "backups" if schedule.keep_snapshots else "snapshots and backups"
+            note(f"it keeps all its {what}: --keep-daily and the like limit them")
+        elif schedule.backup and not schedule.keep_snapshots and _LONG_RULES & schedule.keep.keys():
+            note(
+                "the cluster keeps a snapshot for each backup: --keep-snapshots N saves that space"
+            )
     for other in await status.list_all(client):
         is_opposite = bool(other.schedule.standby) != bool(schedule.standby)
         if is_opposite and not other.schedule.paused and any(map(other.schedule.matches, disks)):
@@ -286,7 +299,7 @@ class Promoted:
 
 
 async def promote(client: Client, name: str) -> Promoted:
-    """Stop a standby for good, with every disk at a whole backup. It can be repeated.
+    """Stop a standby for good, with every VM at a complete set. It can be repeated.
 
     Stops a run that does not end soon, then applies what is newer, if the target answers.
     """
@@ -304,6 +317,7 @@ async def promote(client: Client, name: str) -> Promoted:
                 await offsite.apply(connected, schedule, outcome, left_s, name)
             behind, outcome.errors = outcome.errors, {}
             disks = await offsite.settle(connected, schedule, outcome)
+            behind = await offsite.make_whole(connected, name, outcome) | behind
         await _change(client, name, paused=True, promoted=True)
         await leases.release(client, held, outcome.ending(held.run, time.time()))
     target_error = behind.pop(offsite.target_step(schedule.standby), "")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import catalogue, following, history, restoring, sending, targets
+from sheepfs.api.backups import catalogue, choosing, following, history, restoring, sending, targets
 from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.received_sets import Received, mark_of
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
@@ -23,6 +24,7 @@ from sheepfs.api.schedules.taking import BACKED_UP
 from sheepfs.api.schedules.upkeep import Upkeep
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import UnreachableError
+from sheepfs.core.vm_sets import VmSet, is_state_disk
 from sheepfs.tasks import plain_errors
 
 LIST_S = 120.0
@@ -60,7 +62,7 @@ async def back_up(
 
     def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
         return [
-            (each, stack.enter_context(outcome.reserve(each.id, each.vdi_id, each.vdi_name)))
+            (each, stack.enter_context(outcome.reserve(*_work_of(each))))
             for each in sorted(some, key=lambda each: (each.vdi_id not in based, each.allocated))
             if each.record.attributes.get(BACKED_UP) != target and outcome.may_start(each.vdi_id)
         ]
@@ -71,7 +73,7 @@ async def back_up(
             file = await _present_name(client, each)
             await sending.back_up(client, opened, file, schedule=name, inventory=upkeep.inventory)
             await _mark(client, each, target)
-        release(each.id, each.vdi_id, each.vdi_name)
+        release(*_work_of(each))
         _free_if_failed(outcome, each.vdi_name)
 
     async with AsyncExitStack() as stack:
@@ -95,6 +97,12 @@ async def back_up(
                         nursery.start_soon(outcome.transfers.each, send, reserve(late))
         opened.shares_listing = False
         await _publish_and_prune(client, opened, upkeep, outcome, step)
+
+
+def _work_of(snapshot: SnapshotInfo) -> list[Hashable]:
+    """Return what the backup of a snapshot reserves. `Upkeep` spares the sets among that."""
+    vm_set = VmSet.of(snapshot.record.attributes)
+    return [snapshot.id, snapshot.vdi_id, snapshot.vdi_name, *([vm_set] if vm_set else [])]
 
 
 async def _publish_and_prune(
@@ -154,6 +162,7 @@ async def apply(
     target, step = schedule.standby, target_step(schedule.standby)
     known = {m.vdi: m for m in await members.list_all(client) if m.schedule == name}
     points: dict[str, Point] = {}
+    marks: dict[str, str] = {}
     current: dict[str, float] = {}
     if not outcome.may_start(step):
         return
@@ -162,7 +171,7 @@ async def apply(
         point = points[disk]
         with outcome.step(disk):
             # Reading every disk every few minutes would cost too much: scrubs do it.
-            await restoring.update(client, repository, point, deep=False)
+            await restoring.update(client, repository, point, deep=False, of_set=marks[disk])
             current[disk] = point.created
             vdi = (await vdis.get(client, disk)).id
             new = members.Member(name, vdi, target, point.created, point=point.id)
@@ -170,7 +179,7 @@ async def apply(
                 new = replace(new, is_released=old.is_released)
             if name and old != new:
                 await members.change(client, [new])
-        release(disk, ("original", point.disk))
+        releases[disk](*work[disk], marks[disk])
         _free_if_failed(outcome, disk)
 
     async with AsyncExitStack() as stack:
@@ -185,16 +194,21 @@ async def apply(
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
-            points = await _follow_catalogue(client, repository, schedule, outcome, known)
+            points, marks = await _follow_catalogue(client, repository, schedule, outcome, known)
             based = set((await client.catalog.names.all()).values())
             repository.check_not_archived()
         # Also by its original: an earlier run may be fetching it under its former name.
         work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
         due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
-        with outcome.reserve(*(each for disk in due for each in work[disk])) as release:
-            await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
+        releases = {
+            disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
+        }
+        await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
+    if any(marks.values()):
+        async with _received(client, name) as received:
+            await received.delete_outdated(outcome.busy)
     _summarize(outcome, target, current, has_matches=bool(points))
 
 
@@ -204,13 +218,44 @@ async def _follow_catalogue(
     schedule: ScheduleRecord,
     outcome: Outcome,
     known: dict[int, members.Member],
-) -> dict[str, Point]:
-    """Apply renames and deletions; return the point that each disk should be updated to."""
-    found = await catalogue.read(repository)
+) -> tuple[dict[str, Point], dict[str, str]]:
+    """Apply renames and deletions. Return the point for each disk, and the mark of its set."""
+    choice = await choosing.read(repository)
+    found, sets = choice.catalogue, choice.sets
+    newest = [disk.point for disk in found.disks]
+    states = {(p.cluster, p.vm_set.state) for p in newest if p.vm_set and schedule.matches(p.name)}
+    state_names = {point.name for point in newest if (point.cluster, point.vdi) in states}
+
+    def matches(name: str) -> bool:
+        return name in state_names or schedule.matches(name)
+
+    if waiting := sorted(filter(schedule.matches, choice.passed_over)):
+        more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
+        outcome.notes.append(f"{waiting[0]}{more}: {choice.passed_over[waiting[0]]}")
     async with client.connect() as cluster:
         access = Access(cluster, exact_names=True, deep=False)
-        follower = following.Follower(access, repository, schedule.matches, outcome)
-        return await follower.arrange(found, known)
+        follower = following.Follower(access, repository, matches, outcome)
+        points = await follower.arrange(found, known)
+    covered = {point.id for name, point in found.current.items() if matches(name)}
+    return points, {name: mark_of(point, sets, covered) for name, point in points.items()}
+
+
+@asynccontextmanager
+async def _received(client: Client, name: str) -> AsyncIterator[Received]:
+    disks = {each.vdi for each in await members.list_all(client) if each.schedule == name}
+    async with client.connect() as cluster:
+        yield await Received.load(Access(cluster, exact_names=True, deep=False), disks)
+    client.on_change()
+
+
+async def make_whole(client: Client, name: str, outcome: Outcome) -> dict[str, str]:
+    """Bring each VM of a standby to one instant. Return for which disks that is impossible."""
+    async with _received(client, name) as received:
+        await received.make_whole(outcome)
+        return {
+            disk: f"no backup has arrived for all disks of VM {vm}, so they may not match"
+            for disk, vm in received.broken().items()
+        }
 
 
 def _summarize(
@@ -238,7 +283,8 @@ async def _cancel_if_lost(
 async def settle(client: Client, schedule: ScheduleRecord, outcome: Outcome) -> list[str]:
     """Clear up after updates that were cut short; return the matching disks."""
     names = [disk.name for disk in await members.covered(client, schedule)]
-    for name in names:
+    states = filter(is_state_disk, (await client.catalog.names.all()).values())
+    for name in sorted({*names, *states}):
         with outcome.step(name):
             await restoring.settle(client, name)
     return names

@@ -48,6 +48,8 @@ class Outcome:
     older: tuple[str, float] | None = None
     tend_by: float | None = None
     """For these four, None means that this attempt has not looked."""
+    clock: str = ""
+    """How the clocks disagree, if that has kept something from expiring."""
     transfers: Turns = field(default_factory=Turns)
     busy: Counter[Hashable] = field(default_factory=Counter)
     """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
@@ -99,6 +101,7 @@ class Outcome:
         # What is being tried again has not succeeded yet.
         again = (run.errors.keys() & self.busy.keys()) - {"cluster"}
         errors = {what: run.errors[what] for what in again} | self.errors
+        notes = self.notes + [f"nothing has expired: {self.clock}"] * bool(self.clock)
         return replace(
             run,
             is_open=False,
@@ -108,9 +111,10 @@ class Outcome:
             disks=self.disks,
             errors=_first(errors),
             warnings=_first(self.warnings),
+            clock=self.clock,
             failed=len(errors),
             over_quota=min(self.over_quota & errors.keys(), default=""),
-            note="; ".join(dict.fromkeys(self.notes)),
+            note="; ".join(dict.fromkeys(notes)),
             has_conflict=self.has_conflict,
             as_of=self.as_of or run.as_of,
             verified_to=run.verified_to if self.verified_to is None else self.verified_to,

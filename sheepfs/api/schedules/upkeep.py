@@ -12,18 +12,29 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Collection
+from functools import partial
 from itertools import pairwise
 
-from sheepfs.api.backups import history, last_points, pins, pruning, retention, verifying
+from sheepfs.api.backups import (
+    history,
+    last_points,
+    pins,
+    pruning,
+    retention,
+    target_clock,
+    verifying,
+)
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory, shows_marks
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Listing, Repository, marker_name
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
+from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import taking
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.status import summary
+from sheepfs.core.vm_sets import VmSet
 
 FEW_POINTS = 1000
 """In a target with no more points, each run that stores data also frees space."""
@@ -62,6 +73,8 @@ class Upkeep:
     async def after(self, step: str) -> None:
         """Apply the retention; if need be, also free space and look after the older points."""
         listing = await self._repository.listing()
+        wrong = await target_clock.disagreement(self._client, self._repository, listing)
+        self._outcome.clock = wrong
         newest = await self._newest(listing)
         if self._may_be_light(listing, newest) and await self._forget_surplus(listing):
             return
@@ -77,7 +90,9 @@ class Upkeep:
                 )
                 outcome.older = place, now
         with outcome.step(step):
-            wait_s = await self._prune(listing)
+            wait_s = 0 if wrong else await self._prune(listing)
+            if self._schedule.keep_snapshots:
+                wait_s = min(wait_s, _DAY_S)
             # A point that was kept for a restore outlives its snapshot: only a prune finds it.
             outcome.tend_by = now if _shows_pins(listing) else now + wait_s
         await self._report(points, {backup: str(error) for backup, error in unreadable.items()})
@@ -98,6 +113,11 @@ class Upkeep:
         return (await self._repository.read_points(listing, last & listing.finished.keys()))[0]
 
     def _may_be_light(self, listing: Listing, newest: list[Point]) -> bool:
+        # A light run finds the points to forget by their snapshots, which may be gone.
+        if self._outcome.clock or (
+            self._schedule.keep_snapshots and not self._can_sweep_later(listing)
+        ):
+            return False
         is_amiss = self._outcome.errors or self._run.damage or shows_marks(listing)
         is_idle = sum(not point.stored for point in newest) == len(self._disks)
         return (
@@ -119,11 +139,20 @@ class Upkeep:
         modified = {each.name: each.modified for each in listing.objects}
         arrived = {backup: modified[name] for backup, name in listing.finished.items()}
         old: set[str] = set()
-        for made in await self._by_snapshots(listing) if keep else ():
+        disks = await self._by_snapshots(listing) if keep else []
+        vms = _vms_of_complete(disks)
+        for snapshots in disks:
+            made = {backup: each.created for backup, each in snapshots.items()}
+            drop = partial(
+                retention.surplus_despite_false_dates,
+                keep=keep, made=made.__getitem__, arrived=arrived.__getitem__, period=period,
+            )  # fmt: skip
             # What the rules drop from some of a disk's points, they also drop from all.
-            surplus = retention.surplus_despite_false_dates(
-                list(made), keep, made.__getitem__, arrived.__getitem__, period
-            )
+            surplus = drop(list(made))
+            # The same holds for the complete sets of its VM.
+            vm = vms.get(next(reversed(made)), "")
+            if set(surplus) - set(drop([backup for backup in made if vms.get(backup) == vm])):
+                return False
             old.update(surplus)
             heirs = {later for each, later in pairwise(made) if each in old} - old
             points, _ = await self._repository.read_points(listing, [*surplus, *heirs])
@@ -139,15 +168,15 @@ class Upkeep:
             self._note_denied()
         return True
 
-    async def _by_snapshots(self, listing: Listing) -> list[dict[str, float]]:
-        """Return for each disk the ids and dates of its snapshots' points, without reading any."""
+    async def _by_snapshots(self, listing: Listing) -> list[dict[str, SnapshotInfo]]:
+        """Return for each disk its snapshots, by the ids of their points, without reading any."""
         named = {name.split(".")[1]: backup for backup, name in listing.finished.items()}
-        disks: dict[int, dict[str, float]] = defaultdict(dict)
+        disks: dict[int, dict[str, SnapshotInfo]] = defaultdict(dict)
         for each in await taking.made_by(self._client, self._name):
             ending = self._repository.key.fingerprint(f"{self._cluster}/{each.vdi_id}/{each.id}")
             is_sent = each.record.attributes.get(taking.BACKED_UP) == self._schedule.backup
             if is_sent and ending in named:
-                disks[each.vdi_id][named[ending]] = each.created
+                disks[each.vdi_id][named[ending]] = each
         spared = await pruning.disks_to_spare(self._client)
         return [made for vdi, made in disks.items() if (self._cluster, vdi) not in spared]
 
@@ -160,6 +189,7 @@ class Upkeep:
                     self._repository, keep, schedule=self._name, cluster=self._cluster,
                     period=period, patient=True, interval_s=self._schedule.calendar().interval_s,
                     spared=await pruning.disks_to_spare(self._client),
+                    arriving={each.id for each in self._outcome.busy if isinstance(each, VmSet)},
                 )  # fmt: skip
                 if done.locked_until:
                     return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)
@@ -187,6 +217,22 @@ class Upkeep:
             self._outcome.notes.append(text)
             self._outcome.damage = f"{text}: {summary(left, 1)}"[:MAX_REASON]
         await last_points.review(self._client, self._repository, left)
+
+
+def _vms_of_complete(disks: list[dict[str, SnapshotInfo]]) -> dict[str, str]:
+    """Return, by their ids, the VMs of the points whose sets are complete among these."""
+    sets: dict[str, VmSet] = {}
+    present: dict[str, set[int]] = defaultdict(set)
+    for snapshots in disks:
+        for backup, each in snapshots.items():
+            if vm_set := VmSet.of(each.record.attributes):
+                sets[backup] = vm_set
+                present[vm_set.id].add(each.vdi_id)
+    return {
+        backup: vm_set.vm_key
+        for backup, vm_set in sets.items()
+        if present[vm_set.id].issuperset(vm_set.disks)
+    }
 
 
 def _shows_pins(listing: Listing) -> bool:

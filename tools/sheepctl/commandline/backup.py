@@ -169,7 +169,12 @@ AREA = Area(
             help="a disk's newest point, the one of a snapshot, or a point's id",
             completer=VDIS,
         ),
-        flag("--all", "every disk that the target has"),
+        flag("--all", "every disk that the target has, each VM's as of one instant"),
+        flag(
+            "--mixed",
+            "with --all, each disk's newest point, even if its VM's others are older",
+            generation=5,
+        ),
         flag("--skip-deleted", "with --all, leave out the disks that were deleted", generation=2),
         Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
         Argument("--name", metavar="NAME", help="another name for the disk"),

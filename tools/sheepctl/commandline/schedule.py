@@ -53,6 +53,13 @@ AREA = Area(
             Argument(f"--keep-{rule}", metavar="N", type=int, default=0, help=text)
             for rule, text in KEEP.items()
         ),
+        Argument(
+            "--keep-snapshots",
+            metavar="N",
+            type=int,
+            help="with --backup: keep only the last N snapshots; the rules above are for backups",
+            generation=5,
+        ),
         Argument("--backup", metavar="TARGET", default="", help="also back the snapshots up"),
         Argument(
             "--verify-every",

@@ -14,9 +14,9 @@ from sheepctl.commandline.backup import KEEP_RULES
 from sheepctl.commands.backup_mount import mount_and_wait
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
-from sheepfs.api import snapshots
+from sheepfs.api import clocks, snapshots
 from sheepfs.api.backups import (
-    catalogue,
+    choosing,
     last_points,
     points,
     pruning,
@@ -28,14 +28,17 @@ from sheepfs.api.backups import (
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DamagedError, S3Access
+from sheepfs.api.backups.target_clock import ClockError
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.names import mount_name
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import manual, offsite
 from sheepfs.api.text import command, moment, printable
 from sheepfs.core.doubt import ADOPT
-from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
+from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
+from sheepfs.feedback import note
 from sheepfs.service import keep_freed_memory, share_one_heap
 from sheepfs.units import format_size, parse_since
 
@@ -71,8 +74,13 @@ async def _each(
     items: Mapping[str, _Item],
     work: Callable[[_Item], Awaitable[tuple[str, dict[str, Any]]]],
     finish: Callable[[], Awaitable[None]] | None = None,
+    failures: Mapping[str, SheepError] = {},
 ) -> int:
-    """Do `work` for named items and print each outcome. One of several may fail by itself."""
+    """Do `work` for named items and print each outcome. One of several may fail by itself.
+
+    Args:
+        failures: known beforehand. They are reported last, where nobody misses them.
+    """
     done, failed = [], []
 
     def report(name: str, error: SheepError) -> None:
@@ -96,6 +104,8 @@ async def _each(
             await finish()
     except SheepError as error:
         report(offsite.target_step(arguments.target), error)
+    for name, failure in failures.items():
+        report(name, failure)
     if arguments.json:
         print_json({"done": done, "failed": failed})
     return 1 if failed or any(facts.get("damaged") for facts in done) else 0
@@ -110,6 +120,8 @@ def _tune_malloc() -> None:
 def _facts(point: Point) -> dict[str, Any]:
     wanted = ("id", "name", "tag", "created", "size", "copies", "stored", "schedule", "cluster")
     facts = {name: getattr(point, name) for name in wanted} | {"digest": point.digest or None}
+    facts["vm"] = (point.vm_set and point.vm_set.vm) or None
+    facts["set"] = point.vm_set and point.vm_set.id
     return facts | asdict(point.settings)
 
 
@@ -176,14 +188,7 @@ async def backup_restore(arguments: Namespace) -> int:
             client = await stack.enter_async_context(client.connected())
         repository = await stack.enter_async_context(_opened(arguments, client))
         repository.shares_listing = True
-        if arguments.at:
-            chosen = points.choose_at(await repository.points(), arguments.names, arguments.at)
-        elif arguments.all:
-            chosen = await catalogue.choose_all(
-                repository, getattr(arguments, "skip_deleted", False)
-            )
-        else:
-            chosen = points.choose(await repository.points(), arguments.names, None)
+        chosen, broken = await _choose(arguments, repository)
 
         async def work(point: Point) -> tuple[str, dict[str, Any]]:
             try:
@@ -197,7 +202,30 @@ async def backup_restore(arguments: Namespace) -> int:
             facts = {"name": done.name, "data": done.data, "is_current": done.is_current}
             return str(done), facts | {"point": _facts(point), "damaged": damaged}
 
-        return await _each(arguments, {str(point): point for point in chosen}, work)
+        return await _each(
+            arguments, {str(point): point for point in chosen}, work, failures=broken
+        )
+
+
+async def _choose(
+    arguments: Namespace, repository: Repository
+) -> tuple[list[Point], dict[str, SheepError]]:
+    """Return the points to restore, and the VMs that they do not make whole."""
+    if arguments.all:
+        mixed = getattr(arguments, "mixed", False)
+        choice = await choosing.read(repository, arguments.at or "", mixed=mixed)
+        chosen = choice.points(getattr(arguments, "skip_deleted", False))
+        if choice.passed_over:
+            note("--mixed takes each disk's newest point instead")
+        return chosen, {f"VM {vm}": VdiNotFoundError(why) for vm, why in choice.broken.items()}
+    known = await repository.points()
+    if arguments.at:
+        chosen = points.choose_at(known, arguments.names, arguments.at)
+    else:
+        chosen = points.choose(known, arguments.names, None)
+    for warning in Sets(known).mixtures(chosen):
+        note(f"warning: {warning}")
+    return chosen, {}
 
 
 def _check_restore(arguments: Namespace) -> None:
@@ -299,6 +327,8 @@ async def backup_prune(arguments: Namespace) -> int:
     if not targets.is_url(arguments.target):
         async with open_client(arguments) as client:
             spared = await pruning.disks_to_spare(client)
+            if wrong := await clocks.disagreement(client):
+                raise ClockError(f"nothing was pruned, because {wrong}")
     async with _opened(arguments) as repository:
         with repository.caching_manifests():
             done = await pruning.prune(

@@ -40,6 +40,7 @@ async def schedule_add(arguments: Namespace) -> int:
         standby=arguments.standby,
         max_lag_s=None if max_lag is None else parse_duration(max_lag, "--max-lag"),
         verify_every_s=getattr(arguments, "verify_every", None),
+        keep_snapshots=getattr(arguments, "keep_snapshots", None),
     )
     async with open_client(arguments) as client:
         added = await manage.add(client, arguments.name, schedule, replace_ok=arguments.replace)
@@ -63,7 +64,7 @@ async def schedule_list(arguments: Namespace) -> int:
         ("NAME", "VDIS", "WHEN", "DOES", "KEEPS", "NEXT RUN", "LAST RUN", ">LAG"),
         lambda each: (
             *(each["name"], " ".join(each["patterns"]), _when(each), _does(each)),
-            "-" if each["standby"] else str(Keep(**each["keep"])),
+            _keeps(each),
             *(_next(each), _last(each)),
             "-" if each["lag_s"] is None else format_duration(each["lag_s"]),
         ),
@@ -81,6 +82,13 @@ def _when(facts: dict[str, Any]) -> str:
     if facts["every_s"]:
         return f"every {format_duration(facts['every_s'])}"
     return f"{','.join(facts['days']) or 'daily'} at {','.join(facts['at'])} {facts['time_zone']}"
+
+
+def _keeps(facts: dict[str, Any]) -> str:
+    if facts["standby"]:
+        return "-"
+    local = f" (snapshots: {facts['keep_snapshots']})" if facts["keep_snapshots"] else ""
+    return f"{Keep(**facts['keep'])}{local}"
 
 
 def _does(facts: dict[str, Any]) -> str:
@@ -172,6 +180,10 @@ async def schedule_promote(arguments: Namespace) -> int:
     if done.errors:
         lines.append(
             f"{name} is promoted, but only the disks above are ready: repeat for the others"
+        )
+    elif done.behind:
+        lines.append(
+            f"{name} is promoted: check the disks that lack a backup, then start the guests"
         )
     else:
         lines.append(f"{name} is promoted: start the guests")

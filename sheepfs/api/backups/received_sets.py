@@ -1,0 +1,137 @@
+"""Keeping a standby's VMs whole, although it updates their disks one by one.
+
+Always holds: a disk keeps the snapshot of its last complete set until all disks of a later set have
+arrived. So a promotion can make each VM whole without the target.
+Source: docs/internals/vm-sets.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from sheepfs.api import snapshots
+from sheepfs.api.backups.following import DELETED_KEEP_S, Steps
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.sets import Sets
+from sheepfs.api.client import Client
+from sheepfs.api.text import command
+from sheepfs.api.transfer.access import Access, ImageInfo, image_info
+from sheepfs.api.transfer.switching import UPDATED, is_same
+from sheepfs.core.errors import ConflictError
+from sheepfs.core.names import INTERNAL
+from sheepfs.core.record_format import Record
+from sheepfs.feedback import note
+
+RECEIVED = INTERNAL + "received-set"
+"""Attribute of a standby's snapshot: a `ReceivedSet`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedSet(Record):
+    """The part of a set that a standby covers."""
+
+    vm: str
+    cluster: str
+    snapshots: str
+    """Their ids in that cluster, separated by spaces. 0 stands for those that the target lacked."""
+
+
+def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
+    """Return `RECEIVED` for a point; empty if it needs no other.
+
+    Args:
+        covered: the ids of all points that the standby should have.
+    """
+    if not point.vm_set:
+        return ""
+    ids = sorted(each.snapshot for each in sets.members(point) if each.id in covered)
+    if not sets.fits(point):
+        ids.append(0)
+    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(map(str, ids)))
+    return received.encode().decode() if point.vm_set.vm or ids[1:] else ""
+
+
+class Received:
+    """The snapshots that updates have left on a standby's disks."""
+
+    def __init__(self, access: Access, found: Sequence[ImageInfo]) -> None:
+        self._access = access
+        identities = (access.identity(each).split("/") for each in found)
+        self._present = {(parts[0], parts[-1]) for parts in identities}
+        self._updates: dict[str, list[ImageInfo]] = defaultdict(list)
+        for each in sorted(found, key=lambda each: each.snapshot):
+            if each.is_marked(UPDATED):
+                self._updates[each.name].append(each)
+
+    @classmethod
+    async def load(cls, access: Access, disks: Collection[int]) -> Received:
+        """Read those of the disks with these ids."""
+        listed = await snapshots.list_all(Client.over(access.connection))
+        own = (each for each in listed if each.vdi_id in disks and not each.vdi_deleted)
+        return cls(access, [*map(image_info, own)])
+
+    def _is_whole(self, snapshot: ImageInfo) -> bool:
+        own = _set_of(snapshot.attributes)
+        return all((own.cluster, each) in self._present for each in own.snapshots.split())
+
+    def _agreed(self, updates: Sequence[ImageInfo]) -> ImageInfo:
+        """Return a disk's snapshot of the last set that has arrived whole.
+
+        If none is whole by now, a sibling has been deleted or has moved on. It is then the oldest.
+        """
+        return next(filter(self._is_whole, reversed(updates)), updates[0])
+
+    async def delete_outdated(self, busy: Collection[object]) -> None:
+        """Delete the snapshots to which no promotion would go back.
+
+        Args:
+            busy: has the names of the disks that are being updated, and the marks of their sets.
+        """
+        for name, updates in self._updates.items():
+            agreed = self._agreed(updates)
+            for each in updates[:-1]:
+                if not (each is agreed or name in busy or each.attributes.get(RECEIVED) in busy):
+                    await self._access.delete_snapshot(each)
+
+    async def make_whole(self, steps: Steps) -> None:
+        """Roll back the disks that are ahead of their siblings. It can be repeated after a kill."""
+        await self.delete_outdated(())
+        for name, updates in self._updates.items():
+            agreed = self._agreed(updates)
+            if later := updates[updates.index(agreed) + 1 :]:
+                with steps.step(name):
+                    await self._roll_back(agreed, later)
+
+    def broken(self) -> dict[str, str]:
+        """Return the disks of the VMs of which no set has arrived whole, each with its VM."""
+        agreed = [self._agreed(updates) for updates in self._updates.values()]
+        vms = {each.name: _set_of(each.attributes).vm for each in agreed}
+        whole = {vms[each.name] for each in agreed if self._is_whole(each)}
+        return {name: vm for name, vm in vms.items() if vm and vm not in whole}
+
+    async def _roll_back(self, agreed: ImageInfo, later: Sequence[ImageInfo]) -> None:
+        access = self._access
+        # Attached throughout, so that nobody writes between the check and the rollback.
+        async with access.open(agreed.name) as volume:
+            await volume.attach()
+            disk = await access.find_again(agreed)
+            if disk.parent != agreed.snapshot:
+                if not await is_same(access, disk, later[-1]):
+                    raise ConflictError(
+                        f"the other disks of its VM are at {agreed.tag}, but it was written to."
+                        f" To match them: {command('sheepctl vdi rollback', disk.name, agreed.tag)}"
+                    )
+                await access.roll_to(disk, disk.name, agreed.tag)
+        for each in later:
+            await access.delete_snapshot(each, DELETED_KEEP_S)
+        note(
+            f"{disk.name} went back to {agreed.tag}, because {later[-1].tag} has not arrived for"
+            " all disks of its VM. That snapshot is in the trash"
+        )
+
+
+def _set_of(attributes: Mapping[str, str]) -> ReceivedSet:
+    mark = attributes.get(RECEIVED)
+    return ReceivedSet.decode(mark.encode()) if mark else ReceivedSet("", "", "")

@@ -1,0 +1,194 @@
+"""Which points a restore, a prune and a standby take for a whole VM."""
+
+import time
+from dataclasses import replace
+
+import pytest
+from api.scheduling import add, tags
+
+from backups.in_memory import BLOCK, Blocks
+from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
+from sheepfs.api.backups import choosing, pruning, restoring, target_clock
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.store import DamagedError, DeniedError
+from sheepfs.api.backups.writing import write_point
+from sheepfs.api.schedules import manage, running
+from sheepfs.core.errors import UnreachableError
+from sheepfs.core.vm_sets import VmSet
+
+DAY = 86400
+A, B = "images/100/a.raw", "images/100/b.raw"
+
+
+@pytest.fixture
+def target():
+    with target_in_memory() as target:
+        yield target
+
+
+async def store(target, history, vm="db", folder="", **facts):
+    """Store nights like `aB`: disks a and b were snapshotted together, but only a has arrived.
+
+    A night that begins with `-` records no set, and `+` separates the sets of one night.
+    """
+    repository = target.open()
+    for night, sets in enumerate(history.split(), 1):
+        for number, disks in enumerate(sets.split("+")):
+            name = vm and vm + "'" * number
+            vm_set = None if "-" in disks else VmSet(tuple(map(ord, disks.lower())), name)
+            for disk in filter(str.islower, disks):
+                backup = (await repository.listing()).next_id()
+                snapshot = int(backup[:8])
+                draft = Point(
+                    backup, folder + disk, str(night), 1e9 + night * DAY, BLOCK, 1, "c", ord(disk),
+                    snapshot, f"c/{ord(disk)}/{snapshot}", vm_set=vm_set,
+                )  # fmt: skip
+                image = Blocks(BLOCK, {0: b"x" * BLOCK})
+                await write_point(repository, replace(draft, **facts), image, None)
+    return repository
+
+
+def brief(points):
+    return " ".join(sorted(point.name[-1] + point.tag for point in points))
+
+
+def test_the_format_of_a_set_stays_readable():
+    text = '{"format":1,"disks":[2,3],"vm":"db","uuid":"u","host":"h","state":3,"left_out":[4],'
+    wanted = VmSet((2, 3), "db", "u", "h", 3, (4,), "ab")
+    assert wanted.encode() == text + '"id":"ab"}'
+    assert VmSet.decode(text + '"id":"ab","later":1}') == wanted
+    for invalid in "[]", text, text + '"id":1}', '{"format":1,"id":"a","disks":[[]]}':
+        assert VmSet.decode(invalid) is None
+
+
+@pytest.mark.parametrize(
+    ("history", "vm", "wanted", "is_mixed"),
+    [
+        ("ab aB Ab aB", "db", "a1 b1", False),
+        ("ab+cd aB+cd", "db", "a1 b1 c2 d2", False),
+        ("ab aBc", "db", "a1 b1", False),
+        ("ab aB bC", "db", "a1 b1", False),
+        ("ab aB b", "db", "a2 b3", False),
+        ("ab -a", "db", "a1 b1", False),
+        ("ab -a -b", "db", "a2 b3", False),
+        ("-ab aB", "db", "a1 b1", False),
+        ("ab aB", "", "a1 b1", False),
+        ("ab -a", "", "a2 b1", True),
+        ("ABcd ab+cD", "", "a2 b2 c1 d1", False),
+    ],
+)
+async def test_a_restore_takes_the_newest_complete_set(target, history, vm, wanted, is_mixed):
+    repository = await store(target, history, vm)
+    for _ in range(2):
+        choice = await choosing.read(repository)
+        assert (brief(choice.points()), choice.broken) == (wanted, {})
+        assert any(choice.sets.mixtures(choice.points())) == is_mixed
+        await pruning.prune(repository, Keep(last=1))
+
+
+async def test_a_time_chooses_among_complete_sets_unless_mixing_is_wanted(target):
+    repository = await store(target, "ab aB ab")
+    at = time.strftime("%Y-%m-%d", time.localtime(1e9 + 2 * DAY))
+    assert brief((await choosing.read(repository, at)).points()) == "a1 b1"
+    assert brief((await choosing.read(repository, at, mixed=True)).points()) == "a2 b1"
+
+
+async def test_a_vm_without_a_complete_set_is_reported(target):
+    choice = await choosing.read(await store(target, "aB+c Ab+c"))
+    assert (brief(choice.points()), list(choice.broken)) == ("a1 b2 c2", ["db"])
+
+
+async def test_an_incomplete_first_backup_after_a_failover_is_passed_over(target):
+    await store(target, "ab")
+    repository = await store(target, "aB", cluster="other", continues="c/97", tag="9")
+    assert brief(await choosing.choose_all(repository)) == "a1 b1"
+
+
+@pytest.mark.parametrize(("folder", "wanted"), [("images/100/", "a1 b1"), ("", "a3 b1")])
+async def test_sets_of_earlier_releases_are_inferred_or_warned_of(target, folder, wanted):
+    repository = await store(target, "-ab -a -a", folder=folder, schedule="nightly")
+    await pruning.prune(repository, Keep(last=1))
+    choice = await choosing.read(repository)
+    assert brief(choice.points()) == wanted
+    assert any(choice.sets.mixtures(choice.points())) == (not folder)
+
+
+async def test_retention_counts_complete_sets_for_each_vm(target):
+    repository = await store(target, "ab+c ab+c ab+c aB+c aB+c aB+c aB+c")
+    slow = next(point for point in await repository.points() if str(point) == "a@4")
+    await pruning.prune(repository, Keep(last=2), arriving={slow.vm_set.id})
+    assert brief(await repository.points()) == "a2 a3 a4 a6 a7 b2 b3 c6 c7"
+
+
+async def test_a_damaged_disk_keeps_the_older_sets_of_its_vm_alone(target):
+    repository = await store(target, "ab+c ab+c")
+    damaged = next(point for point in await repository.points() if str(point) == "b@2")
+    del target.objects[f"data/{damaged.id}/pack-0"]
+    with pytest.raises(DamagedError):
+        await pruning.prune(repository, Keep(last=1))
+    assert brief(await repository.points()) == "a1 a2 b1 b2 c2"
+
+
+async def test_a_pruner_that_cannot_write_counts_ages_up_to_the_newest_object(target, monkeypatch):
+    def refuse(name, data):
+        raise DeniedError("no PutObject")
+
+    repository, ahead = await store(target, "a a"), time.time() + 40 * DAY
+    monkeypatch.setattr(target, "put", refuse)
+    monkeypatch.setattr(time, "time", lambda: ahead)
+    assert await target_clock.confirmed_time(repository, await repository.listing()) < ahead - DAY
+    assert not (await pruning.prune(repository, Keep(), within_s=30 * DAY)).forgotten
+
+
+async def night(site, data):
+    for name in A, B:
+        await (site.write(name, 0, data) if name in site.names else make(site, name, data))
+    await run(site, "out")
+
+
+async def fetch_only_a(site, monkeypatch):
+    update = restoring.update
+
+    async def failing(client, repository, point, **options):
+        if point.name == B:
+            raise UnreachableError("the target is down")
+        return await update(client, repository, point, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "update", failing)
+        assert (await running.run_now(site.client, "dr")).errors.keys() == {B}
+
+
+async def test_a_promotion_without_the_target_goes_back_to_the_last_whole_set(monkeypatch):
+    async with two_sites() as (first, second, target):
+        for data in b"1", b"2":
+            await night(first, data * BLOCK)
+            await run(second, "dr")
+        assert len(await tags(second.client, A)) == 1
+        for data in b"3", b"4":
+            await night(first, data * BLOCK)
+            await fetch_only_a(second, monkeypatch)
+        assert len(await tags(second.client, A)) == 2
+        target.requests_left = 0
+        for _ in range(2):
+            done = await manage.promote(second.client, "dr")
+            assert (done.behind, done.errors, len(set(done.disks.values()))) == ({}, {}, 1)
+            assert await disks_of(second) == {A: b"2" * BLOCK, B: b"2" * BLOCK}
+
+
+async def test_a_promotion_names_a_vm_that_never_arrived_whole(monkeypatch):
+    async with two_sites() as (first, second, target):
+        await night(first, b"1" * BLOCK)
+        await fetch_only_a(second, monkeypatch)
+        target.requests_left = 0
+        assert "VM 100" in (await manage.promote(second.client, "dr")).behind[A]
+
+
+async def test_backups_outlive_their_snapshots_and_are_still_pruned():
+    async with two_sites() as (site, _, target):
+        await add(site.client, every_s=DAY, backup="nas", keep=Keep(last=3), keep_snapshots=1)
+        await make(site, A, b"1" * BLOCK)
+        for _ in range(5):
+            await run(site, "s")
+        assert (len(await tags(site.client, A)), len(await target.open().points())) == (1, 3)
