@@ -89,7 +89,7 @@ async def test_a_restore_takes_the_newest_complete_set(target, history, vm, want
 
 async def test_a_time_chooses_among_complete_sets_unless_mixing_is_wanted(target):
     repository = await store(target, "ab aB ab")
-    at = time.strftime("%Y-%m-%d", time.localtime(1e9 + 2 * DAY))
+    at = time.strftime("%Y-%m-%d %H:%M", time.localtime(1e9 + 2 * DAY))
     assert brief((await choosing.read(repository, at)).points()) == "a1 b1"
     assert brief((await choosing.read(repository, at, mixed=True)).points()) == "a2 b1"
 

@@ -210,7 +210,7 @@ async def _unless_damaged(
 ) -> tuple[list[Point], DamagedError | None]:
     """Return the `old` points except those of VMs with a damaged disk, and the first damage."""
     sizes = {each.name: each.size_bytes for each in data}
-    failure, needed = None, set()
+    failure, needed = None, set[Point]()
     for points in sets.disks:
         own = [point for point in points if point in ruled]
         kept = [point for point in own if point not in old]
