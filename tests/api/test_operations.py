@@ -10,9 +10,12 @@ import trio
 
 from api.simulated import MIB, code_of, read, simulated
 from sheepfs.api import snapshots, trash, vdis
+from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepfs.api.client import Client
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.cluster.birth import Birth
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import data_object
 from sheepfs.metadata import vdi_records
 from sim.two_hosts import Two
 
@@ -328,3 +331,19 @@ async def test_a_writer_respects_a_vm_that_has_not_written_yet(client: Client, t
     two.one.sharing.announce(made.id, writable=False, denies_writers=False)
     await two.one.sharing.wait_announced(made.id)
     await write()
+
+
+@simulated
+async def test_a_disk_with_a_lost_map_does_not_end_the_repair_of_the_others(client, two):
+    disks, swept = [await vdis.create(client, name, MIB) for name in ("a", "b")], []
+
+    async def sweep(_, vdi):
+        swept.append(vdi)
+        raise CorruptError("its map is damaged")
+
+    check = ClusterCheck(two.other)
+    orphans = {data_object(disk.record.layer, 0): [1] for disk in disks}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(two.other), "sweep", sweep)
+        await check.repair(CheckFindings(orphans=orphans))
+    assert swept == list(check.left_alone) == [disk.id for disk in disks]

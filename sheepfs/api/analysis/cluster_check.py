@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -522,5 +521,9 @@ class ClusterCheck:
         """Have holders sweep their open layers: only they know which objects are unused."""
         for _, record, _ in await self._cluster.catalog.vdis.all_alive():
             if layers.intersection((record.layer, record.map)) and record.id not in self.left_alone:
-                with suppress(VdiNotFoundError):
+                try:
                     await self._cluster.sweep(record.id)
+                except VdiNotFoundError:
+                    continue
+                except CorruptError as error:
+                    self.left_alone[record.id] = str(error)
