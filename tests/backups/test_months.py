@@ -199,7 +199,7 @@ async def live_through(seed, patch):
             assert await disks_of(standby) == await disks_of(site)
 
 
-@pytest.mark.parametrize("seed", always_or_at_full_length(range(1), range(1, 200)))
+@pytest.mark.parametrize("seed", always_or_at_full_length([1], range(2, 201)))
 async def test_each_vm_keeps_a_complete_set_that_restores(seed, monkeypatch):
     await live_through(seed, monkeypatch)
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -29,6 +30,7 @@ from sheepfs.api.backups import target_clock
 from sheepfs.api.backups.index import backup_id
 from sheepfs.api.backups.points import Point, by_disk, oldest_first
 from sheepfs.api.backups.repository import BACKUPS, ID, IN_FLIGHT, Listing, Repository
+from sheepfs.api.backups.retention import CLOCK_SKEW_S
 from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
 from sheepfs.api.client import Client
@@ -169,7 +171,10 @@ async def publish(client: Client, repository: Repository, given_up: Collection[s
         tombstones.clear()  # A date that is too early would shorten the life of the points.
     await for_each(lambda new: repository.put(new, b"\n"), tombstones - listed, IN_FLIGHT)
     # The previous catalogue stays, for a reader that has just listed it.
-    old = {each.name for each in stored if each.name.startswith(prefix)} - index.sources.keys()
+    own_stored = [each for each in stored if each.name.startswith(prefix)]
+    old = {each.name for each in own_stored} - index.sources.keys()
+    # Not if a wrong clock has dated it in the future, because it would hide all later ones.
+    old.update(each.name for each in own_stored if each.modified > time.time() + CLOCK_SKEW_S)
     with suppress(DeniedError):  # Then a prune with other credentials deletes them.
         await repository.delete(sorted(old | (revived & listed)))
 
