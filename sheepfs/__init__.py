@@ -26,6 +26,9 @@ _PUBLIC = {
         *("VdiCold", "VdiColdPolicy", "ColdSpace", "Protection"),
     ),
     "sheepfs.api.vdi_file": ("VdiFile",),
+    "sheepfs.api.vms.listing": ("VmInfo",),
+    "sheepfs.api.vms.restoring": ("RestoredVm",),
+    "sheepfs.api.vms.saved": ("SavedVm", "VmBackup"),
     "sheepfs.core.errors": ("SheepError", "FileError", "ErrorCode"),
 }
 __all__ = [name for names in _PUBLIC.values() for name in names]

@@ -25,6 +25,10 @@ from sheepfs.api.records import VdiCold as VdiCold
 from sheepfs.api.records import VdiColdPolicy as VdiColdPolicy
 from sheepfs.api.records import VdiInfo as VdiInfo
 from sheepfs.api.vdi_file import VdiFile as VdiFile
+from sheepfs.api.vms.listing import VmInfo as VmInfo
+from sheepfs.api.vms.restoring import RestoredVm as RestoredVm
+from sheepfs.api.vms.saved import SavedVm as SavedVm
+from sheepfs.api.vms.saved import VmBackup as VmBackup
 from sheepfs.core.errors import ErrorCode as ErrorCode
 from sheepfs.core.errors import FileError as FileError
 from sheepfs.core.errors import SheepError as SheepError

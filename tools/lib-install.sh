@@ -172,6 +172,9 @@ want_test_tools() {
 want_slow_test_tools() {
     want restic has_command restic
     want borgbackup has_command borg
+    # For a guest of libvirt with UEFI and a TPM.
+    want ovmf has_package ovmf
+    want swtpm-tools has_command swtpm_setup
     want debootstrap has_command debootstrap
     want mmdebstrap has_command mmdebstrap
     # What tools/package would install while tests run.

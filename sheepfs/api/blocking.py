@@ -47,6 +47,9 @@ if TYPE_CHECKING:
     from sheepfs.api.damage import DamageReport
     from sheepfs.api.transfer.backup import BackedUp, Restored
     from sheepfs.api.transfer.images import Exported, Imported
+    from sheepfs.api.vms.listing import VmInfo
+    from sheepfs.api.vms.restoring import RestoredVm
+    from sheepfs.api.vms.saved import SavedVm
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -279,6 +282,28 @@ class Connection:
     ) -> restoring.Restored:  # fmt: skip
         """Create a disk from a point, given by its id; with `update`, bring one up to it."""
         work = partial(restore_point, point, name, update, device_class)
+        return self._run(at_target, target, work)
+
+    def vms(self) -> list[VmInfo]:
+        """Return the VMs of all hosts, with their last complete backups and what those lack."""
+        from sheepfs.api.vms.listing import list_all
+
+        return self._run(list_all)
+
+    def saved_vms(self, target: str) -> list[SavedVm]:
+        """Return the VMs that a backup target has, with their complete backups."""
+        from sheepfs.api.vms.saved import list_all
+
+        return self._run(at_target, target, lambda _, repository: list_all(repository))
+
+    def restore_vm(
+        self, target: str, vm: str, *, at: str | None = None, name: str | None = None,
+        overwrite: bool = False,
+    ) -> RestoredVm:  # fmt: skip
+        """Restore a VM's disks and saved definition, as `sheepctl vm restore` does."""
+        from sheepfs.api.vms.restoring import restore
+
+        work = partial(restore, vm=vm, at=at, name=name, overwrite=overwrite)
         return self._run(at_target, target, work)
 
     # -- the cluster --------------------------------------------------------------------------

@@ -25,7 +25,7 @@ async def taken(site):
 async def test_verify_and_forget_change_the_age(tmp_path, monkeypatch):
     async with scheduled(tmp_path, 3) as (site, repository):
         monkeypatch.setattr(backup, "open_client", lambda _: nullcontext(site.client))
-        monkeypatch.setattr(backup, "_opened", lambda _: nullcontext(repository))
+        monkeypatch.setattr(backup, "opened_target", lambda _: nullcontext(repository))
         first, second, third = await repository.points()
         (tmp_path / f"nas/data/{third.id}/pack-0").unlink()
         assert await backup.backup_verify(Options(target="nas", names=[])) == 1

@@ -112,6 +112,30 @@ case $(cat /proc/cmdline) in
         echo "WROTE $line"
     done
     ;;
+*task=whole*)
+    # The first boot stores secrets in the TPM and a UEFI variable. Each boot tells what it finds.
+    mount -t efivarfs none /mnt || fail "no UEFI"
+    variable=/mnt/Secret-5ee9f500-0000-4000-8000-000000000001 index=01500001
+    exec 3<>/dev/tpm0
+    stamp_of() { head -c 12 /dev/$1 | tr -d '\0 '; }
+    if test -z "$(stamp_of vda)"; then
+        secret=$(head -c 8 /dev/urandom | xxd -p)
+        tpm 012a "" 0000000e${index}000b0002000200000008
+        tpm 0137 $index 0008${secret}0000
+        echo 07000000$secret | xxd -r -p >/variable && dd if=/variable of=$variable || fail variable
+    fi
+    tpm 014e $index 00080000
+    echo "SECRETS ${answer:32:16} $(cat $variable | xxd -p | cut -c 9-) ."
+    n=$(stamp_of vda)
+    echo "STAMPS $n $(stamp_of vdb) ."
+    # At every instant, vdb has the number that vda has, or the one before.
+    while n=$((n + 1)); do
+        for disk in vda vdb; do
+            printf %12d $n | dd of=/dev/$disk conv=fsync status=none || fail "write $disk"
+        done
+        echo "STAMPED $n ."
+    done
+    ;;
 *task=commit*)
     case $(cat /proc/cmdline) in *new*) mkfs.ext4 -q -F /dev/vda || fail mkfs ;; esac
     # A guest that met an error marks its file system; from then on the kernel drops what was
@@ -309,6 +333,7 @@ def build_guest(
     *,
     locking: bool = True,
     agent: bool = False,
+    uefi: bool = False,
     proxmox: ProxmoxDisk | None = None,
 ) -> Guest:
     """Make the initramfs below `directory`; the task `agent` needs one with `agent`."""
@@ -334,6 +359,7 @@ def build_guest(
             place.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, place)
     wanted = (*MODULES, "virtio_scsi", "sd_mod") if proxmox else MODULES
+    wanted = (*wanted, "efivarfs") if uefi else wanted
     modules = module_closure((*wanted, "virtio_console") if agent else wanted)
     for path in modules:
         (root / "modules" / f"{path.name.partition('.')[0]}.ko").write_bytes(read_module(path))

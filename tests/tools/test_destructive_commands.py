@@ -104,6 +104,7 @@ HARMLESS = {
     "quota": "set list remove",
     "cold": "create list default pause resume",
     "backup": "run list restore mount verify",
+    "vm": "list restore define",
     "backup target": "add list remove",
     "schedule": "list pause resume",
     "alert": "add list remove test mute unmute serve",

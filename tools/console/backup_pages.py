@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from console import pages
 from console.cached_views import WAIT_S
-from console.changes import Desk, Done, Form, Later, chosen_change, restore_point
+from console.changes import Desk, Done, Form, Later, chosen_change, restore_point, restore_vm
 from console.logins import Login
 from console.outlook import Outlook
 from console.schedule_changes import OF_SCHEDULES
@@ -87,6 +87,13 @@ class BackupPages:
 
         return await self._change(request, login, change, self.schedule)
 
+    async def vms(self, request: Request, login: Login) -> Response:
+        """Show each VM with its last complete backup."""
+        view, vms = self._outlook.vms, None
+        with trio.move_on_after(2 * WAIT_S):  # The answers of slow hosts come with a refresh.
+            vms = await view.get()
+        return await self._page(request, "vms.html", login, vms=vms, problem=view.problem)
+
     async def target(self, request: Request, login: Login, **more: Any) -> Response:
         """List a target's backups, also those of deleted disks and of other clusters."""
         see, name, query = self._outlook, request.path_params["name"], request.query_params
@@ -104,6 +111,7 @@ class BackupPages:
         cluster = see.session.config.cluster
         names = {f"{cluster}/{vdi['id']}": vdi["name"] for vdi in disks.vdis} if disks else {}
         stored, search = contents.backups if contents else (), query.get("q", "")[:200]
+        vms = contents.vms if contents else ()
         return await self._page(
             request,
             "target.html",
@@ -116,15 +124,19 @@ class BackupPages:
             problem=problem,
             names=names,
             search=search,
+            vms=[vm for vm in vms if search.strip().casefold() in vm.name.casefold()],
+            chosen_vm=next((vm for vm in vms if (vm.uuid or vm.name) == query.get("vm")), None),
             listing=pages.backup_listing(stored, names, search, pages.page_number(query)),
             chosen=next((one for one in stored if one.id == query.get("point")), None),
         )
 
     async def restore(self, request: Request, login: Login) -> Response:
-        """Restore any backup of a target as a new disk."""
+        """Restore any backup of a target as a new disk, or as a whole VM."""
 
         async def change(form: Form) -> Later:
             target, point = request.path_params["name"], form.get("point", "")
+            if "vm" in form:
+                return await restore_vm(self._desk, target, form)
             return await restore_point(self._desk, target, point, form)
 
         return await self._change(request, login, change, self.target)

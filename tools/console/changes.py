@@ -31,6 +31,7 @@ from sheepfs.api.schedules import manage, manual, members, status, taking
 from sheepfs.api.session import Session
 from sheepfs.api.text import message, moment
 from sheepfs.api.transfer.access import Access
+from sheepfs.api.vms import restoring as vm_restoring
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
@@ -351,6 +352,25 @@ async def restore_point(desk: Desk, target: str, point_id: str, form: Form) -> L
         return Done(f"restored {point} from {target} as {new}")
 
     return Later(f"restoring a backup from {target} as {new}", do)
+
+
+async def restore_vm(desk: Desk, target: str, form: Form) -> Later:
+    """Restore a VM from the backup that the form names. It never replaces a disk."""
+    await targets.get(desk.client, target)
+    if not (name := form.get("name", "").strip()):
+        raise UsageError("give the VM a name")
+
+    async def do(on_progress: OnProgress) -> Done:
+        SHOW_PROGRESS.set(partial(_counting, on_progress))
+        async with targets.opened(desk.client, target) as repository:
+            try:
+                done = await vm_restoring.restore(desk.client, repository, form["vm"], name=name)
+            except VdiExistsError as error:
+                raise VdiExistsError(f"{name} or its disks exist: choose another name") from error
+        then = done.define_command and f". On the host that is to run it: {done.define_command}"
+        return Done(f"restored the VM {name} from {target}{then}")
+
+    return Later(f"restoring the VM {name} from {target}", do, is_backup=True)
 
 
 @contextmanager

@@ -37,6 +37,7 @@ from sheepfs.api.schedules import status as schedules
 from sheepfs.api.scrub import scrub_state
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.traffic import TrafficMonitor, get_history
+from sheepfs.api.vms import listing as vm_listing
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.traffic import KINDS
 
@@ -50,6 +51,8 @@ ALL_THE_SAME_S = 300.0
 """Disks are relisted at this interval even if no watch reported a change."""
 IN_USE_S = 30.0
 """The same while a page shows how much data the disks in use have, which no watch reports."""
+VMS_S = 60.0
+"""Each poll of the VMs makes every host ask its hypervisor."""
 MEMBERS_S = 30.0
 """Poll interval for etcd's members; they are also polled when a node comes or goes."""
 GATHER_S = 2.0
@@ -163,6 +166,7 @@ class Outlook:
         self._client = Client(self.session, connect or _no_connection)
         self.cold = ColdViews(self._client, lambda: bool(self.told[0].cold))
         self.targets = TargetViews(self._client)
+        self.vms = CachedView(self._list_vms, VMS_S, patience_s=5 * VMS_S)
         self.disk_history = DiskHistory(self.session)
         self.history_views = HistoryViews(self.session)
         self._cold_settings = CachedView(lambda: read_settings(self.session, self.told[0]), CALM_S)
@@ -196,6 +200,7 @@ class Outlook:
                 self.curves,
                 self.last_backups,
                 self.backups,
+                self.vms,
                 self._members,
                 *(self._cold_settings, self.cold.pools, self.cold.names, self.cold.disks),
             ):
@@ -297,6 +302,9 @@ class Outlook:
             self._events = (await list_events(self.session))[::-1]
             self._last_event = last
         return self._events
+
+    async def _list_vms(self) -> list[vm_listing.VmInfo]:
+        return await vm_listing.list_all(self._client)
 
     async def _list_last_backups(self) -> LastBackups:
         """List each disk's last backups, but only if one has changed."""

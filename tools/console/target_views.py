@@ -16,7 +16,9 @@ import trio
 
 from console.cached_views import CachedView
 from sheepfs.api.backups import targets
+from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
+from sheepfs.api.vms import saved
 
 EVERY_S = 120.0
 """Listing a bucket costs money. This cluster's own new backups show without this wait."""
@@ -41,6 +43,7 @@ class Contents(NamedTuple):
 
     backups: Sequence[Backup]
     damaged: int
+    vms: Sequence[saved.SavedVm] = ()
 
 
 class TargetViews:
@@ -69,8 +72,8 @@ class TargetViews:
             self._views[target].changed()
         return self._views[target]
 
-    async def _read(self, target: str, known: dict[str, Backup]) -> Contents:
-        """List a target. `known` has the backups of earlier calls, by their manifests' names."""
+    async def _read(self, target: str, known: dict[str, Point]) -> Contents:
+        """List a target. `known` has the points of earlier calls, by their manifests' names."""
         damaged = 0
         async with targets.opened(self._client, target) as repository:
             listing = await repository.listing()
@@ -81,8 +84,10 @@ class TargetViews:
                 points, errors = await repository.read_points(listing, new[first : first + BATCH])
                 damaged += len(errors)
                 for one in points:
-                    backup = Backup(one.id, one.name, one.tag, one.created, one.size, one.disk)
-                    known[listing.finished[one.id]] = backup
-        return Contents(
-            sorted(known.values(), key=lambda one: (one.created, one.id))[::-1], damaged
-        )
+                    known[listing.finished[one.id]] = saved.brief(one)
+            points = sorted(known.values(), key=lambda one: (one.created, one.id), reverse=True)
+            vms = await saved.among(repository, points)
+        backups = [
+            Backup(one.id, one.name, one.tag, one.created, one.size, one.disk) for one in points
+        ]
+        return Contents(backups, damaged, vms)

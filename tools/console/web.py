@@ -160,6 +160,7 @@ class Web:
             Route("/schedules/{name}", known(self._backups.change_schedule), methods=["POST"]),
             Route("/targets/{name}", known(self._backups.target), methods=["GET"]),
             Route("/targets/{name}", known(self._backups.restore), methods=["POST"]),
+            Route("/vms", known(self._backups.vms), methods=["GET"]),
             Route("/alerts", known(news(self._backups.alerts, see.backups)), methods=["GET"]),
             Route("/alerts", known(self._change_mute), methods=["POST"]),
             Route("/hosts", known(hosts), methods=["GET"]),
@@ -615,7 +616,7 @@ def _page_before(request: Request) -> str:
     """Return the console's page that sent a form; the overview if that is unknown."""
     found = re.fullmatch(
         r"https?://[^/]+"
-        r"((?:/(?:disks|backups|schedules|targets|hosts|drives|alerts|trash)[^?]*|/jobs|/)(?:\?.*)?)",
+        r"((?:/(?:disks|backups|schedules|targets|vms|hosts|drives|alerts|trash)[^?]*|/jobs|/)(?:\?.*)?)",
         request.headers.get("referer", ""),
     )
     return found[1] if found else "/"

@@ -32,12 +32,13 @@ S3_OPTIONS = (
     ),
     Argument("--ca", metavar="FILE", completer=files, help="CA certificates (PEM) of the server"),
 )
+KEY_FILE = Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location")
 _TARGET = (
     Argument("target", metavar="TARGET", help="its name, or its location", completer=TARGETS),
-    Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location"),
+    KEY_FILE,
     *S3_OPTIONS,
 )
-_AS_OF = Argument(
+AS_OF = Argument(
     "--as-of",
     generation=1,
     metavar="TIME",
@@ -53,6 +54,8 @@ def uses_only_a_target(arguments: Namespace) -> bool:
     """
     match arguments.function:
         case "backup_list" | "backup_mount" | "backup_verify" | "backup_prune" | "backup_forget":
+            return bool(arguments.key_file)
+        case "vm_list":
             return bool(arguments.key_file)
         case "backup_restore":
             return bool(arguments.key_file and arguments.file)
@@ -143,7 +146,7 @@ AREA = Area(
           sheepctl backup list s3://bucket/site1 vm1 --key-file KEY    needs no cluster
         """,
         *_TARGET,
-        _AS_OF,
+        AS_OF,
         _DISKS,
         flag("--ids", "only the ids, one a line"),
     ),
@@ -161,7 +164,7 @@ AREA = Area(
         data is there. After an interruption, the same command goes on with the rest.
         """,
         *_TARGET,
-        _AS_OF,
+        AS_OF,
         Argument(
             "names",
             metavar="VDI[@TAG]|POINT",
@@ -207,7 +210,7 @@ AREA = Area(
         To copy a file out, or start a VM: docs/operation/runbooks/open-backup.md
         """,
         *_TARGET,
-        _AS_OF,
+        AS_OF,
         Argument("directory", metavar="DIR", help="an empty directory", completer=files),
         Argument(
             "--owner",
@@ -236,7 +239,7 @@ AREA = Area(
         next backup sends that data again.
         """,
         *_TARGET,
-        _AS_OF,
+        AS_OF,
         _DISKS,
     ),
     Command(

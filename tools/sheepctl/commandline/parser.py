@@ -36,13 +36,14 @@ from sheepctl.commandline import (
     trash,
     units,
     vdi,
+    vm,
 )
 from sheepctl.commandline.command import Area, where
 from sheepfs.service import Parser, add_version
 
 AREAS = (
     *(quickstart, status, cluster, join, leave, host, drive, node, scrub, top, events),
-    *(vdi, object, snapshot, trash, quota, cold, backup, schedule, alert),
+    *(vdi, object, snapshot, trash, quota, cold, backup, schedule, vm, alert),
     *(console, ebs, identity, metadata, inspect, rescue, report, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."

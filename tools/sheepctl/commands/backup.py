@@ -46,7 +46,9 @@ _Item = TypeVar("_Item")
 
 
 @asynccontextmanager
-async def _opened(arguments: Namespace, client: Client | None = None) -> AsyncIterator[Repository]:
+async def opened_target(
+    arguments: Namespace, client: Client | None = None
+) -> AsyncIterator[Repository]:
     """Open the target. Only one that is given by its name needs a cluster."""
     share_one_heap()
     access = s3_access(arguments)
@@ -111,7 +113,7 @@ async def _each(
     return 1 if failed or any(facts.get("damaged") for facts in done) else 0
 
 
-def _tune_malloc() -> None:
+def tune_malloc() -> None:
     """Before etcd is opened: its threads would get heaps of their own, which later ones inherit."""
     share_one_heap()
     keep_freed_memory()
@@ -138,13 +140,13 @@ async def _disks(repository: Repository, texts: Sequence[str]) -> list[str]:
 
 async def backup_run(arguments: Namespace) -> int:
     _check_names_or_all(arguments)
-    _tune_malloc()
+    tune_malloc()
     async with open_client(arguments) as client, client.connected() as client:
         found = [await snapshots.resolve_either(client, text) for text in arguments.names]
         if arguments.all:
             found += await manual.all_disks(client)
         disks = [each.vdi_id if isinstance(each, SnapshotInfo) else each.id for each in found]
-        opening = _opened(arguments, client)
+        opening = opened_target(arguments, client)
         async with (
             sending.opened_for(client, arguments.target, disks, opening) as repository,
             manual.prepared(client, repository, found, full=arguments.full) as run,
@@ -161,7 +163,7 @@ async def backup_run(arguments: Namespace) -> int:
 
 
 async def backup_list(arguments: Namespace) -> int:
-    async with _opened(arguments) as repository:
+    async with opened_target(arguments) as repository:
         known = await repository.points()
     names = [points.disk_name(known, text) for text in arguments.names]
     times = points.listed_times(known)
@@ -180,13 +182,13 @@ async def backup_list(arguments: Namespace) -> int:
 
 async def backup_restore(arguments: Namespace) -> int:
     _check_restore(arguments)
-    _tune_malloc()
+    tune_malloc()
     async with AsyncExitStack() as stack:
         client = None
         if not arguments.file:
             client = await stack.enter_async_context(open_client(arguments))
             client = await stack.enter_async_context(client.connected())
-        repository = await stack.enter_async_context(_opened(arguments, client))
+        repository = await stack.enter_async_context(opened_target(arguments, client))
         repository.shares_listing = True
         chosen, broken = await _choose(arguments, repository)
 
@@ -268,14 +270,14 @@ async def _restore(
 
 
 async def backup_mount(arguments: Namespace) -> int:
-    _tune_malloc()
+    tune_malloc()
     async with AsyncExitStack() as stack:
         if targets.is_url(arguments.target) or arguments.key_file:
-            repository = await stack.enter_async_context(_opened(arguments))
+            repository = await stack.enter_async_context(opened_target(arguments))
         else:
             # Only the target stays open: the mount must outlive the cluster.
             async with open_client(arguments) as client:
-                repository = await stack.enter_async_context(_opened(arguments, client))
+                repository = await stack.enter_async_context(opened_target(arguments, client))
         await mount_and_wait(arguments, repository)
     return 0
 
@@ -292,7 +294,7 @@ async def _review(arguments: Namespace, repository: Repository, damaged: Sequenc
 
 
 async def backup_verify(arguments: Namespace) -> int:
-    async with _opened(arguments) as repository:
+    async with opened_target(arguments) as repository:
         found = await verifying.verify(repository, await _disks(repository, arguments.names))
         await _review(arguments, repository, [each.id for each in found.damaged])
     damaged = [
@@ -329,7 +331,7 @@ async def backup_prune(arguments: Namespace) -> int:
             spared = await pruning.disks_to_spare(client)
             if wrong := await clocks.disagreement(client):
                 raise ClockError(f"nothing was pruned, because {wrong}")
-    async with _opened(arguments) as repository:
+    async with opened_target(arguments) as repository:
         with repository.caching_manifests():
             done = await pruning.prune(
                 repository,
@@ -369,7 +371,7 @@ async def backup_prune(arguments: Namespace) -> int:
 
 
 async def backup_forget(arguments: Namespace) -> int:
-    async with _opened(arguments) as repository:
+    async with opened_target(arguments) as repository:
         await pruning.forget(repository, arguments.ids)
         await _review(arguments, repository, ())
     lines = [f"Forgot {backup}" for backup in arguments.ids]

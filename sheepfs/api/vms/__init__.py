@@ -1,0 +1,1 @@
+"""Whole VMs: listing them, restoring them from a target, and defining them on a host."""

@@ -1,0 +1,157 @@
+"""Changing the XML of a libvirt domain. Pure.
+
+Source: https://libvirt.org/formatdomain.html.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
+
+from sheepfs.api.hypervisor.vm_archive import TPM_BACKEND
+
+_QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
+_EXCLUSIVE = {
+    "devices/hostdev": "a device of the host",
+    "devices/interface[@type='hostdev']": "a network card of the host",
+    "devices/interface[@type='vhostuser']": "a vhost-user interface",
+    "devices/tpm/backend[@type='passthrough']/..": "the host's TPM",
+    "devices/tpm/backend[@type='external']/..": "an external TPM",
+    "devices/filesystem": "a shared directory",
+    "devices/memory/source/path/../..": "persistent memory",
+    "devices/shmem": "shared memory",
+    "devices/lease": "a lease",
+    f"{_QEMU}commandline": "extra arguments for QEMU",
+    f"{_QEMU}override": "overridden properties of devices",
+}
+"""Through these, a copy could change the original's data, or take what the original needs."""
+_CHOSEN_BY_LIBVIRT = (
+    "sysinfo/system/entry[@name='uuid']",
+    "devices/interface/target",
+    "devices/interface/virtualport[@type='openvswitch']/parameters",
+    "devices/channel[@type='unix']/source",
+    "devices/vsock/cid",
+    "devices/*/log",
+    "os/nvram/source",
+    f"{TPM_BACKEND}/source[@type='dir']",
+)
+"""These must differ between two domains, and a domain works without them."""
+
+
+def as_text(domain: Element) -> str:
+    """Return the XML."""
+    return ElementTree.tostring(domain, encoding="unicode")
+
+
+def is_same(one: Element, other: Element) -> bool:
+    """Return whether two definitions differ at most in their layout and generation ids."""
+
+    def canonical(domain: Element) -> str:
+        remove(domain := deepcopy(domain), "genid")
+        return ElementTree.canonicalize(as_text(domain), strip_text=True)
+
+    return canonical(one) == canonical(other)
+
+
+def remove(root: Element, path: str) -> bool:
+    """Remove the elements at a path, and return whether there were any."""
+    parents = {child: parent for parent in root.iter() for child in parent}
+    found = root.findall(path)
+    for element in found:
+        parents[element].remove(element)
+    return bool(found)
+
+
+def layers(disk: Element) -> Iterator[Element]:
+    """Yield a disk and the files below it, such as `backingStore`, as far as they have sources."""
+    return (each for each in disk.iter() if source_of(each))
+
+
+def source_of(layer: Element) -> str:
+    """Return a layer's path, its `pool/volume`, or its name on a server; empty if it has none."""
+    source = layer.find("source")
+    if source is None:
+        return ""
+    if source.get("pool"):
+        return f"{source.get('pool')}/{source.get('volume')}"
+    names = (source.get(key) for key in ("file", "dev", "dir", "path", "name", "protocol", "type"))
+    return next(filter(None, names), "")
+
+
+def format_of(layer: Element) -> str:
+    """Return a layer's format. libvirt never probes one, because a guest could fake a header."""
+    named = layer.findall("driver[@type]") + layer.findall("format[@type]")
+    return named[0].attrib["type"] if named else "raw"
+
+
+def set_source(layer: Element, path: str) -> None:
+    """Make a layer use a file."""
+    layer.set("type", "file")
+    for source in layer.findall("source"):
+        kept = {key: text for key, text in source.items() if key == "startupPolicy"}
+        source.attrib = {**kept, "file": path}
+
+
+def is_cdrom(disk: Element) -> bool:
+    """Return whether a disk is a medium that no guest can change."""
+    return disk.get("device") == "cdrom"
+
+
+def set_nvram(domain: Element, path: str) -> None:
+    """Name the file with the UEFI variables."""
+    if (nvram := domain.find("os/nvram")) is None:
+        nvram = ElementTree.SubElement(domain.findall("os")[0], "nvram")
+    if nvram.find("source") is None:
+        nvram.text = path
+    else:
+        set_source(nvram, path)
+
+
+def make_copy(domain: Element, name: str, uuid: str, sources: Mapping[str, str]) -> list[str]:
+    """Turn a domain into one that can run beside it. Return what had to be left out.
+
+    Args:
+        sources: the new path for each source that was copied.
+    """
+    domain.findall("name")[0].text, domain.findall("uuid")[0].text = name, uuid
+    left_out = [what for path, what in _EXCLUSIVE.items() if remove(domain, path)]
+    for path in _CHOSEN_BY_LIBVIRT:
+        remove(domain, path)
+    for nvram in domain.iterfind("os/nvram"):
+        nvram.text = None
+        nvram.attrib.pop("type", None)
+    for source in domain.iterfind(f"{TPM_BACKEND}/source"):
+        source.set("path", f"{source.get('path')}-{uuid}")
+    for number, mac in enumerate(domain.iterfind("devices/interface/mac")):
+        digest = hashlib.sha256(f"{uuid}/{number}".encode()).digest()
+        mac.set("address", f"52:54:00:{digest[:3].hex(':')}")
+    for devices in domain.iterfind("devices"):
+        _free_consoles(devices)
+        for disk in devices.findall("disk"):
+            # libvirt then follows the images' headers, which the restore has checked.
+            remove(disk, "backingStore")
+            if (old := source_of(disk)) in sources:
+                set_source(disk, sources[old])
+            elif old and not is_cdrom(disk):
+                devices.remove(disk)
+                left_out.append(f"the disk {old}")
+    return left_out
+
+
+def _free_consoles(devices: Element) -> None:
+    """Let libvirt choose the ports, sockets and terminals of a copy."""
+    for device in devices:
+        kind = device.get("type")
+        if device.tag == "graphics" and kind in ("vnc", "spice"):
+            for element in device.iter():
+                for key in ("port", "tlsPort", "websocket", "socket"):
+                    element.attrib.pop(key, None)
+            device.set("autoport", "yes")
+        elif device.tag in ("serial", "parallel", "console", "channel"):
+            is_fixed = kind in ("file", "pipe", "dev", "unix", "tcp", "udp")
+            if is_fixed and remove(device, "source"):
+                remove(device, "protocol")
+                device.set("type", "pty")

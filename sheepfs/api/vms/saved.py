@@ -1,0 +1,184 @@
+"""The VMs that a backup target has, and the choice of one backup."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from sheepfs.api.backups import catalogue
+from sheepfs.api.backups.points import Point, choose_at, oldest_first
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sets import Sets, complete_sets, vm_of
+from sheepfs.api.text import command, moment, some_of
+from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.core.errors import UsageError, VdiNotFoundError
+from sheepfs.core.vm_sets import proxmox_vm
+from sheepfs.feedback import note, progress
+
+_MANIFESTS_AT_ONCE = 256
+_NO_SETTINGS = DiskSettings()
+
+
+@dataclass(frozen=True, slots=True)
+class VmBackup:
+    """A complete backup of a VM: its disks at one instant."""
+
+    id: str
+    name: str
+    """The VM's name at that time, or Proxmox's VMID."""
+    uuid: str
+    host: str
+    created: float
+    tag: str
+    disks: dict[str, str] = field(hash=False)
+    """The id of each disk's point, by the disk's name."""
+    size: int
+    """Of all those disks, in bytes."""
+    state: str
+    """The id of the point with the definition; empty if none was saved."""
+    uncovered: tuple[str, ...]
+    """What the VM had, but this backup lacks."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedVm:
+    """A VM in a target, under its last name."""
+
+    name: str
+    uuid: str
+    host: str
+    backups: tuple[VmBackup, ...]
+    """The complete ones, oldest first."""
+    incomplete: str
+    """What its newest backup lacks, as a sentence; empty if that one is complete."""
+
+    @property
+    def uncovered(self) -> tuple[str, ...]:
+        """What a restore would not bring back."""
+        lacking = self.backups[-1].uncovered if self.backups else ()
+        return (*lacking, self.incomplete) if self.incomplete else lacking
+
+
+async def list_all(repository: Repository) -> list[SavedVm]:
+    """Return the VMs of a target by name, also deleted ones and those of other clusters."""
+    return await among(repository, await read_points(repository))
+
+
+async def read_points(repository: Repository, until: Collection[str] = ()) -> list[Point]:
+    """Return a target's points, as `brief` leaves them.
+
+    Args:
+        until: keys of VMs. Older points are skipped once each of them has a complete set.
+    """
+    listing, points = await repository.listing(), list[Point]()
+    ids = sorted(listing.finished, reverse=True)
+    with progress(f"listing {repository.name}", len(ids), things=True) as moved:
+        for start in range(0, len(ids), _MANIFESTS_AT_ONCE):
+            batch = ids[start : start + _MANIFESTS_AT_ONCE]
+            intact, damaged = await repository.read_points(listing, batch)
+            points += map(brief, intact)
+            for backup, error in sorted(damaged.items()):
+                note(f"point {backup} of {repository.name} is left out: {error}")
+            moved(len(batch))
+            if until:
+                whole = complete_sets([point for point in points if vm_of(point) in until])
+                if {vm_of(members[0]) for members in whole}.issuperset(until):
+                    break
+    return points
+
+
+def brief(point: Point) -> Point:
+    """Drop the tables, which take gigabytes for thousands of points. Never restore the result."""
+    return replace(point, pages={}, digests=None, settings=_NO_SETTINGS)
+
+
+async def among(repository: Repository, points: Sequence[Point]) -> list[SavedVm]:
+    """Return the VMs to which some points of a target belong."""
+    deleted = set()
+    # Only the sets of earlier releases, which are inferred, depend on what was deleted.
+    if any(not point.vm_set and proxmox_vm(point.name) for point in points):
+        deleted = {disk.point.disk for disk in (await catalogue.read(repository)).deleted}
+    ordered = oldest_first(points)
+    sets, names = Sets(ordered, deleted), {point.disk: point.name for point in ordered}
+    backups: dict[str, list[VmBackup]] = defaultdict(list)
+    for members in sets.complete:
+        if key := vm_of(members[0]):
+            backups[key].append(_describe(members, names))
+    with_sets = {point.id: point for own in sets.disks for point in own}
+    newest = {vm_of(with_sets[point.id]): with_sets[point.id] for point in ordered}
+    found = []
+    for key, point in newest.items():
+        if key and (last := point.vm_set):
+            lacking = sets.lacking(point)
+            incomplete = lacking and f"the backup of {moment(point.created)} lacks {lacking}"
+            found.append(SavedVm(last.vm, last.uuid, last.host, tuple(backups[key]), incomplete))
+    return sorted(found, key=lambda vm: (vm.name, vm.uuid))
+
+
+def _describe(members: Sequence[Point], names: dict[str, str]) -> VmBackup:
+    first, vm_set = members[0], members[0].vm_set
+    assert vm_set is not None
+    disks = sorted((each for each in members if each.vdi != vm_set.state), key=lambda p: p.name)
+    uncovered = [] if vm_set.state else ["no definition was saved"]
+    for vdi in vm_set.left_out:
+        if name := names.get(f"{first.cluster}/{vdi}"):
+            uncovered.append(f"{name} is backed up separately, for sheepctl backup restore")
+        else:
+            uncovered.append(f"the disk with the id {vdi} has no backup in this target")
+    return VmBackup(
+        id=vm_set.id,
+        name=vm_set.vm,
+        uuid=vm_set.uuid,
+        host=vm_set.host,
+        created=min(point.created for point in members),
+        tag=first.tag,
+        disks={point.name: point.id for point in disks},
+        size=sum(point.size for point in disks),
+        state=next((point.id for point in members if point.vdi == vm_set.state), ""),
+        uncovered=tuple(uncovered),
+    )
+
+
+def named(vms: Sequence[SavedVm], text: str, target: str) -> list[SavedVm]:
+    """Return the VMs with this name or UUID, or else with this former name or backup.
+
+    Raises:
+        VdiNotFoundError: there is none.
+    """
+    found = [vm for vm in vms if text and text in (vm.name, vm.uuid)] or [
+        vm for vm in vms if any(text in (backup.name, backup.id) for backup in vm.backups)
+    ]
+    if not found:
+        raise VdiNotFoundError(
+            f"{target} has no VM {text!r}: {command('sheepctl vm list', target)} shows its VMs, and"
+            " sheepctl backup list its single disks"
+        )
+    return found
+
+
+async def choose(repository: Repository, text: str, at: str | None) -> tuple[SavedVm, VmBackup]:
+    """Return a VM's newest complete backup, as of a time if one is given. Raises UsageError."""
+    points = {point.id: point for point in await read_points(repository)}
+    vm, *others = named(await among(repository, [*points.values()]), text, repository.name)
+    if others:
+        raise UsageError(
+            f"{repository.name} has several VMs called {text}. Give a UUID"
+            f" ({some_of([each.uuid for each in (vm, *others) if each.uuid])}), or the id of a"
+            f" backup from {command('sheepctl vm list', repository.name, text)}"
+        )
+    backups = [backup for backup in vm.backups if backup.id == text] or vm.backups
+    if not backups:
+        raise VdiNotFoundError(
+            f"{vm.name} has no complete backup: {vm.incomplete}. sheepctl backup restore can bring"
+            " back its single disks"
+        )
+    if at is None:
+        return vm, backups[-1]
+    # One point stands for each backup, so that a time means the same as for a single disk.
+    by_point = {min(backup.disks.values(), default=backup.state): backup for backup in backups}
+    stand_ins = [
+        replace(points[point], name=vm.name, created=backup.created, cluster="")
+        for point, backup in by_point.items()
+    ]
+    return vm, by_point[choose_at(stand_ins, [], at)[0].id]
