@@ -142,9 +142,13 @@ class Months:
         had = ((day, vms[vm]) for day, vms in self.wanted.items())
         return [day for day, disks in had if disks and disks <= self.arrived[day].keys()]
 
-    def has_ended(self, disks):
+    def has_ended(self, vm, disks):
+        """Return whether one of the disks has expired, as have all that the VM had last."""
         days = max(pruning.DELETED_S, self.keep.reach_s(DAY)) / DAY
-        return all(self.day - self.deleted_on.get(vdi, self.day) >= days for vdi in disks)
+        expired = {vdi for vdi, day in self.deleted_on.items() if self.day - day >= days}
+        last = {vdi: day for day in sorted(self.arrived) for vdi in self.arrived[day]}
+        own = {vdi for vdi, day in last.items() if vdi in self.wanted[day][vm]}
+        return disks & expired and own <= expired
 
     async def check(self):
         repository = self.target.open()
@@ -155,7 +159,7 @@ class Months:
             days = self.complete(vm)[-max(self.keep.last, 1) :]
             for day in days:
                 disks = self.wanted[day][vm]
-                if self.has_ended(disks):
+                if self.has_ended(vm, disks):
                     continue
                 for vdi in disks:
                     point = listed.get(self.arrived[day][vdi])

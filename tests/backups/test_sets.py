@@ -8,14 +8,16 @@ from api.scheduling import add, tags
 
 from backups.in_memory import BLOCK, Blocks
 from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
-from sheepfs.api.backups import choosing, pruning, restoring, target_clock
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.backups import choosing, pruning, restoring, sending, target_clock
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.writing import write_point
-from sheepfs.api.schedules import manage, running
+from sheepfs.api.schedules import manage, offsite, running
+from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.core.vm_sets import VM_SET, VmSet
 
 DAY = 86400
 A, B = "images/100/a.raw", "images/100/b.raw"
@@ -72,6 +74,7 @@ def test_the_format_of_a_set_stays_readable():
         ("ab aB b", "db", "a2 b3", False),
         ("ab -a", "db", "a1 b1", False),
         ("ab -a -b", "db", "a2 b3", False),
+        ("ab -ab aB", "db", "a2 b2", False),
         ("-ab aB", "db", "a1 b1", False),
         ("ab aB", "", "a1 b1", False),
         ("ab -a", "", "a2 b1", True),
@@ -99,9 +102,10 @@ async def test_a_vm_without_a_complete_set_is_reported(target):
     assert (brief(choice.points()), list(choice.broken)) == ("a1 b2 c2", ["db"])
 
 
-async def test_an_incomplete_first_backup_after_a_failover_is_passed_over(target):
-    await store(target, "ab")
-    repository = await store(target, "aB", cluster="other", continues="c/97", tag="9")
+@pytest.mark.parametrize(("first", "vm"), [("ab", "db"), ("-ab", "db"), ("ab", "")])
+async def test_an_incomplete_first_backup_after_a_failover_is_passed_over(target, first, vm):
+    await store(target, first, vm)
+    repository = await store(target, "aB", vm, cluster="other", continues="c/97", tag="9")
     assert brief(await choosing.choose_all(repository)) == "a1 b1"
 
 
@@ -183,6 +187,28 @@ async def test_a_promotion_names_a_vm_that_never_arrived_whole(monkeypatch):
         await fetch_only_a(second, monkeypatch)
         target.requests_left = 0
         assert "VM 100" in (await manage.promote(second.client, "dr")).behind[A]
+
+
+async def test_a_promotion_names_a_newer_point_that_it_passes_over():
+    async with two_sites() as (first, second, target):
+        await night(first, b"1" * BLOCK)
+        await first.write(A, 0, b"2")
+        alone = await sending.run(first.client, target.open(), A)
+        assert alone.point.id in (await manage.promote(second.client, "dr")).behind[A]
+        assert await disks_of(second) == {A: b"1" * BLOCK, B: b"1" * BLOCK}
+
+
+async def test_a_run_skips_a_vm_of_which_an_earlier_run_still_sends_a_disk():
+    async with two_sites() as (site, _, target):
+        await night(site, b"1" * BLOCK)
+        disks, outcome = await vdis.list_all(site.client), Outcome()
+        marks = {VM_SET: VmSet(tuple(disk.id for disk in disks), "100").encode()}
+        await site.snapshot(A, "later", marks)
+        taken = [await snapshots.get(site.client, f"{A}@later")]
+        schedule = (await manage.get(site.client, "out")).schedule
+        with outcome.reserve(disks[1].id):
+            await offsite.back_up(site.client, "out", schedule, taken, outcome)
+        assert (outcome.has_skipped, len(await target.open().points())) == (True, 2)
 
 
 async def test_backups_outlive_their_snapshots_and_are_still_pruned():

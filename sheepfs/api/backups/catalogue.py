@@ -167,7 +167,7 @@ async def publish(client: Client, repository: Repository, given_up: Collection[s
     tombstones = {TOMBSTONES + max(each.points) for each in own if each.is_deleted}
     revived = {TOMBSTONES + max(each.points) for each in own if not each.is_deleted}
     listed = {each.name for each in index.listing.objects}
-    if tombstones - listed and await _is_clock_wrong(client, repository):
+    if tombstones - listed and await target_clock.disagreement(client, repository, None):
         tombstones.clear()  # A date that is too early would shorten the life of the points.
     await for_each(lambda new: repository.put(new, b"\n"), tombstones - listed, IN_FLIGHT)
     # The previous catalogue stays, for a reader that has just listed it.
@@ -177,10 +177,6 @@ async def publish(client: Client, repository: Repository, given_up: Collection[s
     old.update(each.name for each in own_stored if each.modified > time.time() + CLOCK_SKEW_S)
     with suppress(DeniedError):  # Then a prune with other credentials deletes them.
         await repository.delete(sorted(old | (revived & listed)))
-
-
-async def _is_clock_wrong(client: Client, repository: Repository) -> bool:
-    return bool(await target_clock.disagreement(client, repository, await repository.listing()))
 
 
 async def _own_entries(client: Client, index: _Index) -> list[Entry]:

@@ -25,6 +25,8 @@ class Choice:
     sets: Sets
     passed_over: dict[str, str] = field(default_factory=dict)
     """By the disk's name: why its newest point was not chosen."""
+    waiting: dict[str, Point] = field(default_factory=dict)
+    """Those points, for the disks that still exist."""
     broken: dict[str, str] = field(default_factory=dict)
     """By name, the VMs that have no complete set, and what they lack."""
     warnings: list[str] = field(default_factory=list)
@@ -108,6 +110,7 @@ class _Chooser:
             return disk._replace(point=replace(newest, name=name))
         if newest.id in self._existing:
             self._held_back.add(vm_of(newest))
+            self._choice.waiting[name] = newest
         lacking = self._sets.lacking(newest) or "the other disks of its VM"
         outcome = f"taking {best.tag}" if best else "its VM is restored as it was before"
         self._choice.passed_over[name] = (
@@ -117,11 +120,14 @@ class _Chooser:
 
     def _has_just_joined(self, point: Point) -> bool:
         """Return whether the VM has a complete set from before it had this disk."""
+        related = self._sets.members(point) if vm_of(point) else [point]
+        if any(self._best.get(each.took_over) for each in related):
+            return True
         if not (point.vm_set and vm_of(point)):
             return False
         relatives = [f"{point.cluster}/{vdi}" for vdi in point.vm_set.disks]
-        # After a restore or a failover, all its disks are new.
-        relatives += [member.continues for member in self._sets.members(point)]
+        # After a restore, all its disks are new.
+        relatives += [member.continues for member in related]
         return any(vm_of(best) == vm_of(point) for best in map(self._best.get, relatives) if best)
 
     def _report_incomplete(self, point: Point) -> None:

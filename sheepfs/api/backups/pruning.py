@@ -55,7 +55,7 @@ from sheepfs.api.backups.versions import is_overwritten
 from sheepfs.api.client import Client
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
-from sheepfs.core.vm_sets import proxmox_vm
+from sheepfs.core.vm_sets import is_state_disk, proxmox_vm
 from sheepfs.feedback import note, progress
 
 ABANDONED_AFTER_S = 86400.0
@@ -195,14 +195,11 @@ def _outdated(
             old.update(surplus(own))
             due.update(_expiring(own, expired, also_manual=is_explicit))
     kept = sets.kept(surplus, ruled)
-
-    def completes_a_vm(point: Point) -> bool:
-        if is_explicit or point not in kept or not (point.vm_set and vm_of(point)):
-            return False
-        data = (each for each in sets.members(point) if each.vdi != point.vm_set.state)
-        return not sets.missing(point) and any(each not in due for each in data)
-
-    return (old - kept) | {point for point in due if not completes_a_vm(point)}
+    newest = (points[-1] for points in sets.disks)
+    living = {vm_of(point) for point in newest if not (point in due or is_state_disk(point.name))}
+    living.discard("")
+    needed = {point for point in kept if vm_of(point) in living and not sets.missing(point)}
+    return (old - kept) | (due if is_explicit else due - needed)
 
 
 async def _unless_damaged(

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from sheepfs.api import snapshots
 from sheepfs.api.backups.following import DELETED_KEEP_S, Steps
-from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.points import Point, includes, versions_of
 from sheepfs.api.backups.sets import Sets
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
@@ -26,6 +26,8 @@ from sheepfs.feedback import note
 
 RECEIVED = INTERNAL + "received-set"
 """Attribute of a standby's snapshot: a `ReceivedSet`."""
+_MISSING = "0/1"
+"""Stands for the members that the target lacks. No disk has the id 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,11 @@ class ReceivedSet(Record):
     vm: str
     cluster: str
     snapshots: str
-    """Their ids in that cluster, separated by spaces. 0 stands for those that the target lacked."""
+    """Each as `vdi/snapshot` in that cluster, separated by spaces."""
+
+    def identities(self) -> list[str]:
+        """Return those of its snapshots, as `Access.identity` gives them."""
+        return [f"{self.cluster}/{each}" for each in self.snapshots.split()]
 
 
 def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
@@ -46,10 +52,12 @@ def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
     """
     if not point.vm_set:
         return ""
-    ids = sorted(each.snapshot for each in sets.members(point) if each.id in covered)
+    ids = sorted(
+        f"{each.vdi}/{each.snapshot}" for each in sets.members(point) if each.id in covered
+    )
     if not sets.fits(point):
-        ids.append(0)
-    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(map(str, ids)))
+        ids.append(_MISSING)
+    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids))
     return received.encode().decode() if point.vm_set.vm or ids[1:] else ""
 
 
@@ -58,8 +66,7 @@ class Received:
 
     def __init__(self, access: Access, found: Sequence[ImageInfo]) -> None:
         self._access = access
-        identities = (access.identity(each).split("/") for each in found)
-        self._present = {(parts[0], parts[-1]) for parts in identities}
+        self._present = set(map(access.identity, found))
         self._updates: dict[str, list[ImageInfo]] = defaultdict(list)
         for each in sorted(found, key=lambda each: each.snapshot):
             if each.is_marked(UPDATED):
@@ -73,8 +80,7 @@ class Received:
         return cls(access, [*map(image_info, own)])
 
     def _is_whole(self, snapshot: ImageInfo) -> bool:
-        own = _set_of(snapshot.attributes)
-        return all((own.cluster, each) in self._present for each in own.snapshots.split())
+        return self._present.issuperset(_set_of(snapshot.attributes).identities())
 
     def _agreed(self, updates: Sequence[ImageInfo]) -> ImageInfo:
         """Return a disk's snapshot of the last set that has arrived whole.
@@ -105,11 +111,17 @@ class Received:
                     await self._roll_back(agreed, later)
 
     def broken(self) -> dict[str, str]:
-        """Return the disks of the VMs of which no set has arrived whole, each with its VM."""
+        """Return the disks that are ahead of a sibling and cannot go back, each with its VM."""
         agreed = [self._agreed(updates) for updates in self._updates.values()]
         vms = {each.name: _set_of(each.attributes).vm for each in agreed}
-        whole = {vms[each.name] for each in agreed if self._is_whole(each)}
-        return {name: vm for name, vm in vms.items() if vm and vm not in whole}
+        whole = {vms[each.name] for each in agreed if self._is_whole(each)} - {""}
+        reached = versions_of(self._present, {})
+        return {
+            each.name: vms[each.name]
+            for each in agreed
+            if vms[each.name] not in whole
+            and not all(includes(reached, one) for one in _set_of(each.attributes).identities())
+        }
 
     async def _roll_back(self, agreed: ImageInfo, later: Sequence[ImageInfo]) -> None:
         access = self._access

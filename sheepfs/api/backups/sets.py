@@ -46,6 +46,7 @@ class Sets:
         whole = [point for point in found.values() if not self.missing(point)]
         self.complete = [self.members(point) for point in whole]
         self._last_complete = {(point.cluster, vm_of(point)): point for point in whole}
+        self._newest_fitting = {(p.cluster, p.vdi): p for p in points if self.fits(p)}
 
     def members(self, point: Point) -> list[Point]:
         """Return the listed points of a point's set, that of its own disk first."""
@@ -72,7 +73,7 @@ class Sets:
     def has_left_vm(self, point: Point) -> bool:
         """Return whether a later complete set shows that the VM no longer has the point's disk."""
         last = self._last_complete.get((point.cluster, vm_of(point)))
-        if not (vm_of(point) and last and last.vm_set) or last.snapshot < point.snapshot:
+        if not (vm_of(point) and last and last.vm_set) or not _is_later(last, point):
             return False
         return point.vdi not in (*last.vm_set.disks, *last.vm_set.left_out)
 
@@ -81,7 +82,7 @@ class Sets:
         other = self._newest.get((point.cluster, vdi))
         if not (other and other.vm_set):
             return False
-        return other.snapshot > point.snapshot and point.vdi not in other.vm_set.disks
+        return _is_later(other, point) and point.vdi not in other.vm_set.disks
 
     def best(self, points: Sequence[Point]) -> Point | None:
         """Return the newest point of one of `disks` that fits the other disks of its VM."""
@@ -96,7 +97,7 @@ class Sets:
         if not (point.vm_set and vm_of(point)) or self.has_left_vm(point):
             return False
         others = set(point.vm_set.disks) - {point.vdi, point.vm_set.state}
-        newest = (self._newest[point.cluster, vdi] for vdi in others)
+        newest = (self._newest_fitting.get((point.cluster, vdi), point) for vdi in others)
         return any(each.vm_set and each.disk not in self._deleted for each in newest)
 
     def undecided(self) -> set[_Disk]:
@@ -127,10 +128,18 @@ class Sets:
                 for point in own:
                     series[point.cluster, point.vdi].append(point)
         kept = {best for points in self.disks if (best := self.best(points)) and best in ruled}
+        # A failing disk of no known VM gets sets of its own, but its last match may be needed.
+        for best in list(kept):
+            kept.update(each for each in self.members(best) if self._leaves_out(each, best.vdi))
         for points in series.values():
             for point in set(points) - set(surplus(points)):
                 kept.update(self.members(point) if vm_of(point) else [point])
         return kept
+
+    def _leaves_out(self, point: Point, vdi: int) -> bool:
+        """Return whether the newest set of a point's disk lacks a disk that belongs with it."""
+        newest = self._newest[point.cluster, point.vdi].vm_set
+        return newest is not None and vdi in newest.left_out
 
     def lacking(self, point: Point) -> str:
         """Name the disks that a point's set lacks."""
@@ -195,6 +204,11 @@ def _infer(points: Sequence[Point], deleted: Collection[str]) -> dict[str, VmSet
             disks = tuple(sorted(runs[point.tag]))
             inferred[point.id] = VmSet(disks, vmid, id=f"{vmid}@{point.tag}")
     return inferred
+
+
+def _is_later(point: Point, other: Point) -> bool:
+    """Snapshot ids go back with a cluster, and a slow disk's point is late: ask both."""
+    return point.snapshot > other.snapshot and point.id > other.id
 
 
 def _some(names: Sequence[str]) -> str:

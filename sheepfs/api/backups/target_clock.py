@@ -26,16 +26,19 @@ class ClockError(SheepError):
     """Two clocks disagree, so no age can be trusted."""
 
 
-async def confirmed_time(repository: Repository, listing: Listing) -> float:
+async def confirmed_time(repository: Repository, listing: Listing | None) -> float:
     """Return the present time, as far as the target confirms it.
 
     A target that takes no probe confirms only the date of its newest object.
+
+    Args:
+        listing: a recent object in it spares the probe.
 
     Raises:
         ClockError: the target's clock differs from this host's.
     """
     before = time.time()
-    newest = max((each.modified for each in listing.objects), default=before)
+    newest = max((each.modified for each in listing.objects), default=before) if listing else 0
     if abs(before - newest) <= CLOCK_SKEW_S:
         return before
     if (probed := await _probe(repository)) is None:
@@ -49,7 +52,7 @@ async def confirmed_time(repository: Repository, listing: Listing) -> float:
     return before
 
 
-async def disagreement(client: Client, repository: Repository, listing: Listing) -> str:
+async def disagreement(client: Client, repository: Repository, listing: Listing | None) -> str:
     """Return how the clocks of this host, the target and the cluster differ; empty if they agree.
 
     The cluster counts too, because a local directory has the same clock as this host.

@@ -111,7 +111,9 @@ class Capture:
         troubled = {
             disk.id
             for disk in covered
-            if disk.record.doubt or disk.name in failing or ("snapshot", disk.id) in self._own.busy
+            if disk.record.doubt
+            or disk.name in failing
+            or self._own.busy.keys() & {disk.id, ("snapshot", disk.id)}
         }
         has_rivals = target and self._found.vms
         schedules = [e.schedule for e in await status.list_all(self._client)] if has_rivals else []

@@ -315,7 +315,7 @@ async def promote(client: Client, name: str) -> Promoted:
             if not schedule.promoted:
                 left_s = max(give_up - trio.current_time(), offsite.LIST_S / 2)
                 await offsite.apply(connected, schedule, outcome, left_s, name)
-            behind, outcome.errors = outcome.errors, {}
+            behind, outcome.errors = outcome.passed_over | outcome.errors, {}
             disks = await offsite.settle(connected, schedule, outcome)
             behind = await offsite.make_whole(connected, name, outcome) | behind
         await _change(client, name, paused=True, promoted=True)

@@ -22,6 +22,7 @@ from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.taking import BACKED_UP
 from sheepfs.api.schedules.upkeep import Upkeep
+from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.vm_sets import VmSet, is_state_disk
@@ -60,7 +61,15 @@ async def back_up(
     if not outcome.may_start(_OPENING):
         return
 
+    def is_in_step(snapshot: SnapshotInfo) -> bool:
+        """Slow disks of one VM would otherwise send alternate runs, and complete no set."""
+        vm_set = VmSet.of(snapshot.record.attributes)
+        if not (vm_set and vm_set.vm) or vm_set in outcome.busy:
+            return True
+        return all(map(outcome.may_start, based.intersection(vm_set.disks)))
+
     def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
+        some = list(filter(is_in_step, some))
         return [
             (each, stack.enter_context(outcome.reserve(*_work_of(each))))
             for each in sorted(some, key=lambda each: (each.vdi_id not in based, each.allocated))
@@ -200,6 +209,9 @@ async def apply(
         # Also by its original: an earlier run may be fetching it under its former name.
         work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
         due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
+        # Slow disks of one set would otherwise fetch alternate runs, and complete none.
+        waiting = {marks[disk] for disk in based.intersection(work).difference(due)} - {""}
+        due = [disk for disk in due if marks[disk] not in waiting]
         releases = {
             disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
         }
@@ -229,7 +241,13 @@ async def _follow_catalogue(
     def matches(name: str) -> bool:
         return name in state_names or schedule.matches(name)
 
-    if waiting := sorted(filter(schedule.matches, choice.passed_over)):
+    outcome.passed_over = {
+        name: f"{choice.passed_over[name]}. To take it all the same: "
+        + command("sheepctl backup restore", repository.name, point.id, "--update")
+        for name, point in choice.waiting.items()
+        if schedule.matches(name) and point.cluster != client.session.config.cluster
+    }
+    if waiting := sorted(outcome.passed_over):
         more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
         outcome.notes.append(f"{waiting[0]}{more}: {choice.passed_over[waiting[0]]}")
     async with client.connect() as cluster:
@@ -253,7 +271,8 @@ async def make_whole(client: Client, name: str, outcome: Outcome) -> dict[str, s
     async with _received(client, name) as received:
         await received.make_whole(outcome)
         return {
-            disk: f"no backup has arrived for all disks of VM {vm}, so they may not match"
+            disk: f"no backup is here for all disks of {f'VM {vm}' if vm else 'its set'}, so they"
+            " may not match. A disk that the other site has deleted is in the trash"
             for disk, vm in received.broken().items()
         }
 

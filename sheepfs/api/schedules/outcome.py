@@ -48,6 +48,8 @@ class Outcome:
     older: tuple[str, float] | None = None
     tend_by: float | None = None
     """For these four, None means that this attempt has not looked."""
+    passed_over: dict[str, str] = field(default_factory=dict)
+    """On a standby, by disk: why its newest point was not applied."""
     clock: str = ""
     """How the clocks disagree, if that has kept something from expiring."""
     transfers: Turns = field(default_factory=Turns)

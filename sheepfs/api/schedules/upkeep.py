@@ -9,9 +9,11 @@ Always holds:
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 
@@ -27,7 +29,7 @@ from sheepfs.api.backups import (
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory, shows_marks
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Listing, Repository, marker_name
-from sheepfs.api.backups.store import DeniedError
+from sheepfs.api.backups.store import Bucket, DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import taking
@@ -90,7 +92,7 @@ class Upkeep:
                 )
                 outcome.older = place, now
         with outcome.step(step):
-            wait_s = 0 if wrong else await self._prune(listing)
+            wait_s = await (self._renew_locks() if wrong else self._prune(listing))
             if self._schedule.keep_snapshots:
                 wait_s = min(wait_s, _DAY_S)
             # A point that was kept for a restore outlives its snapshot: only a prune finds it.
@@ -196,6 +198,13 @@ class Upkeep:
         except DeniedError:
             self._note_denied()
         return IDLE_CHECK_S
+
+    async def _renew_locks(self) -> float:
+        """Like `_prune`, but nothing expires. Object Lock must not lapse over one wrong clock."""
+        if isinstance(self._repository.store, Bucket):
+            with suppress(DeniedError, target_clock.ClockError):
+                await pruning.prune(self._repository, retention.Keep(), abandoned_after_s=math.inf)
+        return 0
 
     def _note_denied(self) -> None:
         target = self._schedule.backup
