@@ -287,6 +287,7 @@ def test_a_backup_is_restored_and_axe_finds_no_fault(
             "/drives/1",
             "/schedules/nightly",
             "/targets/offsite",
+            "/vms",
             "/alerts",
             "/jobs",
             "/trash",

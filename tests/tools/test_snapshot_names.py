@@ -7,10 +7,12 @@ import json
 from contextlib import asynccontextmanager, nullcontext
 
 import pytest
+from vms.hosts import save
 
 from fakes.one_node import one_node
 from sheepctl.commandline.parser import build_parser, parse
 from sheepfs.api import audit, session
+from sheepfs.api.hypervisor.vm_archive import Archive
 from sheepfs.cluster import connecting
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import UsageError, VdiNotFoundError
@@ -30,6 +32,7 @@ USES = (
     "object locate {} 0",
     "backup run t {}",
     "backup restore t {} --file point{n}",
+    "vm define 100 --print --snapshot {}",
     "vdi rollback {}",
     "vdi rollback vm1 --now {}",
     "snapshot rollback {}",
@@ -73,12 +76,15 @@ def test_the_sweep_has_all_commands_that_take_a_snapshot():
 async def test_each_name_works_in_each_command(cluster):
     async with cluster() as sheepctl:
         await sheepctl("backup target add t ./target --key-file key")
+        await save(sheepctl.site, Archive("lxc", "100", ""))
+        await sheepctl("vdi snapshot .vms/100@daily")
         made = await sheepctl("vdi snapshot vm1@daily")
         await sheepctl("vdi snapshot vm1 --tag later")
         names = ("vm1@daily", "vm1.raw@daily", made["name"])
         for n, name in enumerate((*names, Ids(sheepctl.site.cluster).snapshot(made["id"]))):
             for line in USES:
                 await sheepctl(line.format(name, n=n))
+        await sheepctl.site.delete(".vms/100.raw")
         for name in ("daily", "@daily"):
             assert (await sheepctl(f"vdi rollback vm1 {name}"))["tag"] == "daily"
             await sheepctl(f"vdi backup vm1@later since{name} --since {name}")

@@ -22,6 +22,7 @@ from sheepfs.api.text import command, some_of
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
 from sheepfs.api.vms import libvirt_host, proxmox_host, unfinished
 from sheepfs.api.vms.choices import Choices
+from sheepfs.core.ebs_ids import SNAPSHOT, is_id
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
 from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note
@@ -58,7 +59,7 @@ async def define(
 
     Args:
         vm: its name, UUID or VMID.
-        snapshot: the tag of a snapshot of its state disk; None: the state that was saved last.
+        snapshot: a tag, or a snapshot of any of its disks; None: the state that was saved last.
         mount: where this host has mounted the cluster; None: it is searched for.
         definition: an edited text to use in place of the saved one.
         overwrite: replace this host's definition and state of the same VM.
@@ -109,8 +110,11 @@ async def read_archive(client: Client, vm: str, snapshot: str | None = None) -> 
         if states[1:]:
             uuids = some_of([Path(state.name).stem for state in states])
             raise UsageError(f"several VMs are called {vm}: give one of the UUIDs {uuids}")
+        tag = snapshot or ""
+        if "@" in tag[1:] or is_id(tag, SNAPSHOT):
+            tag = (await snapshots.resolve(client, tag)).tag
         access = Access(cluster, exact_names=True)
-        image = await access.image(await access.find(states[0].name, snapshot or ""))
+        image = await access.image(await access.find(states[0].name, tag.removeprefix("@")))
         return Archive.decode(await image.read(0, min(image.size, MAX_BYTES)))
 
 

@@ -102,6 +102,8 @@ def site(directory, number, guest):
         host = Hypervisor(number, *network, directory / "mnt", directory / "host")
         stack.callback(host.end)
         host.start(guest)
+        # The package swtpm-tools makes this directory, but the host has an empty /var/lib.
+        run(*host.enter(), "mkdir", "-m777", "/var/lib/swtpm-localca")
         yield Site(cluster, host)
 
 
