@@ -2,6 +2,7 @@
 
 import time
 from contextlib import asynccontextmanager, contextmanager
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -9,6 +10,7 @@ from backups.in_memory import MemoryStore
 
 from api.scheduling import add, ended, keys_of_problems, serving, tags, until
 from api.simulated import simulated
+from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import catalogue, choosing, pruning, restoring, sending, targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
@@ -16,8 +18,12 @@ from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DeniedError
+from sheepfs.api.hypervisor.guests import Guest
+from sheepfs.api.quotas import set_quota
 from sheepfs.api.schedules import manage, running
+from sheepfs.api.schedules.freezing import SNAPSHOT, Freezer
 from sheepfs.core.errors import UnreachableError
+from sheepfs.core.records import RequestRecord
 
 NEVER = 300 * 86400
 
@@ -114,3 +120,32 @@ async def test_a_promotion_waits_for_a_running_update_and_ends_the_standby(clien
             await manage.resume(client, "s")
             await ended(client)
             assert await keys_of_problems(client) == ["schedule:s:lag"]
+
+
+@simulated
+async def test_a_quota_stops_no_backup_whoever_takes_the_snapshot(client, two):
+    with fake_engine() as engine:
+        await set_quota(client, "/", size=0, snapshots=0)
+        await add(client, every_s=NEVER, backup="offsite")
+        assert not (await running.run_now(client, "s")).errors
+        assert len(engine.calls) == 1
+    request = RequestRecord(SNAPSHOT, {"schedule": "s", "tag": "t", "disks": f"[{two.vdi}]"})
+    hypervisor = Mock(with_sockets=lambda disks: {Guest("vm"): disks})
+    await Freezer(client, "ours", hypervisor).serve("ours", request, None)
+    assert "t" in await tags(client)
+
+
+@simulated
+async def test_snapshots_that_have_left_their_folder_still_expire(client, two):
+    async def owners():
+        return {each.vdi_id for each in await snapshots.list_all(client)}
+
+    old = await vdis.create(client, "team/web.raw", 1)
+    await add(client, patterns=["team/web"], every_s=NEVER, keep=Keep(last=1))
+    await running.run_now(client, "s")
+    await vdis.delete(client, old.id)
+    await client.catalog.entries.delete("team")
+    new = await vdis.create(client, "team/web.raw", 1)
+    assert await owners() == {old.id}
+    await running.run_now(client, "s")
+    assert await owners() == {new.id}

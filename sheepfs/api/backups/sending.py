@@ -32,15 +32,14 @@ from sheepfs.core.errors import (
     UsageError,
     VdiNotFoundError,
 )
-from sheepfs.core.names import INTERNAL, LOSS
+from sheepfs.core.names import LOSS
+from sheepfs.core.names import TAKEN_FOR as TAKEN_FOR
 from sheepfs.core.vm_sets import VM_SET, VmSet
 from sheepfs.feedback import note, progress
 from sheepfs.units import format_size
 
-TAKEN_FOR = INTERNAL + "backup"
-"""Attribute of a snapshot that `run` took: the name of the target."""
 _TAG = re.compile(r"backup-\d{4}-\d\d-\d\d-\d{6}(-[0-9a-f]{4})?")
-"""Tells whether such a snapshot of an earlier version, which lacks `OWN_TAG`, was renamed."""
+"""Tells whether `run`'s snapshot of an earlier version, which lacks `OWN_TAG`, was renamed."""
 _CLEAN_UP_S = 10.0
 
 

@@ -78,7 +78,9 @@ class Capture:
         self._recheck_s = recheck_s
         self._client, self._held, self._found, self._outcome = client, held, found, outcome
         self._schedule = held.schedule
-        self._taker = taking.Taker(client, held.name, held.run.tag)
+        self._taker = taking.Taker(
+            client, held.name, held.run.tag, is_for_backup=bool(held.schedule.backup)
+        )
         self._own = Outcome(busy=outcome.busy, over_quota=outcome.over_quota)
         """Apart, because the errors of backups have the same names."""
         self._taken: set[int] = set()

@@ -31,7 +31,7 @@ from sheepfs.api.schedules import host_requests, status
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import LEASE_S
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome, reason
-from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
+from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.schedules.taking import FLAW, GROUP_S, MAX_GROUP, Taker, split
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import MALFORMED, SheepError, UnreachableError, UsageError
@@ -142,7 +142,10 @@ class Freezer:
         except MALFORMED as error:
             raise UsageError(f"the request is invalid: {error!r}") from error
         async with self._client.connected() as client:
-            taker = Taker(client, name, tag, sets, unsaved)
+            catalog = client.catalog
+            schedule = await catalog.records.get(catalog.keys.schedules + name, ScheduleRecord)
+            is_for_backup = bool(schedule and schedule.backup)
+            taker = Taker(client, name, tag, sets, unsaved, is_for_backup)
             disks = [disk for disk in await vdis.list_all(client) if disk.id in wanted]
             flaw = request.arguments.get("flaw", "")[:MAX_REASON]
             await self._take_by_guest(taker, disks, flaw, freeze=request.what == FREEZE)

@@ -25,10 +25,11 @@ from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.names import MADE_BY as MADE_BY
+from sheepfs.core.names import OWN_TAG
 from sheepfs.core.vm_sets import VM_SET, VmSet, is_state_disk
 from sheepfs.tasks import sleep_about
 
-MADE_BY = "sheepfs.schedule"
 FLAW = "sheepfs.schedule-flaw"
 BACKED_UP = "sheepfs.schedule-backup"
 UNSAVED = "sheepfs.schedule-unsaved"
@@ -55,6 +56,8 @@ class Taker:
     """By disk. A runner of release 0.5 names none when it asks a host's service."""
     unsaved: Mapping[str, str] = field(default_factory=dict)
     """The value of `UNSAVED`, by `VmSet.vm_key`."""
+    is_for_backup: bool = False
+    """The schedule backs its snapshots up, so no quota may refuse them."""
 
     async def together(self, disks: Sequence[VdiInfo], flaw: str = "") -> None:
         """Snapshot disks at one instant, or none of them."""
@@ -62,6 +65,8 @@ class Taker:
         recorded = sets_to_record(self.sets, ids)
         for disk in disks:
             marks = {MADE_BY: f"{self.name}/{self.tag}", FLAW: flaw}
+            if self.is_for_backup:
+                marks[OWN_TAG] = self.tag
             if vm_set := recorded.get(disk.id):
                 marks |= {VM_SET: vm_set.encode(), UNSAVED: self.unsaved.get(vm_set.vm_key, "")}
                 if vm_set.vm and any(v in self.sets and v not in ids for v in vm_set.disks):
