@@ -147,6 +147,9 @@ class OpenVolume(Protocol):
     async def is_used_elsewhere(self) -> bool:
         """Return whether a program on another mount writes to the VDI, or may. (SheepError)"""
 
+    def punch_if_empty(self, offset: int, length: int) -> bool:
+        """Do `punch` at once if the range is known to be a hole; return whether it is done."""
+
     async def punch(self, offset: int, length: int) -> None:
         """Free the space of a range; it reads as zeros. The size stays."""
 

@@ -84,6 +84,14 @@ class Discards:
         else:
             await self._punch(offset, length, self._punch_piece, self.gate.passing)
 
+    def punch_if_empty(self, offset: int, length: int) -> bool:
+        """Do `punch` at once if the range is known to be a hole; return whether it is done."""
+        end = object_count(offset + length)
+        if self.gate.state is not OPEN or self.map.skip_holes(offset // OBJECT_SIZE, end) < end:
+            return False
+        self.live.modified = time.time()
+        return True
+
     def _is_like_a_write(self, offset: int, length: int) -> bool:
         """With `detect-zeroes`, QEMU turns each of a guest's writes of zeros into a punch."""
         index, within = divmod(offset, OBJECT_SIZE)

@@ -113,6 +113,10 @@ class FrozenVolume:
         """Return False: nobody writes to a snapshot."""
         return False
 
+    def punch_if_empty(self, offset: int, length: int) -> bool:
+        """Leave it to `punch`, which refuses."""
+        return False
+
     async def punch(self, offset: int, length: int) -> None:
         """Refuse. Raises ReadOnlyError."""
         await self.attach()

@@ -176,10 +176,16 @@ def test_a_program_can_skip_the_holes(target):
     with path.open("rb") as file:
         seek = partial(os.lseek, file.fileno())
         assert (seek(0, os.SEEK_HOLE), seek(0, os.SEEK_DATA)) == (0, last)
+        assert (seek(MIB, os.SEEK_HOLE), seek(MIB, os.SEEK_DATA)) == (MIB, last)
         assert seek(last, os.SEEK_HOLE) == 1 << 44
         for outside in (-1, 1 << 44):
             with fails_with(errno.ENXIO):
                 seek(outside, os.SEEK_DATA)
+    with target.files("guest")[0].open("rb") as file:
+        for after_the_data in (GIB + BLOCK, GIB + MIB):
+            with fails_with(errno.ENXIO):
+                os.lseek(file.fileno(), after_the_data, os.SEEK_DATA)
+        assert os.lseek(file.fileno(), BLOCK, os.SEEK_DATA) == GIB
 
 
 def test_a_long_listing_has_every_point_that_is_left(target):
@@ -380,6 +386,18 @@ def test_the_owner_reads_disks_but_no_state_disk_and_others_read_nothing(tmp_pat
         for disk, (point,) in target.points.items():
             for name in (f"{disk}/{point.id}@t.raw", f"{point.id}.raw"):
                 assert {user for user in (0, owner, other) if can_read(user, name)} == readers[disk]
+
+
+@in_soak
+def test_a_read_that_keeps_failing_is_noted_once(tmp_path, capfd):
+    target = old_target(tmp_path)
+    with mount_command(*target.words):
+        path = next(target.mount.glob("*/*.raw"))
+        with path.open("rb") as file, target.lost():
+            for _ in range(3):
+                with fails_with(errno.EIO):
+                    file.read(BLOCK)
+    assert capfd.readouterr().err.count(f"cannot read {path.name}") == 1
 
 
 @in_soak

@@ -288,6 +288,9 @@ class MemoryVolume:
             finally:
                 self._journal(f"end {self.name}")
 
+    def punch_if_empty(self, offset: int, length: int) -> bool:
+        return False
+
     async def punch(self, offset: int, length: int) -> None:
         await self.attach()
         await self._stall()

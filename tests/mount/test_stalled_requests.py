@@ -11,6 +11,7 @@ import trio
 from e2e.soak import slow
 from mount.tapped import burst, request, writing
 from sheepfs.callbacks import completion
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.hold_table import UNREPORTED
 from sheepfs.mount import protocol
 from sheepfs.mount.protocol import FallocateMode, Op
@@ -96,6 +97,19 @@ async def test_repeats_get_the_one_result_and_writes_wait_for_that(
         assert await disk.reply(write) == 0
         assert not disk.running
         assert not disk.tap._handles.holds.unreported
+
+
+async def test_a_hole_is_discarded_at_once_unless_the_disk_grows_or_stalls(
+    slow_disk, autojump_clock, monkeypatch
+):
+    async with slow_disk() as disk:
+        volume = disk.handle.node.volume
+        await volume.resize(OBJECT_SIZE)
+        monkeypatch.setattr(volume, "punch_if_empty", lambda *_: True)
+        assert await disk.discard(length=OBJECT_SIZE, within_s=0) == 0
+        zero = FallocateMode.ZERO_RANGE
+        assert await disk.discard(length=OBJECT_SIZE + 1, mode=zero) == errno.EINTR
+        assert await disk.discard(length=OBJECT_SIZE) == errno.EINTR
 
 
 @both

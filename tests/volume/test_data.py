@@ -676,6 +676,22 @@ async def test_changes_are_not_held_up_until_all_objects_are_open(tmp_path: Path
             nursery.cancel_scope.cancel()
 
 
+async def test_only_a_known_hole_of_a_held_vdi_is_punched_at_once(tmp_path: Path) -> None:
+    async with mounted(tmp_path, 3 * OBJECT_SIZE) as (_, here, there):
+        punch = here.volume.punch_if_empty
+        await here.write(OBJECT_SIZE, A)
+        assert punch(0, OBJECT_SIZE)
+        assert punch(2 * OBJECT_SIZE, OBJECT_SIZE)
+        assert not punch(1, OBJECT_SIZE)
+        assert not punch(2 * OBJECT_SIZE - 1, OBJECT_SIZE)
+        async with here.held.gate.held():
+            assert not punch(0, OBJECT_SIZE)
+        await here.volume.detach()
+        assert not punch(0, OBJECT_SIZE)
+        await there.volume.attach()
+        assert not there.volume.punch_if_empty(OBJECT_SIZE, OBJECT_SIZE)
+
+
 async def test_a_new_size_is_kept_though_the_vdi_is_let_go_while_it_is_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,8 +14,9 @@ import stat
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import count
-from typing import NamedTuple, cast
+from typing import cast
 
 import pyfuse3
 import trio
@@ -36,10 +37,13 @@ _UNPIN_S = 5.0
 _PREFERRED_READ_BYTES = 128 << 10
 
 
-class _OpenFile(NamedTuple):
+@dataclass(slots=True)
+class _OpenFile:
     name: str
     reader: PointReader
     closed: trio.Event
+    hole: range = range(0)
+    """The bytes that the last SEEK_DATA has skipped."""
 
 
 class PointFiles(pyfuse3.Operations):
@@ -146,14 +150,24 @@ class PointFiles(pyfuse3.Operations):
         except SheepError as error:
             raise OSError(_report(file.name, error), str(error)) from None
 
-    async def seek(self, fh: int, offset: int, whence: int) -> int:
-        """Answer LSEEK for the tap. Raises OSError."""
-        reader = self._open[fh].reader
-        find = reader.seek_data if whence == Seek.DATA else reader.seek_hole
-        found = await find(offset)
-        if found is None:
-            raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
+    async def seek(self, fh: int, offset: int, whence: int) -> int | None:
+        """Answer LSEEK for the tap."""
+        file = self._open[fh]
+        if whence == Seek.HOLE:
+            return await file.reader.seek_hole(offset)
+        found = await file.reader.seek_data(offset)
+        file.hole = range(offset, file.reader.point.size if found is None else found)
         return found
+
+    def seek_nowait(self, fh: int, offset: int, whence: int) -> int | None:
+        """Answer another SEEK_DATA in the same hole, or raise trio.WouldBlock.
+
+        When QEMU copies a disk, it asks again for every 16 MiB of a hole.
+        """
+        file = self._open[fh]
+        if whence != Seek.DATA or offset not in file.hole:
+            raise trio.WouldBlock
+        return file.hole.stop if file.hole.stop < file.reader.point.size else None
 
     async def release(self, fh: int) -> None:
         self._open.pop(fh).closed.set()

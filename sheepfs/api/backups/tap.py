@@ -17,11 +17,14 @@ import os
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from math import inf
 from typing import Protocol
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.wire import Buffer
 from sheepfs.feedback import note
 from sheepfs.mount import protocol
@@ -35,13 +38,16 @@ _UNMOUNTED = (errno.ENODEV, errno.ECONNABORTED)
 
 
 class OpenFiles(Protocol):
-    """What the tap needs of the file system. The methods fail a request by raising OSError."""
+    """What the tap needs of the file system."""
 
     async def read_range(self, fh: int, offset: int, length: int) -> Buffer:
-        """Return a range of an open file."""
+        """Return a range of an open file. Raises OSError."""
 
-    async def seek(self, fh: int, offset: int, whence: int) -> int:
-        """Return the result of lseek(2) with SEEK_DATA or SEEK_HOLE."""
+    async def seek(self, fh: int, offset: int, whence: int) -> int | None:
+        """Return the offset that SEEK_DATA or SEEK_HOLE finds; None if there is none."""
+
+    def seek_nowait(self, fh: int, offset: int, whence: int) -> int | None:
+        """Like `seek`, but raise trio.WouldBlock unless the answer is known already."""
 
 
 class Tap:
@@ -68,56 +74,64 @@ class Tap:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._pass_requests)
             nursery.start_soon(self._pass_replies)
-            while size := await self._receive(buffer):
-                self._take(bytearray(buffer[:size]), nursery)
+            # The poller calls this outside any task, but notes need this task's context.
+            receive = partial(copy_context().run, self._receive, buffer, nursery)
+            await poller.while_readable(self._device, receive)
             nursery.cancel_scope.cancel()
 
-    async def _receive(self, buffer: memoryview) -> int:
-        """Read the kernel's next request, and return its size; 0 if the mount is gone."""
-        while True:
-            await trio.lowlevel.wait_readable(self._device)
-            try:
-                return os.readv(self._device, [buffer])
-            except OSError as error:
-                if error.errno in _UNMOUNTED:
-                    return 0
-                # With these two, a signal has withdrawn the request.
-                if error.errno not in (errno.EAGAIN, errno.ENOENT):
-                    raise
+    def _receive(self, buffer: memoryview, nursery: trio.Nursery) -> bool:
+        """Take the kernel's next request; return False if the mount is gone."""
+        try:
+            size = os.readv(self._device, [buffer])
+        except (BlockingIOError, FileNotFoundError):  # A signal has withdrawn the request.
+            return True
+        except OSError as error:
+            if error.errno in _UNMOUNTED:
+                return False
+            raise
+        self._take(bytearray(buffer[:size]), nursery)
+        return True
 
     def _take(self, request: bytearray, nursery: trio.Nursery) -> None:
         op, unique, _ = protocol.IN_ADDRESS.unpack_from(request)
         if op == Op.READ:
             nursery.start_soon(self._answer, unique, self._read, request)
         elif op == Op.LSEEK:
-            nursery.start_soon(self._answer, unique, self._seek, request)
-        # Those without a reply need no action: inodes are never forgotten, and an interrupted
-        # request ends by the mount's timeout. A long BATCH_FORGET would not fit into the socket.
+            try:
+                self._reply_offset(unique, self._files.seek_nowait(*protocol.decode_lseek(request)))
+            except trio.WouldBlock:
+                nursery.start_soon(self._answer, unique, self._seek, request)
+        # Requests without a reply need no action: inodes are never forgotten, and an interrupted
+        # read ends by the mount's timeout. A long BATCH_FORGET would not fit into the socket.
         elif op not in protocol.NO_REPLY:
             if op in (Op.READDIR, Op.READDIRPLUS):
                 protocol.limit_readdir(request, _READDIR_BYTES)
             self._to_libfuse.send_nowait(request)
 
-    async def _read(self, request: Buffer) -> Buffer:
+    async def _read(self, unique: int, request: Buffer) -> None:
         fh, offset, length, *_ = protocol.TRANSFER.unpack_from(request, protocol.IN_HEADER_SIZE)
-        return await self._files.read_range(fh, offset, length)
+        data = await self._files.read_range(fh, offset, length)
+        self._reply(protocol.OUT_HEADER.pack(protocol.OUT_HEADER_SIZE + len(data), 0, unique), data)
 
-    async def _seek(self, request: Buffer) -> Buffer:
-        return protocol.pack_offset(await self._files.seek(*protocol.decode_lseek(request)))
+    async def _seek(self, unique: int, request: Buffer) -> None:
+        self._reply_offset(unique, await self._files.seek(*protocol.decode_lseek(request)))
 
     async def _answer(
-        self, unique: int, work: Callable[[Buffer], Awaitable[Buffer]], request: Buffer
+        self, unique: int, work: Callable[[int, Buffer], Awaitable[None]], request: Buffer
     ) -> None:
         try:
-            payload = await work(request)
+            await work(unique, request)
         except OSError as error:
             self._reply(protocol.encode_error(unique, error.errno or errno.EIO))
         except Exception as error:  # One bad request must not take a VM's disk away.
             note(f"cannot answer a request: unexpected {type(error).__name__}: {error}")
             self._reply(protocol.encode_error(unique, errno.EIO))
+
+    def _reply_offset(self, unique: int, offset: int | None) -> None:
+        if offset is None:
+            self._reply(protocol.encode_error(unique, errno.ENXIO))
         else:
-            size = protocol.OUT_HEADER_SIZE + len(payload)
-            self._reply(protocol.OUT_HEADER.pack(size, 0, unique), payload)
+            self._reply(protocol.encode_reply(unique, protocol.pack_offset(offset)))
 
     def _reply(self, *parts: Buffer) -> None:
         try:

@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 from sheepctl.commandline.backup import KEEP_RULES
 from sheepctl.commands.backup_mount import mount_and_wait
 from sheepctl.commands.backup_target import s3_access
+from sheepctl.interrupts import interruptible
 from sheepctl.output import answer, complain, print_json, print_list
+from sheepfs import poller
 from sheepfs.api import clocks, snapshots
 from sheepfs.api.backups import (
     choosing,
@@ -269,7 +271,12 @@ async def _restore(
         raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
 
 
-async def backup_mount(arguments: Namespace) -> int:
+def backup_mount(arguments: Namespace) -> int:
+    # With a poller, a seek in a hole costs no turn of trio.
+    return poller.run(interruptible, lambda: _mount(arguments))
+
+
+async def _mount(arguments: Namespace) -> int:
     tune_malloc()
     async with AsyncExitStack() as stack:
         if targets.is_url(arguments.target) or arguments.key_file:

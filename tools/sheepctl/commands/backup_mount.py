@@ -61,13 +61,15 @@ async def _wait_until_unused(
     open_files: Callable[[], list[str]], signals: AsyncIterator[int]
 ) -> None:
     """Return once no file is open, or at Ctrl-C. No later mount could serve an open file."""
-    while names := open_files():
-        note(f"the mount stays until these files are closed: {', '.join(names)}")
+    while open_files():
         # Or systemd would kill this process when the stop has taken too long.
         notify(f"EXTEND_TIMEOUT_USEC={_EXTEND_STOP_US}")
         with trio.move_on_after(_CHECK_OPEN_FILES_S):
             if await anext(signals) == signal.SIGINT:
                 return
+        # Only after the wait, because the kernel reports a closed file a moment late.
+        if names := open_files():
+            note(f"the mount stays until these files are closed: {', '.join(names)}")
 
 
 def _ids_of(user: str) -> tuple[int, int]:
