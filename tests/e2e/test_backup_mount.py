@@ -271,7 +271,7 @@ def test_with_the_runbooks_options_a_lost_target_pauses_a_guest_that_writes(targ
 
 
 def test_bad_input_is_refused(target, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("sheepctl.commands.backup._tune_malloc", lambda: None)
+    monkeypatch.setattr("sheepctl.commands.backup.tune_malloc", lambda: None)
     location, _, *key = target.words
     (tmp_path / "file").touch()
     for words, message in (
@@ -303,7 +303,7 @@ def test_bad_input_is_refused(target, tmp_path, capsys, monkeypatch):
 def test_only_what_uses_the_cluster_needs_a_certificate(
     tmp_path, capsys, monkeypatch, line, code, message
 ):
-    monkeypatch.setattr("sheepctl.commands.backup._tune_malloc", lambda: None)
+    monkeypatch.setattr("sheepctl.commands.backup.tune_malloc", lambda: None)
     monkeypatch.setenv("SHEEPFS_IDENTITY", "lost")
     monkeypatch.chdir(tmp_path)
     old_target(tmp_path)
