@@ -19,11 +19,12 @@ from sheepctl.quickstart.processes import wait_for
 pytestmark = in_soak
 
 WAIT_S = 240.0
-VIRSH = """#!/bin/sh
+UUID = "11111111-1111-1111-1111-111111111111"
+VIRSH = f"""#!/bin/sh
 # A libvirt with one domain, whose freeze returns only once the file `go` exists.
 cd "$(dirname "$0")"
 case "$4" in
-"list --uuid") echo 1234 ;;
+list*) echo {UUID} ;;
 dumpxml*) cat domain.xml ;;
 domtime*) if [ -e frozen ] || [ -e silent ]; then echo "error: no agent" >&2; exit 1; fi ;;
 domfsfreeze*) touch frozen; echo freeze >>calls; while [ ! -e go ]; do sleep 0.1; done ;;
@@ -113,7 +114,7 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
     mounted.create("vm-off", "4M", copies=1)
     sources = "".join(f"<disk><source file='{disk}'/></disk>" for disk in disks)
     (libvirt / "domain.xml").write_text(
-        f"<domain><name>vm</name><uuid>1234</uuid><devices>{sources}</devices></domain>"
+        f"<domain><name>vm</name><uuid>{UUID}</uuid><devices>{sources}</devices></domain>"
     )
     ask(mounted, "backup target add local", libvirt / "target", "--key-file", libvirt / "key")
     ask(mounted, f"schedule add s vm-* {not_soon()} --freeze --backup local --keep-last 1")
@@ -138,13 +139,13 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
             calls = (libvirt / "calls").read_text().split()
             assert calls == ["freeze", "thaw"] * 2
             assert read(mounted, f"vm-data@{tag}", 4) == b"data"
-            assert [each["tag"] for each in ask(mounted, "backup list local")] == [tag] * 3
+            assert [each["tag"] for each in ask(mounted, "backup list local")] == [tag] * 4
 
             (libvirt / "silent").touch()
             again = ask(mounted, "schedule run s")
             assert sorted(again["last_run"]["warnings"]) == ["vm-data.raw", "vm-root.raw"]
             for listing in ("backup list local", "snapshot list"):
-                assert [each["tag"] for each in ask(mounted, listing)] == [again["tag"]] * 3
+                assert [each["tag"] for each in ask(mounted, listing)] == [again["tag"]] * 4
             second.terminate()
             assert second.wait(WAIT_S) == 0
     ask(mounted, "schedule remove s")
@@ -155,7 +156,7 @@ def test_a_host_with_the_role_mount_freezes_its_guests_and_runs_no_schedule(
 ) -> None:
     disk = mounted.create("guest", "4M", copies=1)
     (libvirt / "domain.xml").write_text(
-        "<domain><name>vm</name><uuid>1234</uuid>"
+        f"<domain><name>vm</name><uuid>{UUID}</uuid>"
         f"<devices><disk><source file='{disk}'/></disk></devices></domain>"
     )
     ask(mounted, f"schedule add m guest {not_soon()} --freeze")
