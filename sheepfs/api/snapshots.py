@@ -93,7 +93,7 @@ async def resolve_of(client: Client, vdi_name: str, text: str) -> SnapshotInfo:
 
 async def _described(client: Client, found: Snapshot) -> SnapshotInfo:
     try:
-        await vdis.get(client, found.record.vdi)
+        await vdis.get_record(client, found.record.vdi)
     except VdiNotFoundError:
         return SnapshotInfo.of(found, vdi_deleted=True)
     return SnapshotInfo.of(found)
@@ -252,7 +252,7 @@ async def take(
     for one in group.values():
         vdis.check_text(tag=one.tag)
         check_tag(one.tag)
-    wanted = {(await vdis.get(client, vdi)).id: one for vdi, one in group.items()}
+    wanted = {(await vdis.get_record(client, vdi))[1].id: one for vdi, one in group.items()}
 
     async def existing() -> list[SnapshotInfo]:
         found = [

@@ -57,13 +57,18 @@ Ref: TypeAlias = str | int
 
 async def get(client: Client, vdi: Ref) -> VdiInfo:
     """Return a disk."""
+    return await _with_holder(client, *await get_record(client, vdi))
+
+
+async def get_record(client: Client, vdi: Ref) -> tuple[str, VdiRecord]:
+    """Return a disk's name and stored record, for half of the requests that `get` takes."""
     check_ref(vdi)
     if isinstance(vdi, str):
         check_vdi_name(vdi_only(vdi))
     name, record, _ = await client.catalog.vdis.find(vdi)
     if name.startswith(DELETED):
         raise VdiNotFoundError(f"disk {record.id} is deleted, and in the trash")
-    return await _with_holder(client, name, record)
+    return name, record
 
 
 def check_ref(ref: Ref) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from sheepfs.api import doubts, snapshots
+from sheepfs.api import doubts, snapshots, vdis
 from sheepfs.api.backups import history, in_use, targets
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
 from sheepfs.api.backups.lineage import original_of
@@ -181,7 +181,7 @@ async def back_up(
         )
     async with _noting_failure(client, repository.name, info.vdi_id), client.connect() as cluster:
         access = Access(cluster, exact_names=True)
-        found = await access.find(info.vdi_name, info.tag)
+        found = image_info(info)
         inventory = inventory or Inventory(repository)
         done = await _Backup(access, repository, inventory, found, schedule).run(client, full)
     if not targets.is_url(repository.name):
@@ -304,7 +304,7 @@ class _Backup:
         inherited = on[1].continues if on and on[1].disk == draft.disk else ""
         draft = replace(draft, continues=original_of(access, siblings) or inherited)
         with suppress(VdiNotFoundError):
-            disk = await access.find_again(found)
+            _, disk = await vdis.get_record(Client.over(access.connection), found.vdi)
             is_latest = found.snapshot == disk.parent and len(earlier) == len(siblings)
             draft = replace(draft, born=disk.created, is_latest=is_latest)
         source, base = await self._open(listing, on)

@@ -182,7 +182,7 @@ class _Writer:
         self._moved = moved
         self._leftovers = leftovers
         self._pages = dict(base.point.pages) if base else {}
-        self._pack = _pack_buffer()  # Joining pieces would hold the pack twice.
+        self._pack = BytesIO()  # Joining pieces would hold the pack twice.
         self._sent: list[Sent] = []
         self._pack_bytes = self._pack_blocks = self._packs = self._stored = 0
         self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
@@ -292,6 +292,8 @@ class _Writer:
         place = (self._packs, self._pack_bytes, len(sealed))
         piece = Piece(self._draft.id, *place, job.runs[0][0], blocks)
         index.add_piece(job.segment, piece, job.runs)
+        if not self._sent:  # Not earlier: many backups store nothing.
+            self._pack = _pack_buffer()
         self._pack.write(sealed)
         self._pack_bytes += len(sealed)
         self._sent.append(Sent(job.number, piece, job.runs, sums))
@@ -311,7 +313,7 @@ class _Writer:
             self._pack.truncate()
             name, data = pack_name(self._draft.id, self._packs), self._pack.getvalue()
             sent = self._sent if self._pack_blocks >= _RECEIPT_BLOCKS else []
-            self._pack, self._pack_bytes, self._packs = _pack_buffer(), 0, self._packs + 1
+            self._pack, self._pack_bytes, self._packs = BytesIO(), 0, self._packs + 1
             self._sent, self._pack_blocks = [], 0
             await self._send(nursery, name, data, sent)
 

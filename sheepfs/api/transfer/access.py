@@ -48,7 +48,6 @@ from sheepfs.core.names import (
     check_vdi_name,
     full_name,
     size_of,
-    snapshot_file,
     split_name,
     user_attributes,
 )
@@ -162,7 +161,7 @@ class Access:
         return [image_info(SnapshotInfo.of(each)) for each in taken]
 
     async def _frozen(self, name: str, tag: str) -> SnapshotRecord:
-        return (await snapshots.get(self._client, snapshot_file(name, tag))).record
+        return (await self._catalog.snapshots.get(name, tag)).record
 
     async def image(self, found: ImageInfo) -> Image:
         """Open a snapshot, or a VDI's map as it was last flushed.
