@@ -58,6 +58,19 @@ def test_a_detached_disk_leaves_its_vm():
     assert shown(find(FREE, VmSet((1, 2), "db", "u", "a"), a=[domain("u", 1)])) == [("a", [1])]
 
 
+def test_a_disk_moves_from_a_removed_domain_to_a_proxmox_guest():
+    guest = Sighting(PROXMOX, "100", written=[1])
+    found = find([disk(1, "images/100/a.raw")], VmSet((1,), "db", "u", "gone"), a=[guest])
+    assert [vm.key for vm in found.vms] == ["100"]
+
+
+@pytest.mark.parametrize("holder", ["", "a"])
+def test_a_domain_that_vanished_is_a_fault_only_while_its_disks_are_used(holder):
+    states, last = {".vms/u.raw": disk(9)}, {1: VmSet((1, 9), "db", "u", "a", 9)}
+    vm = Finder([disk(1, host=holder)], states, {"a": Survey()}, last).vms["u"]
+    assert (vm.state.id, bool(vm.unsaved)) == (9, bool(holder))
+
+
 def test_a_shared_disk_is_in_each_set_that_is_taken_with_it():
     found = find(FREE, a=[domain("u", 1, 3), domain("v", 2, read=[3])])
     (family,) = grouping.related(grouping.plan(FREE, found, {}))

@@ -157,6 +157,8 @@ class _Files:
     def read_proxmox(self, storages: Sequence[str], vm: Sighting) -> Callable[[str], bytes | None]:
         """Fill in the disks that a guest has in these storages, and return its packer."""
         for disk in self._by_vmid.get(vm.name, ()):
+            if not storages:  # Then only its name can tell.
+                vm.written.append(disk.id)
             for storage in storages:
                 with suppress(OSError):
                     path = f"{storage}/images/{vm.name}/{os.path.basename(disk.name)}"

@@ -228,15 +228,16 @@ class Finder:
 
     def _add_remembered(self, sets: Iterable[VmSet]) -> None:
         """Add VMs that no host reports. Pacemaker's domains, for example, vanish when they stop."""
+        vmids = self._sightings(PROXMOX)
+        # A disk that a Proxmox guest has now no longer belongs to its former VM.
+        moved = {vdi for vdi, disk in self._disks.items() if proxmox_vm(disk.name) in vmids}
         for former in sets:
-            ids = self._former_disks(former.vm_key)
+            ids = [vdi for vdi in self._former_disks(former.vm_key) if vdi not in moved]
             own = [v for v in ids if v not in self._owners and self._was_of(v, former.vm_key)]
             if own:
-                host = self._holder_of(own) or former.host
-                unsaved = self._silence(host) if former.uuid or former.state else ""
-                texts = () if unsaved else ("no host reports it now",)
-                vm = Vm(former.vm, former.uuid, host, (), uncovered=texts, unsaved=unsaved)
-                self.add(vm, ids)
+                vm = Vm(former.vm, former.uuid, self._holder_of(own) or former.host, ())
+                has_state = bool(former.uuid or former.state)
+                self.add(self._unreported(vm, own, has_state=has_state), ids)
 
     def _add_proxmox(self) -> None:
         by_vmid: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
@@ -254,14 +255,19 @@ class Finder:
                 if len(guests) > 1:
                     uuid = uuid or str(uuid5(NAMESPACE_URL, min(its)))
                 host = _claimant(hosts, ids) or self._holder_of(ids) or former.host
-                if not host and len(guests) == len(hosts) == 1:
-                    (host,) = hosts
-                vm = Vm(vmid, uuid, host, (), local_id=vmid)
-                if host not in hosts:
-                    unsaved = self._silence(host)
-                    texts = () if unsaved else ("no host reports its configuration",)
-                    vm = replace(vm, local_id="", unsaved=unsaved, uncovered=texts)
-                self.add(vm, ids)
+                vm = Vm(vmid, uuid, host, ())
+                if host in hosts:
+                    self.add(replace(vm, local_id=vmid), ids)
+                else:
+                    self.add(self._unreported(vm, ids, has_state=True), ids)
+
+    def _unreported(self, vm: Vm, ids: Sequence[int], *, has_state: bool) -> Vm:
+        """Describe a VM that no host reports. That is a fault only if its state may be changing."""
+        unsaved = self._silence(vm.host) if has_state else ""
+        if self._holder_of(ids) and state_disks.name_of(vm.key) in self._states:
+            unsaved = unsaved or f"{vm.host} uses its disks, but does not know the VM"
+        texts = () if unsaved else ("no host reports its definition",)
+        return replace(vm, unsaved=unsaved, uncovered=texts)
 
     def _last_of(self, vmid: str, ids: Iterable[int]) -> VmSet:
         sets = (self.last[vdi] for vdi in ids if vdi in self.last)
