@@ -132,6 +132,7 @@ case $(cat /proc/cmdline) in
     while n=$((n + 1)); do
         for disk in vda vdb; do
             printf %12d $n | dd of=/dev/$disk conv=fsync status=none || fail "write $disk"
+            sleep 0.1
         done
         echo "STAMPED $n ."
     done

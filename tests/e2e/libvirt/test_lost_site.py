@@ -51,7 +51,7 @@ DOMAIN = f"""
     <controller type="usb" model="none"/>
     <memballoon model="none"/>
     {DISK.format(DISKS / "db.raw", "vda")}
-    {DISK.format(DISKS / "db-data.raw", "vdb")}
+    {DISK.format(DISKS / "db_data.raw", "vdb")}
     <tpm model="tpm-tis"><backend type="emulator" version="2.0"/></tpm>
     <serial type="file"><source path="{FILES}/console" append="on"/></serial>
   </devices>
@@ -110,7 +110,7 @@ def site(directory, number, guest):
 def fill(disk):
     with disk.open("r+b") as file:
         file.seek(1 << 20)
-        file.write(os.urandom(200 << 20))
+        file.write(os.urandom(120 << 20))
 
 
 @in_soak
@@ -124,7 +124,7 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
     guest = build_guest(tmp_path / "guest", uefi=True)
 
     with site(tmp_path / "old", 1, guest) as old:
-        run("truncate", "-s", "256M", old.host.mount / "db.raw", old.host.mount / "db-data.raw")
+        run("truncate", "-s", "256M", old.host.mount / "db.raw", old.host.mount / "db_data.raw")
         (old.host.files / "db.xml").write_text(DOMAIN)
         old.host.virsh("define", FILES / "db.xml")
         old.host.virsh("start", "db")
@@ -140,7 +140,7 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
         assert (listed["host"], listed["target"], listed["uncovered"]) == ("host1", "offsite", [])
 
         # The site is lost when the first small disk has arrived, but not yet the large one.
-        fill(old.host.mount / "db-data.raw")
+        fill(old.host.mount / "db_data.raw")
         wait_for(lambda: old.stamp() > after + 2, BOOT_S, "the guest to write")
         points = old.host.files / "target/backups"
         with subprocess.Popen([*old.command, "schedule", "run", "nightly"]) as second_run:
@@ -153,11 +153,11 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
         for name in ("target", "key"):
             (old.host.files / name).rename(new.host.files / name)
         run(*new.host.enter(), "mount", "--move", "--mkdir", DISKS, "/mnt/elsewhere")
-        assert "db-data.raw, db.raw" in new.sheepctl("vm", "list", *LOCATION)
+        assert "db.raw, db_data.raw" in new.sheepctl("vm", "list", *LOCATION)
         restored = json.loads(
             new.sheepctl("vm", "restore", LOCATION[0], "db", *LOCATION[1:], "--json")
         )
-        assert "db-data.raw" in restored["warnings"][0]
+        assert "db_data.raw" in restored["warnings"][0]
         new.sheepctl("vm", "define", "db")
 
         variables = "/var/lib/libvirt/qemu/nvram/db_VARS.fd"
@@ -175,7 +175,7 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
         new.sheepctl("vm", "define", "test")
         new.host.virsh("start", "test", "--paused")
         disks = re.findall(r"[\w-]+\.raw", new.host.virsh("domblklist", "test"))
-        assert disks == ["test.raw", "test-data.raw"]
+        assert disks == ["test.raw", "test_data.raw"]
         assert "no schedule backs up test" in new.sheepctl("vm", "list")
 
         new.host.virsh("destroy", "db")
