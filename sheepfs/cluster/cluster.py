@@ -377,8 +377,8 @@ class Cluster:
         first = next((vdi for vdi in group if self.keys.lock(vdi) in locks), next(iter(group)))
         await self._at_holder(first, "snapshot group", encode_group(group))
         made = [
-            await self.catalog.snapshots.get(name, wanted.tag)
-            for name, wanted in zip(names, group.values(), strict=True)
+            await self.catalog.snapshots.get(name, wanted.tag, vdi)
+            for name, (vdi, wanted) in zip(names, group.items(), strict=True)
         ]
         return [snapshot_attributes(one.file, one.record) for one in made]
 

@@ -52,7 +52,6 @@ class GroupSnapshots:
     """Takes group snapshots of the VDIs that one mount holds.
 
     Args:
-        catalog: not used; kept for existing callers.
         opened: opens a VDI by its id.
     """
 
@@ -62,6 +61,7 @@ class GroupSnapshots:
         snapshots: Snapshots,
         opened: Callable[[int], AbstractAsyncContextManager[Volume]],
     ) -> None:
+        self._catalog = catalog
         self._snapshots = snapshots
         self._opened = opened
         self._busy: dict[int, trio.Event] = {}
@@ -75,6 +75,7 @@ class GroupSnapshots:
             OutcomeUnknownError: there is a snapshot of each, or of none.
             SheepError: there is no snapshot of any.
         """
+        self._catalog.vdis.remember(first.record.id, first.name)
         async with self._reserved(group), AsyncExitStack() as stack:
             others = [
                 await stack.enter_async_context(self._held(vdi, first))
@@ -100,6 +101,7 @@ class GroupSnapshots:
     @asynccontextmanager
     async def _held(self, vdi: int, first: Volume) -> AsyncIterator[Volume]:
         async with self._opened(vdi) as volume:
+            self._catalog.vdis.remember(vdi, volume.name)
             try:
                 await volume.borrow()
             except HeldElsewhereError as error:

@@ -98,9 +98,11 @@ class SnapshotRecords:
         # Names are read last: they are there for as long as a snapshot is.
         return await self._named(found, await self._names.all() if found else {})
 
-    async def of(self, vdi: int) -> list[Snapshot]:
-        """Return the snapshots of one VDI, as `all` does."""
+    async def of(self, vdi: int, vdi_name: str = "") -> list[Snapshot]:
+        """Return the snapshots of one VDI, as `all` does. Giving its name saves a read."""
         found = await self._records.read_all(self._keys.snapshots_of(vdi), self._parse)
+        if vdi_name:
+            return await self._named(found, {vdi: vdi_name})
         name = await self._names.name_of(vdi) if found else None
         return await self._named(found, {} if name is None else {vdi: name.shown})
 
@@ -153,14 +155,17 @@ class SnapshotRecords:
         await in_turns(name, found)
         return [each for vdi in sorted(of, key=names.__getitem__) for each in of[vdi]]
 
-    async def get(self, vdi_name: str, tag: str) -> Snapshot:
+    async def get(self, vdi_name: str, tag: str, vdi: int | None = None) -> Snapshot:
         """Return one snapshot by the name of its VDI, which may be deleted, and its tag.
+
+        Args:
+            vdi: the VDI's id, which saves a read.
 
         Raises:
             SnapshotNotFoundError: there is none.
             ProtocolError: its record cannot be read by this version.
         """
-        vdi = await self._names.id_of(vdi_name)
+        vdi = vdi or await self._names.id_of(vdi_name)
         found = (
             None if vdi is None else await self._records.store.get(self._keys.snapshot(vdi, tag))
         )

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 from sheepfs.core.cold_records import ColdPolicy
-from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
+from sheepfs.core.errors import HeldElsewhereError, ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import (
@@ -48,6 +49,7 @@ SNAPSHOTS_AT_ONCE = 50
 """Deleted in the transaction of their VDI: each takes two changes, and etcd allows 128."""
 SNAPSHOT_BYTES_AT_ONCE = 256 << 10
 
+_REMEMBERED = 1000
 VdiChange = Callable[[VdiRecord], VdiRecord]
 
 
@@ -69,6 +71,13 @@ class VdiRecords:
         self._layers = layers
         self._trash = trash
         self._followed = Followed(records, self._keys.vdis, self._parse)
+        self._likely_names: dict[int, str] = {}
+
+    def remember(self, vdi: int, name: str) -> None:
+        """Save `find` one of its two reads for a VDI. An outdated name does no harm."""
+        if len(self._likely_names) >= _REMEMBERED:
+            self._likely_names.clear()
+        self._likely_names[vdi] = name
 
     async def all(self) -> list[tuple[str, VdiRecord, int]]:
         """Return all named VDIs, sorted by name, as (name, record, mod_revision).
@@ -119,6 +128,12 @@ class VdiRecords:
         """
         if isinstance(which, str):
             return (which, *await self.get(which))
+        if name := self._likely_names.get(which, ""):
+            with suppress(VdiNotFoundError, ProtocolError):
+                record, revision = await self.get(name)
+                if record.id == which:
+                    return name, record, revision
+            self._likely_names.pop(which, None)
         missed = ""
         while True:
             named = await self._names.name_of(which)

@@ -225,3 +225,12 @@ async def test_a_backup_by_hand_records_a_set_only_for_a_whole_vm(client, two):
         with trio.move_on_after(3):
             await manual.back_up(client, here.engine, None)
         assert await snapshots.list_all(client) == before
+
+
+@simulated
+async def test_a_disk_is_found_by_its_id_after_another_took_its_remembered_name(client, two):
+    client.catalog.vdis.remember(two.vdi, "v1.raw")
+    await vdis.rename(client, "v1.raw", "moved.raw")
+    await vdis.create(client, "v1.raw", MIB)
+    client.catalog.vdis.remember(two.vdi, "v1.raw")
+    assert (await vdis.get(client, two.vdi)).name == "moved.raw"

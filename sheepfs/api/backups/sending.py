@@ -310,7 +310,8 @@ class _Backup:
         source, base = await self._open(listing, on)
 
         async def check() -> None:
-            now = {each.snapshot: each for each in await access.snapshots(found)}
+            listed = await access.connection.catalog.snapshots.of(found.vdi, found.name)
+            now = {each.record.id: each.record for each in listed}
             for each in (found, on[0]) if on else (found,):
                 if each.snapshot not in now:
                     raise SnapshotNotFoundError(

@@ -32,6 +32,8 @@ from sheepfs.tasks import gather
 GROUPS_AT_ONCE = 4
 HOST_S, DISK_S = 5.0, 0.5
 """How long a host's guests wait for each other's snapshots, and how much longer for each disk."""
+BATCH = 24
+"""A host with too many disks for one transaction takes this many at a time, in whole sets."""
 TROUBLED_AFTER = 3
 """After so many failed attempts, a failing disk of no known VM leaves the others' set."""
 
@@ -166,7 +168,10 @@ class Capture:
             for part in taking.split(group.disks):
                 await taker.somehow(part, flaw, self._own, self._done)
 
-        await (Lanes(GROUPS_AT_ONCE) if host else self._free_lanes).each(take, families)
+        if host and not flaw:
+            families = grouping.batched(families, BATCH)
+        # A mount's transactions would only race for the same counters in etcd.
+        await (Lanes(1) if host else self._free_lanes).each(take, families)
 
     def _with_state(self, group: Group, saved: dict[str, Vm]) -> Group:
         if not (group.vm and self._schedule.backup):

@@ -128,3 +128,13 @@ def related(groups: Sequence[Group]) -> list[list[Group]]:
         else:
             joined += [[group] for group in family]
     return joined
+
+
+def batched(families: Sequence[list[Group]], most: int) -> list[list[Group]]:
+    """Join neighbours of `related` into batches of up to `most` disks; larger ones stay alone."""
+    batches: list[list[Group]] = []
+    for family in families:
+        if not batches or len(disks_of([*batches[-1], *family])) > most:
+            batches.append([])
+        batches[-1] += family
+    return batches

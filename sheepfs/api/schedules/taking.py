@@ -73,6 +73,11 @@ class Taker:
                     marks[FLAW] = flaw or PARTED
             attributes = {**disk.attributes, **{key: text for key, text in marks.items() if text}}
             wanted[disk.id] = Wanted(self.tag, Birth(attributes=attributes))
+        async with self.client.connect() as cluster:
+            # The snapshot, and then the backup, look each disk up many times.
+            for disk in disks:
+                self.client.catalog.vdis.remember(disk.id, disk.name)
+                cluster.catalog.vdis.remember(disk.id, disk.name)
         await snapshots.take(self.client, wanted)
 
     async def somehow(

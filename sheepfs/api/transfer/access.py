@@ -170,7 +170,7 @@ class Access:
         """
         router = self._cluster.router
         if found.tag:
-            frozen = await self._frozen(found.name, found.tag)
+            frozen = (await self._catalog.snapshots.get(found.name, found.tag, found.vdi)).record
             return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         compares = False
