@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate, takewhile
 
@@ -16,6 +16,10 @@ from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.schedules.taking import BACKED_UP, made_by
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
+from sheepfs.tasks import for_each
+
+_DISKS_AT_ONCE = 32
+"""So many concurrent reads share their calls to etcd."""
 
 
 def _rules(schedule: ScheduleRecord) -> Keep:
@@ -97,7 +101,16 @@ async def expire(
     if old:
         doubtful = {disk.id for disk in (await doubts.marked_disks(client.catalog)).values()}
         old = [each for each in old if each.vdi_id not in doubtful]
-    for each in {each.id: each for each in old}.values():
+    by_disk: dict[int, dict[int, SnapshotInfo]] = {}
+    for each in old:
+        by_disk.setdefault(each.vdi_id, {})[each.id] = each
+    await for_each(
+        lambda its: _delete(client, its.values(), outcome), by_disk.values(), _DISKS_AT_ONCE
+    )
+
+
+async def _delete(client: Client, old: Iterable[SnapshotInfo], outcome: Outcome) -> None:
+    for each in old:
         if each.id not in outcome.busy and not await in_use.is_marked(client.catalog, each.id):
             # Not by its id alone, which would list all snapshots for each.
             with outcome.step(each.name), suppress(SnapshotProtectedError, SnapshotNotFoundError):
