@@ -37,7 +37,10 @@ SUM_BYTES = 8
 EMPTY_TABLE = bytes(SUM_BYTES * BLOCKS_PER_OBJECT)
 UNKNOWN = (1).to_bytes(SUM_BYTES, "little")
 """In a table: nobody knows what the block holds."""
-UNREADABLE = (CorruptError, ObjectNotFoundError)
+UNREADABLE: tuple[type[CorruptError], type[ObjectNotFoundError]] = (
+    CorruptError,
+    ObjectNotFoundError,
+)
 _TABLE = struct.Struct(f"<{BLOCKS_PER_OBJECT}Q")
 _ZEROS = bytes(BLOCK_SIZE)
 _OF_ZEROS = xxh3_64_intdigest(_ZEROS)
