@@ -117,7 +117,8 @@ def start_vm(host):
 
 
 def spread_state(hosts):
-    hosts[0].type("sheepctl schedule add nightly vm1 --at 02:00 --keep-last 2")
+    hosts[0].type("sheepctl backup target add offsite /srv/backups --key-file /root/key")
+    hosts[0].type("sheepctl schedule add nightly vm1 --at 02:00 --keep-last 2 --backup offsite")
     typed(hosts[0], *commands("UEFI variables and TPM state"))
 
 
