@@ -19,10 +19,10 @@ from sheepfs.api.hypervisor.guest_agent import Frozen
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.hypervisor.local_vms import DOMAIN, Sighting, Survey
 from sheepfs.api.hypervisor.vm_archive import Archive, SavedDisk
-from sheepfs.api.schedules import capturing, discovery, manual, state_disks, status
+from sheepfs.api.schedules import capturing, discovery, host_requests, manual, state_disks, status
 from sheepfs.api.schedules.running import run_now
 from sheepfs.api.transfer.access import Access
-from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.vm_sets import VmSet
 from sheepfs.feedback import SHOW_NOTE
 
@@ -234,3 +234,30 @@ async def test_a_disk_is_found_by_its_id_after_another_took_its_remembered_name(
     await vdis.create(client, "v1.raw", MIB)
     client.catalog.vdis.remember(two.vdi, "v1.raw")
     assert (await vdis.get(client, two.vdi)).name == "moved.raw"
+
+
+@in_soak
+@simulated
+async def test_a_large_host_is_divided_between_vms_in_any_storage(client, two):
+    vms = [[f"{at}/images/{vmid}/a.raw" for at in ("bulk", "fast")] for vmid in range(100, 117)]
+    async with held(client, two, [name for vm in vms for name in vm]):
+        await add(client, patterns=["*/images/*"], every_s=NEVER)
+        run = await run_now(client, "s")
+    assert (run.warnings, await complete(client, run.tag)) == ({}, vms)
+    revisions = {each.vdi_name: each.mod_revision for each in await client.catalog.snapshots.all()}
+    assert all(revisions[bulk] == revisions[fast] for bulk, fast in vms)
+
+
+@in_soak
+@simulated
+async def test_a_service_that_refuses_to_tell_its_vms_stops_no_backup(client, two):
+    async def refuse(*_):
+        raise UsageError("too old")
+
+    async with host(client) as here, serving(client):
+        await until(lambda: status.freezers(client))
+        await run_now(client, "s")
+        here.patch.setattr(host_requests.VmServer, "serve", refuse)
+        run = await run_now(client, "s")
+    assert (run.errors, await complete(client, run.tag)) == ({}, [WHOLE])
+    assert run.warnings[STATE].endswith("too old")

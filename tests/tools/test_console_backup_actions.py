@@ -11,8 +11,8 @@ from e2e.soak import slow
 from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users
-from sheepfs.api.backups import directory, sending, targets
-from sheepfs.api.schedules import manage, members, status
+from sheepfs.api.backups import directory, targets
+from sheepfs.api.schedules import manage, manual, members, status
 from sheepfs.core.errors import TerminalError
 from sheepfs.feedback import progress
 
@@ -53,7 +53,7 @@ async def test_a_backup_shows_progress_and_failure_and_few_run_at_once(console, 
             await may_end.wait()
             raise OSError(errno.EROFS, "Read-only file system")
 
-    monkeypatch.setattr(sending, "run", run)
+    monkeypatch.setattr(manual, "back_up", run)
     monkeypatch.setattr(jobs, "MOST_BACKUPS", 1)
     alice = await console.user()
     await alice.send("/disks/2", **BACK_UP)
@@ -119,13 +119,13 @@ async def test_ticked_disks_take_turns_and_a_failure_stops_no_other(console, mon
     caplog.set_level("INFO")
     asked = []
 
-    async def run(_client, _repository, vdi):
-        asked.append(vdi)
-        if vdi == 2:
+    async def run(_client, _repository, disks):
+        asked.extend(disks)
+        if disks == [2]:
             raise TerminalError("it is damaged")
-        return SimpleNamespace(data=0)
+        return [SimpleNamespace(data=0)]
 
-    monkeypatch.setattr(sending, "run", run)
+    monkeypatch.setattr(manual, "back_up", run)
     alice, wall = await console.user(), await console.user(is_read_only=True)
     full_page = {f"disk{number}": "3" for number in range(pages.PAGE - 1)}
     form = {"what": "backup/nas", "disk": "2", **full_page}
