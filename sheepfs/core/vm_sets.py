@@ -43,6 +43,8 @@ class VmSet:
     """The VM's other disks in the cluster, which the schedule does not cover."""
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     """Only snapshots of the same instant share it."""
+    has_old_state: bool = False
+    """The state disk could not be renewed for this set."""
 
     @property
     def vm_key(self) -> str:

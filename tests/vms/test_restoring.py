@@ -17,12 +17,19 @@ from sheepfs.api.backups import restoring as single
 from sheepfs.api.backups import targets
 from sheepfs.api.backups.points import listed_times
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import host_requests
+from sheepfs.api.schedules import host_requests, running, state_disks
 from sheepfs.api.vms import backing, listing, restoring, saved
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
-from sheepfs.core.errors import HeldElsewhereError, UnreachableError, UsageError, VdiExistsError
-from vms.hosts import CONFIG, OTHER_UUID, UUID, back_up, disk_xml, domain, save, save_domain
+from sheepfs.core.errors import (
+    ConflictError,
+    HeldElsewhereError,
+    SheepError,
+    UnreachableError,
+    UsageError,
+    VdiExistsError,
+)
+from vms.hosts import CONFIG, OTHER_UUID, STATE, UUID, back_up, disk_xml, domain, save, save_domain
 
 pytestmark = slow
 
@@ -120,6 +127,9 @@ async def test_a_vm_is_not_ready_until_all_its_disks_are_replaced(tmp_path, host
             await restore(site.client, repository, "db", **how)
         with pytest.raises(UsageError, match="has not finished"):
             await define(site.client, "db")
+        await add(site.client, backup="nas")
+        assert "has not finished" in (await running.run_now(site.client, "s")).errors["db.raw"]
+        assert await repository.points() == points
         done = await restore(site.client, repository, "db", **how)
         assert await nights(site) == b"11"
 
@@ -144,6 +154,10 @@ async def test_a_copy_shares_nothing_with_the_original(tmp_path, host):
         for name in ("test", "data", "a/b", ""):
             with pytest.raises(UsageError):
                 await restore(site.client, repository, "db", name=name)
+        for name in done.disks:
+            await site.rename(name, f"kept-{name}")
+        with pytest.raises(VdiExistsError, match="an earlier copy"):
+            await restore(site.client, repository, "db", name="test")
 
 
 @in_soak
@@ -189,6 +203,26 @@ async def test_a_proxmox_copy_needs_a_free_vmid(tmp_path, host):
         assert "scsi0: vdis:200/vm-200-disk-0.raw,size=1G" in config
         assert not [text for text in ("vm-100", "BC:24", "00000003", "onboot") if text in config]
 
+        other = CONFIG.replace("00000003", "00000009")
+        (host.root / "pve/qemu-server/100.conf").write_text(other)
+        with pytest.raises(ConflictError, match="another VM"):
+            await define(site.client, "100", overwrite=True, force=True)
+        await save(site, Archive("qemu-server", "100", other))
+        await site.write(names[0], 0, b"of the later guest")
+        with pytest.raises(VdiExistsError, match="another VM"):
+            await restore(site.client, repository, "100", overwrite=True)
+
+
+async def test_a_saved_tpm_outlives_its_host_and_is_reported_as_old(tmp_path):
+    async with two_nights(tmp_path) as (site, repository):
+        blank = Archive(LIBVIRT, "db", domain()).encode()
+        with pytest.raises(SheepError, match="its host lacks"):
+            await state_disks.write(site.client, UUID, blank, 1, is_of_host=True)
+        assert (await read_archive(site.client, "db")).files == STATE
+        await add(site.client, backup="nas")
+        await running.run_now(site.client, "s")
+        assert "from an earlier run" in (await saved.list_all(repository))[0].uncovered[0]
+
 
 async def test_the_list_has_the_last_complete_backup_and_the_gaps(tmp_path):
     async with two_nights(tmp_path) as (site, repository):
@@ -225,6 +259,8 @@ async def test_a_namesake_or_another_vms_disk_is_never_taken_by_mistake(tmp_path
         await back_up(site, repository, "night-4", DISKS[1:], uuid=OTHER_UUID)
         with pytest.raises(UsageError, match="several VMs"):
             await restore(site.client, repository, "db", overwrite=True)
+        with pytest.raises(VdiExistsError, match=OTHER_UUID):
+            await restore(site.client, repository, UUID, overwrite=True)
         assert await nights(site) == b"22"
 
 

@@ -36,6 +36,9 @@ class Choice:
         chosen = _one_for_each_name(self.catalogue, skip_deleted)
         for name, why in self.passed_over.items():
             note(f"{name}: {why}")
+        for point in chosen:
+            if (own := point.vm_set) and own.has_old_state and own.state == point.vdi:
+                note(f"warning: the definition and TPM state of {own.vm} are older than its disks")
         for warning in (*self.warnings, *self.sets.mixtures(chosen)):
             note(f"warning: {warning}")
         return chosen

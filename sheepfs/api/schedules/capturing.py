@@ -17,7 +17,15 @@ import trio
 from sheepfs.api import attachments, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import freezing, grouping, host_requests, state_disks, status, taking
+from sheepfs.api.schedules import (
+    freezing,
+    grouping,
+    host_requests,
+    state_disks,
+    status,
+    taking,
+    unfinished,
+)
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.schedules.grouping import Group, disks_of
 from sheepfs.api.schedules.host_requests import Saving
@@ -131,6 +139,8 @@ class Capture:
             if disk.record.doubt:
                 why = f"it is doubtful, and was skipped. To decide: {ADOPT}"
                 self._outcome.errors[disk.name] = why
+            elif unfinished.among([disk]):
+                self._outcome.errors[disk.name] = f"its VM was skipped: {unfinished.PROBLEM}"
             elif disk.id not in self._taken and self._outcome.may_start(("snapshot", disk.id)):
                 reserving = self._outcome.reserve(("snapshot", disk.id))
                 self._releases[disk.id] = self._reservations.enter_context(reserving)
@@ -176,10 +186,11 @@ class Capture:
     def _with_state(self, group: Group, saved: dict[str, Vm]) -> Group:
         if not (group.vm and self._schedule.backup):
             return group
-        state = saved.get(group.vm.key, group.vm).state
+        vm = saved.get(group.vm.key, group.vm)
+        state = vm.state
         if state and (group.vm.key in saved or self._is_begun(group)):
             self._reserve([state])
-        return group.with_state(state)
+        return group.with_state(state, is_old=bool(vm.unsaved))
 
     async def _take_at_host(self, taker: taking.Taker, host: str, groups: list[Group]) -> str:
         """Try a mount's disks all at once, or through its service; return the flaw of the rest."""

@@ -29,11 +29,13 @@ class Group:
     is_recorded: bool = True
     """False if its snapshots are to record no set."""
 
-    def with_state(self, state: VdiInfo | None) -> Group:
+    def with_state(self, state: VdiInfo | None, *, is_old: bool = False) -> Group:
         """Return it with its VM's state disk, if there is one."""
         if state is None:
             return self
-        vm_set = replace(self.vm_set, disks=(*self.vm_set.disks, state.id), state=state.id)
+        vm_set = replace(
+            self.vm_set, disks=(*self.vm_set.disks, state.id), state=state.id, has_old_state=is_old
+        )
         return replace(self, disks=(*self.disks, state), vm_set=vm_set)
 
     def only(self, ids: Collection[int]) -> Group:

@@ -161,7 +161,9 @@ class VmServer:
                         archive = await local_vms.in_thread(partial(pack, cluster))
                         if archive is None:
                             raise SheepError(found.error or "its host no longer finds it")
-                        await state_disks.write(client, vm.vm_key, archive, vm.copies)
+                        await state_disks.write(
+                            client, vm.vm_key, archive, vm.copies, is_of_host=True
+                        )
                     errors.pop(vm.vm_key, None)
             except SheepError as error:
                 errors[vm.vm_key] = reason(error)

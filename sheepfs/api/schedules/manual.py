@@ -21,7 +21,7 @@ from sheepfs.api.backups.sending import BackedUp
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_data_disk
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.schedules import capturing, discovery, grouping, taking
+from sheepfs.api.schedules import capturing, discovery, grouping, taking, unfinished
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.schedules.grouping import Group
 from sheepfs.api.vdis import Ref
@@ -89,9 +89,13 @@ async def _plan(client: Client, disks: Sequence[VdiInfo]) -> list[list[Group]]:
     groups = [_recorded_if_whole(group, found, existing) for group in groups]
     saved = await _save_states(client, groups)
     return [
-        [group.with_state(saved[group.vm.key].state) if group.vm else group for group in family]
+        [_with_state(group, saved[group.vm.key]) if group.vm else group for group in family]
         for family in grouping.related(groups)
     ]
+
+
+def _with_state(group: Group, vm: Vm) -> Group:
+    return group.with_state(vm.state, is_old=bool(vm.unsaved))
 
 
 def _recorded_if_whole(group: Group, found: Found, existing: set[int]) -> Group:
@@ -100,6 +104,9 @@ def _recorded_if_whole(group: Group, found: Found, existing: set[int]) -> Group:
         left_out = set(group.vm_set.left_out) - vm.shared
         if missing := ", ".join(disk.name for disk in vm.disks if disk.id in left_out):
             note(f"this is no backup of the whole VM {vm.name}: for that, also name {missing}")
+            is_whole = False
+        elif unfinished.among(vm.disks):
+            note(f"this is no backup of the whole VM {vm.name}: {unfinished.PROBLEM}")
             is_whole = False
     elif len(group.disks) == 1 and (last := found.last_sets.get(group.disks[0].id)):
         # Its VM is unknown, and may have any of the disks that were last snapshotted with it.

@@ -243,7 +243,7 @@ async def _follow_catalogue(
 
     outcome.passed_over = {
         name: f"{choice.passed_over[name]}. To take it all the same: "
-        + command("sheepctl backup restore", repository.name, point.id, "--update")
+        + command("sheepctl backup restore --update", repository.name, point.id)
         for name, point in choice.waiting.items()
         if schedule.matches(name) and point.cluster != client.session.config.cluster
     }

@@ -17,10 +17,11 @@ import trio
 
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.hypervisor.vm_archive import MAX_BYTES, Archive
+from sheepfs.api.hypervisor.vm_archive import LIBVIRT, MAX_BYTES, Archive, parse_domain, state_paths
 from sheepfs.api.names import is_temporary
 from sheepfs.api.open_vdi import open_vdi
 from sheepfs.api.records import VdiInfo
+from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access, as_temporary, free_name, image_info, incoming_name
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -80,11 +81,14 @@ async def read(client: Client, disk: VdiInfo) -> Archive:
         return Archive.decode(await _contents(Access(cluster), disk))
 
 
-async def write(client: Client, vm_key: str, archive: bytes, copies: int) -> None:
+async def write(
+    client: Client, vm_key: str, archive: bytes, copies: int, *, is_of_host: bool = False
+) -> None:
     """Store a VM's archive, unless its state disk has it already. Call `prepare_folder` first.
 
     Args:
         copies: for a new state disk.
+        is_of_host: refuse it if the host has lost a file that the former archive has.
 
     Raises:
         SheepError: the state disk has the former archive, or the new one.
@@ -98,9 +102,14 @@ async def write(client: Client, vm_key: str, archive: bytes, copies: int) -> Non
         raise UsageError(f"{name} in the mount is not a file that only root can use: delete it")
     async with client.connect() as cluster:
         access, draft = Access(cluster, exact_names=True), incoming_name(_DRAFT)
+        former = None
         with suppress(SheepError):  # A damaged archive is replaced.
-            if old and (await _contents(access, old)).startswith(archive):
+            stored = await _contents(access, old) if old else b""
+            if stored.startswith(archive):
                 return
+            former = Archive.decode(stored)
+        if former and is_of_host:
+            _check_nothing_lost(former, Archive.decode(archive))
         try:
             if old:
                 await access.create_relative(image_info(old), draft, as_temporary(draft))
@@ -116,6 +125,15 @@ async def write(client: Client, vm_key: str, archive: bytes, copies: int) -> Non
         finally:
             with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
                 await access.delete(draft)
+
+
+def _check_nothing_lost(former: Archive, new: Archive) -> None:
+    """A domain that was moved by its XML alone must not replace its saved TPM by none."""
+    needed = state_paths(parse_domain(new.definition)) if new.kind == LIBVIRT else {}
+    for role, path in needed.items():
+        if role in former.files and role not in new.files:
+            remedy = command("sheepctl vm define --overwrite", new.name)
+            raise SheepError(f"its host lacks {path}, which is saved. To put it back: {remedy}")
 
 
 async def _fill(client: Client, name: str, archive: bytes) -> None:

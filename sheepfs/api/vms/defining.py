@@ -17,10 +17,10 @@ from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, MAX_BYTES, Archive
 from sheepfs.api.mounts import real_path
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import state_disks
+from sheepfs.api.schedules import state_disks, unfinished
 from sheepfs.api.text import command, some_of
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
-from sheepfs.api.vms import libvirt_host, proxmox_host, unfinished
+from sheepfs.api.vms import libvirt_host, proxmox_host
 from sheepfs.api.vms.choices import Choices
 from sheepfs.core.ebs_ids import SNAPSHOT, is_id
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
@@ -73,6 +73,7 @@ async def define(
     async with client.connected() as client:
         archive = await read_archive(client, vm, snapshot)
         disks, problems = await _find_disks(client, archive)
+        states = await states_named(client, await vdis.list_all(client), archive.uuid or vm)
     if definition is not None:
         edited = Archive.decode(replace(archive, definition=definition).encode())
         if edited.uuid != archive.uuid:
@@ -83,7 +84,7 @@ async def define(
         for disk in disks.values()
         if disk.held_by
     ]
-    if marked := unfinished.among(disks.values()):
+    if marked := unfinished.among([*disks.values(), *states]):
         problems.append(unfinished.PROBLEM)
     try:
         if archive.kind == LIBVIRT:

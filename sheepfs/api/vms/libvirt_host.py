@@ -71,7 +71,8 @@ async def define(
         show = command("sheepctl vm define", archive.name)
         raise SheepError(
             f"libvirt has not defined {archive.name}: {error}. To adapt the definition to this"
-            f" host, save it with `{show} --print`, edit it, and pass it with --definition FILE"
+            f" host, save it with `{show} --print`, edit it, and pass it with --definition FILE."
+            " If you gave --snapshot, give it both times"
         ) from error
 
 

@@ -11,11 +11,11 @@ import trio
 from sheepfs.api import snapshots
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import discovery, status
+from sheepfs.api.schedules import discovery, status, unfinished
 from sheepfs.api.schedules.discovery import Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.text import some_of
-from sheepfs.api.vms import saved, unfinished
+from sheepfs.api.vms import saved
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.vm_sets import VmSet
 

@@ -78,3 +78,9 @@ def make_copy(config: str, vmid: str, disks: Collection[str]) -> tuple[str, list
         elif not line.startswith("onboot:"):  # The copy may have the original's IP address.
             lines.append(line)
     return "\n".join(lines) + "\n", left_out
+
+
+def are_different_guests(one: str, other: str) -> bool:
+    """Return whether the UUIDs of two configurations differ. Containers have none."""
+    found = [re.search(r"^smbios1:.*\buuid=([\w-]+)", text, re.M) for text in (one, other)]
+    return len({uuid[1].lower() for uuid in found if uuid}) > 1

@@ -44,6 +44,8 @@ def define(archive: Archive, problems: Sequence[str], choices: Choices) -> None:
     choices.check_problems(vmid, [*problems, *_missing(lines)])
     config = "\n".join(lines) + "\n"
     old = _text(path)
+    if proxmox_config.are_different_guests(old, config):
+        raise ConflictError(f"{vmid} is now another VM, with another UUID: restore with --name")
     is_same = proxmox_config.with_generation(old, "") == proxmox_config.with_generation(config, "")
     if old and not is_same:
         choices.check_replacing(str(path))

@@ -16,7 +16,7 @@ from functools import partial
 
 import trio
 
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import vdis
 from sheepfs.api.backups import restoring
 from sheepfs.api.backups.fetch_cache import FetchCache
 from sheepfs.api.backups.lineage import holds
@@ -29,14 +29,23 @@ from sheepfs.api.hypervisor import vm_archive
 from sheepfs.api.hypervisor.vm_archive import Archive, ArchiveError
 from sheepfs.api.names import is_temporary
 from sheepfs.api.open_vdi import open_vdi
-from sheepfs.api.schedules import discovery, state_disks
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules import discovery, state_disks, unfinished
 from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.access import Access, ImageInfo, check_new
 from sheepfs.api.transfer.switching import is_same
-from sheepfs.api.vms import defining, proxmox_host, saved, unfinished
+from sheepfs.api.vms import defining, proxmox_host, saved
 from sheepfs.api.vms.copies import Copy
+from sheepfs.api.vms.proxmox_config import are_different_guests
 from sheepfs.api.vms.saved import VmBackup
-from sheepfs.core.errors import HeldElsewhereError, UsageError, VdiExistsError, VdiNotFoundError
+from sheepfs.core.errors import (
+    CorruptError,
+    HeldElsewhereError,
+    ObjectNotFoundError,
+    UsageError,
+    VdiExistsError,
+    VdiNotFoundError,
+)
 from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note
 from sheepfs.tasks import plain_errors
@@ -104,6 +113,7 @@ async def restore(
         async with client.connected() as client, client.connect() as cluster:
             run = _Run(client, Access(cluster, exact_names=True), repository, points, warnings)
             if name is None or name == backup.name:
+                await run.check_vmid(backup, archive)
                 options = await run.in_place(backup, state, overwrite)
             else:
                 await run.as_copy(Copy(backup.name, name, points, archive), state)
@@ -162,13 +172,34 @@ class _Run:
         self._points = points
         self._warnings = warnings
 
+    async def _state_disk(self, vm_key: str) -> VdiInfo | None:
+        with suppress(VdiNotFoundError):
+            return await vdis.get(self._client, state_disks.name_of(vm_key))
+        return None
+
+    async def _present_archive(self, vm_key: str) -> Archive | None:
+        state = await self._state_disk(vm_key)
+        with suppress(ArchiveError, CorruptError, ObjectNotFoundError):  # A restore repairs that.
+            return await state_disks.read(self._client, state) if state else None
+        return None
+
+    async def check_vmid(self, backup: VmBackup, archive: Archive | None) -> None:
+        """Refuse to restore over a later Proxmox guest that has taken the VMID."""
+        present = await self._present_archive(backup.uuid or backup.name)
+        if archive and present and are_different_guests(archive.definition, present.definition):
+            names = (disk.name for disk in await vdis.list_all(self._client))
+            own = {name for name in names if proxmox_vm(name) == backup.name}
+            wanted = {point.name: point for point in self._points}
+            if own - wanted.keys() or await self._changed(await self._existing(wanted), wanted, {}):
+                raise VdiExistsError(f"{backup.name} is now another VM: restore a copy with --name")
+
     async def in_place(self, backup: VmBackup, state: Point | None, overwrite: bool) -> str:
         """Restore under the backup's names. Return the options that `vm define` then needs."""
         wanted = {point.name: point for point in self._points}
         existing = await self._existing(wanted)
         if overwrite:
+            await self._check_owners(existing, backup)
             for disk in existing.values():
-                await self._check_owner(disk, backup)
                 await self._check_unused(disk)
         elif taken := await self._changed(existing, wanted, {}):
             raise VdiExistsError(
@@ -178,14 +209,20 @@ class _Run:
         if state:
             await state_disks.prepare_folder(self._client)
         ids = [disk.vdi for disk in existing.values()]
-        await unfinished.mark(self._client, ids if overwrite else (), is_set=True)
+        # If the disks were deleted, only their state disk can show that the restore is unfinished.
+        old_state = await self._state_disk(backup.uuid or backup.name)
+        states = [old_state.id] if old_state else []
+        await unfinished.mark(self._client, ids + states if overwrite else states, is_set=True)
         try:
             for name, point in wanted.items():
                 await self._restore(point, name, replaces=overwrite and name in existing)
             options = await self._restore_state(state, backup) if state else ""
-            await unfinished.mark(self._client, ids, is_set=False)
+            await unfinished.mark(self._client, ids + states, is_set=False)
         except BaseException:
-            note("the restore is unfinished: repeat this command before you start the VM")
+            note(
+                "the restore is unfinished: repeat this command before you start the VM. To be sure"
+                f" of the same backup, give {backup.id} in place of the VM's name"
+            )
             raise
         return options
 
@@ -233,6 +270,11 @@ class _Run:
         """Return the signs of another VM with the copy's name."""
         disks = await vdis.list_all(self._client)
         if not copy.is_proxmox:
+            # An earlier copy of this name has the same UUID, even if it was renamed since.
+            earlier = await self._present_archive(copy.key)
+            ids = {disk.id for disk in earlier.disks.values()} if earlier else set()
+            if kept := {d.name for d in disks if d.id in ids}.difference(copy.names.values()):
+                return [f"an earlier copy, which has {min(kept)}"]
             states = await defining.states_named(self._client, disks, copy.name)
             return ["another VM" for each in states if each.name != state_disks.name_of(copy.key)]
         names = {disk.name for disk in disks if not is_temporary(disk.name, disk.record)}
@@ -256,15 +298,18 @@ class _Run:
                 await check_new(self._access, name, frees_name=True)
         return existing
 
-    async def _check_owner(self, disk: ImageInfo, backup: VmBackup) -> None:
-        """Refuse to replace a disk that was last snapshotted as another VM's."""
-        last = discovery.last_sets(await snapshots.list_all(self._client, disk.vdi)).get(disk.vdi)
-        if not last or last.vm in ("", backup.name) or (last.uuid and last.uuid == backup.uuid):
-            return
-        raise VdiExistsError(
-            f"{disk.name} now belongs to the VM {last.vm}: rename that disk, or restore a copy"
-            " with --name"
-        )
+    async def _check_owners(self, existing: Mapping[str, ImageInfo], backup: VmBackup) -> None:
+        """Refuse to replace a disk that is now another VM's own."""
+        for vm in await discovery.find_vms(self._client):
+            is_same_vm = (
+                vm.uuid == backup.uuid if vm.uuid and backup.uuid else vm.name == backup.name
+            )
+            for disk in () if is_same_vm else vm.disks:
+                if disk.name in existing and disk.id not in vm.shared:
+                    raise VdiExistsError(
+                        f"{disk.name} now belongs to the VM {vm.name} ({vm.key}): rename that disk,"
+                        " or restore a copy with --name"
+                    )
 
     async def _check_unused(self, disk: ImageInfo) -> None:
         try:

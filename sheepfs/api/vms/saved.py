@@ -121,6 +121,8 @@ def _describe(members: Sequence[Point], names: dict[str, str]) -> VmBackup:
     assert vm_set is not None
     disks = sorted((each for each in members if each.vdi != vm_set.state), key=lambda p: p.name)
     uncovered = [] if vm_set.state else ["no definition was saved"]
+    if vm_set.has_old_state:
+        uncovered.append("its definition, UEFI variables and TPM state are from an earlier run")
     for vdi in vm_set.left_out:
         if name := names.get(f"{first.cluster}/{vdi}"):
             uncovered.append(f"{name} is backed up separately, for sheepctl backup restore")

@@ -1,6 +1,7 @@
 """A mark on the disks that a restore replaces one by one, which outlives a killed restore.
 
-While it is set, the VM may have disks of different times. `vm list` and `vm define` say so.
+While it is set, the VM may have disks of different times. `vm list` and `vm define` say so, and
+schedules skip the disks, which would otherwise become the newest complete backup.
 """
 
 from __future__ import annotations
