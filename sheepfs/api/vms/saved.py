@@ -111,7 +111,7 @@ async def among(repository: Repository, points: Sequence[Point]) -> list[SavedVm
     for key, point in newest.items():
         if key and (last := point.vm_set):
             lacking = sets.lacking(point)
-            incomplete = lacking and f"the backup of {moment(point.created)} lacks {lacking}"
+            incomplete = lacking and f"the last backup ({moment(point.created)}) lacks {lacking}"
             found.append(SavedVm(last.vm, last.uuid, last.host, tuple(backups[key]), incomplete))
     return sorted(found, key=lambda vm: (vm.name, vm.uuid))
 
