@@ -39,7 +39,7 @@ def wait_for_the_first_node_back(put):
 def collect_after_an_import(put):
     """After an import, later nodes are refused, and shards that only they name are unlinked."""
     put(ShardStore, "quarantine", ShardStore.drop)
-    edit(put, metadata_export, "_restored_map", "restore=restore", "restore=None")
+    put(metadata_export, "_hold", lambda *_: None)
     edit(put, membership, "_register_again", "if last is None or", "if True or")
 
 

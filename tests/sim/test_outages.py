@@ -122,7 +122,9 @@ def test_nodes_that_are_behind_wait_for_a_current_one_and_compare_checksums(node
         first, *restored, good = world.nodes
         await trio.sleep(RECORDED_S)
         await end(world.nodes)
-        Drive(first.disk).rot(oldest(first), 0)
+        # Not the first object: the read that waits below would repair that one.
+        rotten = sorted(Drive(first.disk).objects())[1]
+        Drive(first.disk).rot(rotten, 0)
         remove_file(first.disk, "log")
         for node in restored:
             node.disk = before[node]
@@ -131,7 +133,7 @@ def test_nodes_that_are_behind_wait_for_a_current_one_and_compare_checksums(node
         await start([good], 5)
         await world.wait_whole()
         await end(world.nodes, "stop")
-        assert Drive(first.disk).read(oldest(first)) == NEW
+        assert Drive(first.disk).read(rotten) == NEW
         assert not any(superblock.read(node.disk).lost for node in world.nodes)
         await start(world.nodes)
         await assert_well(world, cluster, [NEW] * 3)
