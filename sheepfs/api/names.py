@@ -14,9 +14,9 @@ from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError, VdiNotFoundError
 from sheepfs.core.names import DELETED, TEMPORARY, full_name, snapshot_file, split_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
-from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
+from sheepfs.metadata.vm_sets import is_state_disk
 
 _PROXMOX_SCRATCH = re.compile(
     r"(?:^|/)images/[0-9]+/"

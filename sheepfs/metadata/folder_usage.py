@@ -15,8 +15,8 @@ from typing import NamedTuple, Self
 from sheepfs.core.kv import Delete, KeyValue, Put
 from sheepfs.core.names import DELETED
 from sheepfs.core.records import NameRecord, RetiredRecord, VdiRecord
-from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.vm_sets import is_state_disk
 from sheepfs.turns import in_turns
 
 STATE_DISK_BYTES = 16 << 20

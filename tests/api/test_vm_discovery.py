@@ -14,7 +14,7 @@ from sheepfs.api.schedules import grouping, taking
 from sheepfs.api.schedules.discovery import Finder, Found
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.records import VdiRecord
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet
 
 
 def disk(vdi, name="", host=""):

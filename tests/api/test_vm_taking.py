@@ -23,8 +23,8 @@ from sheepfs.api.schedules import capturing, discovery, host_requests, manual, s
 from sheepfs.api.schedules.running import run_now
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
-from sheepfs.core.vm_sets import VmSet
 from sheepfs.feedback import SHOW_NOTE
+from sheepfs.metadata.vm_sets import VmSet
 
 UUID = "11111111-1111-1111-1111-111111111111"
 STATE = f".vms/{UUID}.raw"

@@ -17,7 +17,7 @@ from sheepfs.api.backups.writing import write_point
 from sheepfs.api.schedules import manage, offsite, running
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.vm_sets import VM_SET, VmSet
+from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
 DAY = 86400
 A, B = "images/100/a.raw", "images/100/b.raw"

@@ -35,7 +35,7 @@ from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository, pack_name, page_name
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
-from sheepfs.core.vm_sets import STATE_FOLDER
+from sheepfs.metadata.vm_sets import STATE_FOLDER
 from sheepfs.mount import mountpoint
 
 pytestmark = [slow, needs_fuse]

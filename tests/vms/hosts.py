@@ -8,7 +8,7 @@ from sheepfs.api.hypervisor.qmp import QemuError
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, NVRAM, TPM, Archive, SavedDisk
 from sheepfs.api.schedules import state_disks
 from sheepfs.api.vms import defining, libvirt_host, libvirt_needs
-from sheepfs.core.vm_sets import VM_SET, VmSet
+from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
 UUID = "0b5e55ed-0000-4000-8000-000000000001"
 OTHER_UUID = "0b5e55ed-0000-4000-8000-000000000002"

@@ -26,8 +26,8 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.core.names import check_tag, check_vdi_name
-from sheepfs.core.vm_sets import is_state_disk
 from sheepfs.feedback import note
+from sheepfs.metadata.vm_sets import is_state_disk
 from sheepfs.tasks import gather
 
 _UNNAMED = "unnamed"

@@ -20,8 +20,8 @@ from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.ebs_ids import SNAPSHOT, Ids, is_id
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import split_name
-from sheepfs.core.vm_sets import VmSet
 from sheepfs.feedback import note
+from sheepfs.metadata.vm_sets import VmSet
 from sheepfs.units import parse_period
 
 
@@ -87,8 +87,11 @@ class Point:
 
     def encode(self) -> bytes:
         """Return it as it is stored."""
-        vm_set = self.vm_set.encode() if self.vm_set else ""
-        return json.dumps(asdict(self) | {"vm_set": vm_set}).encode()
+        content = asdict(self)
+        del content["vm_set"]
+        if self.vm_set:
+            content["vm_set"] = self.vm_set.encode()
+        return json.dumps(content).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Self:

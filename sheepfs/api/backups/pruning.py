@@ -55,8 +55,8 @@ from sheepfs.api.backups.versions import is_overwritten
 from sheepfs.api.client import Client
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
-from sheepfs.core.vm_sets import is_state_disk, proxmox_vm
 from sheepfs.feedback import note, progress
+from sheepfs.metadata.vm_sets import is_state_disk, proxmox_vm
 
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""

@@ -34,8 +34,8 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import LOSS
 from sheepfs.core.names import TAKEN_FOR as TAKEN_FOR
-from sheepfs.core.vm_sets import VM_SET, VmSet
 from sheepfs.feedback import note, progress
+from sheepfs.metadata.vm_sets import VM_SET, VmSet
 from sheepfs.units import format_size
 
 _TAG = re.compile(r"backup-\d{4}-\d\d-\d\d-\d{6}(-[0-9a-f]{4})?")

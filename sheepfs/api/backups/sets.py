@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
 from sheepfs.api.backups.points import Point, by_disk
-from sheepfs.core.vm_sets import VmSet, proxmox_vm
+from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
 
 _Disk = tuple[str, int]
 """A point's `cluster` and `vdi`."""

@@ -21,7 +21,7 @@ from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.api.text import moment
 from sheepfs.core.quoting import cause
-from sheepfs.core.vm_sets import is_state_disk
+from sheepfs.metadata.vm_sets import is_state_disk
 from sheepfs.units import format_duration
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
 from sheepfs.api.hypervisor.virsh import run_virsh
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.errors import SheepError
-from sheepfs.core.vm_sets import proxmox_vm
+from sheepfs.metadata.vm_sets import proxmox_vm
 
 LIBVIRT = "qemu:///system"
 AGENTS = "/run/sheepfs/qga"

@@ -26,7 +26,7 @@ from sheepfs.api.hypervisor import vm_archive
 from sheepfs.api.hypervisor.guests import LIBVIRT, Domain, Hypervisor
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.errors import SheepError, UnreachableError
-from sheepfs.core.vm_sets import proxmox_vm
+from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.tasks import for_each
 
 DOMAIN, PROXMOX, AGENT = "libvirt", "proxmox", "agent"

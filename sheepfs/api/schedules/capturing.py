@@ -34,7 +34,7 @@ from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError
-from sheepfs.core.vm_sets import VmSet, is_state_disk
+from sheepfs.metadata.vm_sets import VmSet, is_state_disk
 from sheepfs.tasks import gather
 
 GROUPS_AT_ONCE = 4

@@ -23,7 +23,7 @@ from sheepfs.api.schedules import host_requests, state_disks
 from sheepfs.api.transfer.access import image_info
 from sheepfs.core.errors import SheepError
 from sheepfs.core.names import folder_of
-from sheepfs.core.vm_sets import VmSet, proxmox_vm
+from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import MALFORMED, SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import RequestRecord
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.schedules.taking import MAX_GROUP, split
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from sheepfs.api.schedules.upkeep import Upkeep
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.vm_sets import VmSet, is_state_disk
+from sheepfs.metadata.vm_sets import VmSet, is_state_disk
 from sheepfs.tasks import plain_errors
 
 LIST_S = 120.0

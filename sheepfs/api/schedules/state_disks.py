@@ -26,7 +26,7 @@ from sheepfs.api.transfer.access import Access, as_temporary, free_name, image_i
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import OWN_TAG
-from sheepfs.core.vm_sets import STATE_FOLDER, VmSet, is_state_disk
+from sheepfs.metadata.vm_sets import STATE_FOLDER, VmSet, is_state_disk
 
 _DRAFT = f"{STATE_FOLDER}/draft.raw"
 _ABANDONED_S = 3600

@@ -27,7 +27,7 @@ from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import MADE_BY as MADE_BY
 from sheepfs.core.names import OWN_TAG
-from sheepfs.core.vm_sets import VM_SET, VmSet, is_state_disk
+from sheepfs.metadata.vm_sets import VM_SET, VmSet, is_state_disk
 from sheepfs.tasks import sleep_about
 
 FLAW = "sheepfs.schedule-flaw"

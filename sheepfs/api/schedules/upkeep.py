@@ -36,7 +36,7 @@ from sheepfs.api.schedules import taking
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.status import summary
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet
 
 FEW_POINTS = 1000
 """In a target with no more points, each run that stores data also frees space."""

@@ -19,7 +19,7 @@ from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, SavedDisk
 from sheepfs.api.vms import backing, domain_xml, proxmox_config
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import folder_of
-from sheepfs.core.vm_sets import proxmox_vm
+from sheepfs.metadata.vm_sets import proxmox_vm
 
 ReadPoint = Callable[[Point, int], Awaitable[bytes]]
 """Returns a point's first bytes."""

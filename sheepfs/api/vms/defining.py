@@ -24,8 +24,8 @@ from sheepfs.api.vms import libvirt_host, proxmox_host
 from sheepfs.api.vms.choices import Choices
 from sheepfs.core.ebs_ids import SNAPSHOT, is_id
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
-from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note
+from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.mount.mountpoint import is_sheepfs
 from sheepfs.tasks import for_each
 

@@ -17,7 +17,7 @@ from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.text import some_of
 from sheepfs.api.vms import saved
 from sheepfs.core.errors import SheepError, UnreachableError
-from sheepfs.core.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet
 
 TARGET_S = 60.0
 

@@ -46,8 +46,8 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note
+from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.tasks import plain_errors
 from sheepfs.units import format_size
 

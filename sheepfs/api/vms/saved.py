@@ -13,8 +13,8 @@ from sheepfs.api.backups.sets import Sets, complete_sets, vm_of
 from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UsageError, VdiNotFoundError
-from sheepfs.core.vm_sets import proxmox_vm
 from sheepfs.feedback import note, progress
+from sheepfs.metadata.vm_sets import proxmox_vm
 
 _MANIFESTS_AT_ONCE = 256
 _NO_SETTINGS = DiskSettings()
