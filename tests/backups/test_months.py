@@ -41,6 +41,8 @@ class Months:
         self.vms = {}
         self.deleted_on = {}
         self.failing = set()
+        self.ended = set()
+        """The VMs and days of the sets that retention may have ended."""
         self.wanted = {}
         """By day and VM: the disks that it had."""
         self.arrived = defaultdict(dict)
@@ -153,6 +155,7 @@ class Months:
     async def check(self):
         repository = self.target.open()
         listed = {point.id: point for point in await repository.points()}
+        print("points:", *(f"{point.vdi}@{point.tag[4:14]}" for point in listed.values()))
         choice = await choosing.read(repository)
         chosen = {disk.point.vdi: disk.point.id for disk in choice.catalogue.disks}
         for vm in VMS:
@@ -160,6 +163,8 @@ class Months:
             for day in days:
                 disks = self.wanted[day][vm]
                 if self.has_ended(vm, disks):
+                    self.ended.add((vm, day))
+                if (vm, day) in self.ended:
                     continue
                 for vdi in disks:
                     point = listed.get(self.arrived[day][vdi])

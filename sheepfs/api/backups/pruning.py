@@ -56,7 +56,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
 from sheepfs.feedback import note, progress
-from sheepfs.metadata.vm_sets import is_state_disk, proxmox_vm
+from sheepfs.metadata.vm_sets import proxmox_vm
 
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""
@@ -196,9 +196,9 @@ def _outdated(
             due.update(_expiring(own, expired, also_manual=is_explicit))
     kept = sets.kept(surplus, ruled)
     newest = (points[-1] for points in sets.disks)
-    living = {vm_of(point) for point in newest if not (point in due or is_state_disk(point.name))}
-    living.discard("")
-    needed = {point for point in kept if vm_of(point) in living and not sets.missing(point)}
+    # A VM lives as long as any of its disks does, be it only its state disk.
+    living = {(p.cluster, vm_of(p)) for p in newest if vm_of(p) and p not in due}
+    needed = {p for p in kept if (p.cluster, vm_of(p)) in living and not sets.missing(p)}
     return (old - kept) | (due if is_explicit else due - needed)
 
 
