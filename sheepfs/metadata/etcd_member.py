@@ -205,7 +205,7 @@ class Member:
         reply = self.reach(client, timeout_s)
         fencing = fencing_of(reply.kvs)
         try:
-            self.guard.check_timeline(fencing)
+            self.guard.check_timeline(fencing, reply.header.revision)
         except WentBackError:
             self.forget(client)  # Or this answer would let the next call pass without a look.
             raise

@@ -105,8 +105,11 @@ class RevisionGuard:
                 self._looked = now
         return is_due
 
-    def check_timeline(self, fencing: FencingRecord) -> None:
+    def check_timeline(self, fencing: FencingRecord, revision: int) -> None:
         """Move on to the member's timeline, if that has all that this program has seen (I19).
+
+        Args:
+            revision: at which the member has this `fencing`.
 
         Raises:
             WentBackError: it has not. This is not remembered, since the member may rejoin.
@@ -116,7 +119,10 @@ class RevisionGuard:
             if own is None or own == fencing.timeline:
                 return
             has_all = known.base + known.last_write.revision <= fencing.parent_position
-            if fencing.timeline and fencing.parent == own and has_all and not self._reason:
+            # The position of a store that went back proves nothing, as it may have grown again.
+            # A store that has not reached it got its metadata from elsewhere, by an import.
+            is_credible = not self._reason or known.base + revision < fencing.parent_position
+            if fencing.timeline and fencing.parent == own and has_all and is_credible:
                 self._history.timeline = fencing.timeline
                 return
         raise WentBackError(

@@ -363,7 +363,7 @@ class FakeEtcd:
         # As the read over a new connection: nothing is changed in a server that went back.
         found = self.server.keys.get(self._fencing)
         fencing = fencing_of([found] if found else [])
-        self._guard.check_timeline(fencing)
+        self._guard.check_timeline(fencing, self.server.revision)
         self._guard.look(fencing.base, self.server.revision, self._guard.known)
         self._follow_writes()
 
