@@ -152,8 +152,11 @@ def check_start_is_repeated_while_disk_is_locked(hosts):
 
 def check_standby_migrates(hosts):
     source = wait_commits(hosts)
+    has_tpm = []
     for command in commands("Stop a host for maintenance"):
         typed(hosts[0], command.replace("host1", source.name))
+        has_tpm.append(any(source.root.glob("var/lib/libvirt/swtpm/*/tpm2/*.permall")))
+    assert has_tpm == [False, True, True], "the page says that a migration deletes the state"
     target = wait_commits([host for host in hosts if host is not source])
     assert "running (migrated)" in target.type("virsh domstate --reason vm1")
 
