@@ -124,30 +124,14 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
     guest = build_guest(tmp_path / "guest", uefi=True)
 
     with site(tmp_path / "old", 1, guest) as old:
-        run("truncate", "-s", "256M", old.host.mount / "db.raw", old.host.mount / "db_data.raw")
-        (old.host.files / "db.xml").write_text(DOMAIN)
-        old.host.virsh("define", FILES / "db.xml")
-        old.host.virsh("start", "db")
-        old.sheepctl("backup", "target", "add", "offsite", *LOCATION)
-        old.sheepctl(
-            "schedule", "add", "nightly", "*", "--at=2:00", "--keep-last=7", "--backup=offsite"
-        )
+        start_scheduled_vm(old)
         secrets, before = old.said("SECRETS"), old.stamp()
         assert secrets[0] == secrets[1]
         old.sheepctl("schedule", "run", "nightly")
         after = old.stamp()
         (listed,) = json.loads(old.sheepctl("vm", "list", "--json"))
         assert (listed["host"], listed["target"], listed["uncovered"]) == ("host1", "offsite", [])
-
-        # The site is lost when the first small disk has arrived, but not yet the large one.
-        fill(old.host.mount / "db_data.raw")
-        wait_for(lambda: old.stamp() > after + 2, BOOT_S, "the guest to write")
-        points = old.host.files / "target/backups"
-        with subprocess.Popen([*old.command, "schedule", "run", "nightly"]) as second_run:
-            try:
-                wait_for(lambda: len([*points.glob("*.point")]) > 3, BOOT_S, "another point")
-            finally:
-                second_run.kill()
+        kill_second_run(old, after)
 
     with site(tmp_path / "new", 2, guest) as new:
         for name in ("target", "key"):
@@ -168,17 +152,46 @@ def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_pa
         first, second = map(int, new.said("STAMPS"))
         assert first - second in (0, 1)
         assert before <= second <= after + 1
+        check_copy_beside_original(new)
+        check_overwrite(new, first)
 
-        new.host.virsh("suspend", "db")
-        assert "is running" in new.sheepctl("vm", "define", "db", "--overwrite", succeeds=False)
-        new.sheepctl("vm", "restore", LOCATION[0], "db", *LOCATION[1:], "--name=test")
-        new.sheepctl("vm", "define", "test")
-        new.host.virsh("start", "test", "--paused")
-        disks = re.findall(r"[\w-]+\.raw", new.host.virsh("domblklist", "test"))
-        assert disks == ["test.raw", "test_data.raw"]
-        assert "no schedule backs up test" in new.sheepctl("vm", "list")
 
-        new.host.virsh("destroy", "db")
-        said = new.sheepctl("vm", "restore", LOCATION[0], "db", *LOCATION[1:], "--overwrite")
-        new.sheepctl(*said.partition(": sheepctl ")[2].split())
-        assert int(run("head", "-c12", new.host.mount / "db.raw")) == first
+def start_scheduled_vm(old):
+    run("truncate", "-s", "256M", old.host.mount / "db.raw", old.host.mount / "db_data.raw")
+    (old.host.files / "db.xml").write_text(DOMAIN)
+    old.host.virsh("define", FILES / "db.xml")
+    old.host.virsh("start", "db")
+    old.sheepctl("backup", "target", "add", "offsite", *LOCATION)
+    old.sheepctl(
+        "schedule", "add", "nightly", "*", "--at=2:00", "--keep-last=7", "--backup=offsite"
+    )
+
+
+def kill_second_run(old, after):
+    # The site is lost when the first small disk has arrived, but not yet the large one.
+    fill(old.host.mount / "db_data.raw")
+    wait_for(lambda: old.stamp() > after + 2, BOOT_S, "the guest to write")
+    points = old.host.files / "target/backups"
+    with subprocess.Popen([*old.command, "schedule", "run", "nightly"]) as second_run:
+        try:
+            wait_for(lambda: len([*points.glob("*.point")]) > 3, BOOT_S, "another point")
+        finally:
+            second_run.kill()
+
+
+def check_copy_beside_original(new):
+    new.host.virsh("suspend", "db")
+    assert "is running" in new.sheepctl("vm", "define", "db", "--overwrite", succeeds=False)
+    new.sheepctl("vm", "restore", LOCATION[0], "db", *LOCATION[1:], "--name=test")
+    new.sheepctl("vm", "define", "test")
+    new.host.virsh("start", "test", "--paused")
+    disks = re.findall(r"[\w-]+\.raw", new.host.virsh("domblklist", "test"))
+    assert disks == ["test.raw", "test_data.raw"]
+    assert "no schedule backs up test" in new.sheepctl("vm", "list")
+
+
+def check_overwrite(new, first):
+    new.host.virsh("destroy", "db")
+    said = new.sheepctl("vm", "restore", LOCATION[0], "db", *LOCATION[1:], "--overwrite")
+    new.sheepctl(*said.partition(": sheepctl ")[2].split())
+    assert int(run("head", "-c12", new.host.mount / "db.raw")) == first
