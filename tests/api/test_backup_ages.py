@@ -27,7 +27,7 @@ from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.planning import new_run
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.services.scheduler import Scheduler
-from sheepfs.core.errors import UnreachableError, UsageError
+from sheepfs.core.errors import NoSpaceError, UnreachableError, UsageError
 from sheepfs.core.kv import Put, Transaction
 
 pytestmark = slow
@@ -432,9 +432,16 @@ def messages(*phases):
 
 
 def test_another_failure_is_sent_and_the_same_is_not():
-    many = {f"vm{n}": "bad" for n in range(30)}
-    errors = [{"a": "no pack-1"}, {"a": "no pack-2"}, {"a": "full"}, many, many | {"z": "bad"}]
-    runs = [Outcome(errors=each).ending(RunRecord(slot=FRIDAY), FRIDAY) for each in errors]
+    def failing(disks, error):
+        outcome = Outcome()
+        for disk in disks:
+            with outcome.step(disk):
+                raise error
+        return RunRecord.decode(outcome.ending(RunRecord(slot=FRIDAY), FRIDAY).encode())
+
+    many, full = [f"vm{n}" for n in range(30)], NoSpaceError("full")
+    runs = [failing(["a"], UnreachableError(why)) for why in ("no answer in 5 s", "refused")]
+    runs += [failing(disks, full) for disks in (["a"], many, [*many, "z"])]
     assert messages(*(problems(NIGHTLY, run) for run in runs)) == [1, 0, 1, 1, 1]
     crowd = [status.Problem(str(n), "", "") for n in range(MOST_ALERTS + 2)]
     assert messages(crowd[:-1], crowd)[1] == 1

@@ -137,6 +137,8 @@ class RunRecord(Record):
     """The first disk whose error is a folder's quota."""
     clock: str = field(default="", metadata=LATER)
     """Why the last run expired nothing: which clocks disagreed. Empty if they agreed."""
+    codes: dict[str, str] = field(default_factory=dict, metadata=LATER)
+    """The `ErrorCode` of those `errors` that have one."""
 
     @property
     def retry_at(self) -> float | None:
@@ -199,3 +201,5 @@ class LastBackup(Record):
     """When its snapshot was taken."""
     error: str = ""
     failed_at: float = 0.0
+    code: str = field(default="", metadata=LATER)
+    """The `ErrorCode` of `error`."""

@@ -34,7 +34,7 @@ async def note_success(client: Client, target: str, point: Point) -> None:
             return last
         return replace(
             last, point=point.id, tag=point.tag, snapshot=point.snapshot, created=point.created,
-            error="", failed_at=0.0,
+            error="", failed_at=0.0, code="",
         )  # fmt: skip
 
     await _update(client, target, point.vdi, edit)
@@ -56,17 +56,19 @@ async def note_loss(client: Client, lost: LastBackup, earlier: Point | None) -> 
     await _update(client, lost.target, lost.vdi, edit)
 
 
-async def note_failure(client: Client, target: str, vdi: int, error: str) -> None:
+async def note_failure(client: Client, target: str, vdi: int, error: str, code: str = "") -> None:
     """Record a failed backup."""
     now = client.catalog.records.clock()
-    await _update(client, target, vdi, lambda last: replace(last, error=error[:500], failed_at=now))
+    await _update(
+        client, target, vdi, lambda last: replace(last, error=error[:500], failed_at=now, code=code)
+    )
 
 
 async def forget_failure(client: Client, target: str, vdi: int) -> None:
     """Keep only the last good backup, if there is one."""
 
     def edit(last: LastBackup) -> LastBackup | None:
-        return replace(last, error="", failed_at=0.0) if last.point else None
+        return replace(last, error="", failed_at=0.0, code="") if last.point else None
 
     await _update(client, target, vdi, edit)
 

@@ -213,7 +213,7 @@ async def _noting_failure(client: Client, target: str, *disks: int) -> AsyncIter
         if not targets.is_url(target):
             with suppress(SheepError):
                 for vdi in disks:
-                    await history.note_failure(client, target, vdi, str(error))
+                    await history.note_failure(client, target, vdi, str(error), error.code.value)
         raise
 
 

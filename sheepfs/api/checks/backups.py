@@ -9,7 +9,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -108,7 +107,8 @@ def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Findin
         errors = dict(sorted((name, last.error) for name, last in failed if last.target == target))
         text = f"the last backup to {target} failed: {summary(errors)}"
         remedy = f"sheepctl backup run {target} VDI; or give it up: sheepctl schedule release VDI"
-        yield finding("backup-failed", target, text, remedy, _causes(errors))
+        causes = sorted((name, last.code) for name, last in failed if last.target == target)
+        yield finding("backup-failed", target, text, remedy, str(causes))
 
 
 def _last_good(age: Age, now: float) -> str:
@@ -120,14 +120,6 @@ def _last_good(age: Age, now: float) -> str:
 def _doublings(overdue_s: float) -> str:
     """Return a text that changes after 1, 2, 4, … days."""
     return "+" * int(max(overdue_s, 0) // 86400).bit_length()
-
-
-def _causes(reasons: Mapping[str, str]) -> str:
-    """Return what has failed and why, without the ids and amounts that differ in each attempt.
-
-    Records have only the sentences of errors, which come from targets, guests and other hosts.
-    """
-    return str(sorted((what, re.sub(r"\S*\d\S*", "", why)) for what, why in reasons.items()))
 
 
 def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
@@ -143,15 +135,16 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
                 " --overwrite; a snapshot keeps this site's"
             )
         text = f"schedule {name} failed: {summary(run.errors)}"
-        yield finding("schedule-failed", name, text, remedy, f"{run.failed} {_causes(run.errors)}")
+        causes = sorted((what, run.codes.get(what, "")) for what in run.errors)
+        yield finding("schedule-failed", name, text, remedy, f"{run.failed} {causes}")
     if unsaved := {what: why for what, why in run.warnings.items() if is_state_disk(what)}:
         text = f"schedule {name} could not save the state of VMs: {summary(unsaved)}"
         remedy = "on each VM's host: systemctl status sheepfs-scheduler"
-        yield finding("vm-state-unsaved", name, text, remedy, _causes(unsaved))
+        yield finding("vm-state-unsaved", name, text, remedy, str(sorted(unsaved)))
     if flaws := {what: why for what, why in run.warnings.items() if what not in unsaved}:
         text = f"schedule {name} took snapshots as after a power failure: {summary(flaws)}"
         remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
-        yield finding("snapshot-inconsistent", name, text, remedy, _causes(flaws))
+        yield finding("snapshot-inconsistent", name, text, remedy, str(sorted(flaws)))
     if run.damage and schedule.backup:
         remedy = (
             f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"

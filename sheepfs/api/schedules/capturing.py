@@ -91,7 +91,7 @@ class Capture:
         self._taker = taking.Taker(
             client, held.name, held.run.tag, is_for_backup=bool(held.schedule.backup)
         )
-        self._own = Outcome(busy=outcome.busy, over_quota=outcome.over_quota)
+        self._own = Outcome(busy=outcome.busy, codes=outcome.codes)
         """Apart, because the errors of backups have the same names."""
         self._taken: set[int] = set()
         self._reservations = ExitStack()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.api.schedules.turns import Turns
-from sheepfs.core.errors import ConflictError, QuotaExceededError, SheepError
+from sheepfs.core.errors import ConflictError, ErrorCode, SheepError
 from sheepfs.tasks import first_error, notes_of
 
 log = logging.getLogger(__name__)
@@ -57,8 +57,8 @@ class Outcome:
     """Reserved: the names of steps, the ids of disks and snapshots being sent, and other work."""
     has_skipped: bool = False
     """The latest run has left out work that an earlier one was still doing."""
-    over_quota: set[str] = field(default_factory=set)
-    """The steps that a folder's quota has refused."""
+    codes: dict[str, str] = field(default_factory=dict)
+    """The `ErrorCode` of each step that has raised a `SheepError`."""
 
     def may_start(self, work: Hashable) -> bool:
         """Return whether no run has reserved this; otherwise it is made up for later."""
@@ -94,8 +94,8 @@ class Outcome:
             if not isinstance(first, SheepError | OSError):
                 log.exception("%s", what)
             self.has_conflict |= isinstance(first, ConflictError)
-            if isinstance(first, QuotaExceededError):
-                self.over_quota.add(what)
+            if isinstance(first, SheepError):
+                self.codes[what] = first.code.value
             self.errors.setdefault(what, reason(error))
 
     def ending(self, run: RunRecord, now: float) -> RunRecord:
@@ -103,6 +103,8 @@ class Outcome:
         # What is being tried again has not succeeded yet.
         again = (run.errors.keys() & self.busy.keys()) - {"cluster"}
         errors = {what: run.errors[what] for what in again} | self.errors
+        codes = {what: run.codes.get(what, "") for what in again} | self.codes
+        over_quota = [what for what in errors if codes.get(what) == ErrorCode.QUOTA_EXCEEDED]
         notes = self.notes + [f"nothing has expired: {self.clock}"] * bool(self.clock)
         return replace(
             run,
@@ -112,10 +114,11 @@ class Outcome:
             failures=run.failures + 1 if errors else 0,
             disks=self.disks,
             errors=_first(errors),
+            codes={what: codes[what] for what in _first(errors) if codes.get(what)},
             warnings=_first(self.warnings),
             clock=self.clock,
             failed=len(errors),
-            over_quota=min(self.over_quota & errors.keys(), default=""),
+            over_quota=min(over_quota, default=""),
             note="; ".join(dict.fromkeys(notes)),
             has_conflict=self.has_conflict,
             as_of=self.as_of or run.as_of,

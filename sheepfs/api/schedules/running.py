@@ -173,7 +173,7 @@ class _Runs:
         self._retry_s = FIRST_RETRY_S if is_due else min(2 * self._retry_s, LAST_RETRY_S)
         outcome.errors, outcome.notes, outcome.verified_to = {}, [], None
         outcome.has_skipped = outcome.has_conflict = False
-        outcome.over_quota.clear()
+        outcome.codes.clear()
         return True
 
     def _so_far(self, *, is_whole: bool) -> RunRecord:
