@@ -51,6 +51,11 @@ class VmSet:
         """Names the VM across renames and clusters; empty if the VM is unknown."""
         return self.uuid or self.vm
 
+    @property
+    def data_disks(self) -> tuple[int, ...]:
+        """`disks` without the state disk."""
+        return tuple(vdi for vdi in self.disks if vdi != self.state)
+
     def encode(self) -> str:
         """Return the value of the attribute `VM_SET`."""
         content = {name: value for name, value in asdict(self).items() if value}

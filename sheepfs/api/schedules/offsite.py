@@ -66,7 +66,7 @@ async def back_up(
         vm_set = VmSet.of(snapshot.record.attributes)
         if not (vm_set and vm_set.vm) or vm_set in outcome.busy:
             return True
-        return all(map(outcome.may_start, based.intersection(vm_set.disks)))
+        return all(map(outcome.may_start, based.intersection(vm_set.data_disks)))
 
     def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
         some = list(filter(is_in_step, some))
