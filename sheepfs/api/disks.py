@@ -86,12 +86,13 @@ async def create_vdi(
 
     Raises:
         UsageError: a bad name or number of copies, or etcd was restored from older data.
+        UnreachableError: no storage daemon can confirm that it was not.
         VdiExistsError: the name is taken.
     """
     check_vdi_name(name)
     check_copies(copies)
     if checks_etcd:
-        await session.refuse_restored()
+        await session.refuse_restored(needs_voucher=True)
     await session.catalog.entries.make_way(name, os.getuid(), os.getgid())
     mode = PRIVATE if birth.mode is None else birth.mode
     return await session.catalog.vdis.create(

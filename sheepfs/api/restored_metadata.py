@@ -62,7 +62,16 @@ async def _open_doubts(session: Session) -> str:
 
 @with_session
 async def resume(session: Session) -> None:
-    """Serve without the awaited nodes, by the newest map of the others. The hold stays."""
+    """Serve without the awaited nodes, by the newest map of the others. The hold stays.
+
+    Raises TerminalError: no node has started. All drives would then count as another side.
+    """
+    is_open = (await session.cluster_map()).awaits_saved_maps
+    if is_open and not await restore_hold.running_nodes(session.store, session.keys):
+        raise TerminalError(
+            "no node has started yet, so nothing can be served. Start the nodes that are left,"
+            " and then see: sheepctl metadata status"
+        )
     await restore_hold.stop_waiting(session.store, session.keys)
 
 

@@ -23,7 +23,7 @@ from sheepfs.core.wire import Op
 from sheepfs.metadata import clocks
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
+from sheepfs.metadata.restored import nobody_vouches, refuse_lost_write, refuse_restored, vouchers
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.link import Link, connect_node
@@ -122,23 +122,27 @@ class Session:
 
         return await self.catalog.records.commit(decide)
 
-    async def refuse_restored(self) -> None:
+    async def refuse_restored(self, *, needs_voucher: bool = False) -> None:
         """Refuse an etcd that a storage daemon shows to be restored from older data.
 
-        One daemon's answer is enough. If none answers, etcd is trusted.
+        One daemon's answer is enough. If none answers, etcd is trusted, unless `needs_voucher`.
 
         Raises:
             UsageError: a daemon has seen more than etcd knows.
+            UnreachableError: none of the `vouchers` answers, and one is needed.
         """
         links: dict[str, Link] = {}
+        cluster_map = await self.cluster_map()
+        credible = vouchers(cluster_map)
 
         async def ask(node: Node, nursery: trio.Nursery) -> None:
             with suppress(SheepError):
                 async with self.connect(node.address, self.config.cluster) as link:
                     links[f"node {node.id}"] = link
-                    nursery.cancel_scope.cancel()
+                    if link.node in credible:
+                        nursery.cancel_scope.cancel()
 
-        nodes = (await self.cluster_map()).nodes.values()
+        nodes = cluster_map.nodes.values()
         async with trio.open_nursery() as nursery:
             by_state = sorted(nodes, key=lambda node: node.state is NodeState.DOWN)
             for count, node in enumerate(by_state, 1):
@@ -148,6 +152,8 @@ class Session:
         await refuse_restored(self.store, self.keys, [(who, links[who].seen) for who in links])
         for who, link in links.items():
             await refuse_lost_write(self.store, self.keys, who, link.etcd_memory)
+        if needs_voucher and credible and credible.isdisjoint(link.node for link in links.values()):
+            raise nobody_vouches()
 
     async def reports(self, cluster_map: ClusterMap) -> dict[int, NodeReport]:
         """Ask all nodes for their status. Each has a report, even if it does not answer."""

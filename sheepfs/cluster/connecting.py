@@ -13,6 +13,7 @@ from sheepfs.cluster.activity_reporter import ActivityReporter
 from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.disk_tallies import DiskTallies
+from sheepfs.cluster.etcd_check import EtcdCheck
 from sheepfs.cluster.holder_requests import RequestServer
 from sheepfs.cluster.mount_origin import keep_timeline, record_cluster, refuse_other_cluster
 from sheepfs.core.clustermap import ClusterMap
@@ -24,7 +25,7 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.merged_calls import shared
 from sheepfs.metadata.older_programs import refuse_older_daemons
-from sheepfs.metadata.restored import refuse_lost_write, refuse_restored, stay_on_timeline
+from sheepfs.metadata.restored import stay_on_timeline
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.monitoring.logs import watch_slow
@@ -75,10 +76,9 @@ async def join(
         async with trio.open_nursery() as nursery:
             await nursery.start(router.run)
             await _wait_for_a_node(router, store, keys)
-            witnesses = [(f"node {link.node}", link.seen) for link in router.links.values()]
-            memory, node = max((link.etcd_memory, link.node) for link in router.links.values())
-            await refuse_restored(store, keys, witnesses)
-            await refuse_lost_write(store, keys, f"node {node}", memory)
+            etcd_check = EtcdCheck(router, store, keys)
+            await etcd_check.compare()
+            catalog.records.confirm_current = etcd_check.confirm
             await record_cluster(journal, config.cluster, catalog, router)
             me = Cluster(catalog, router, owner, nursery, journal)
             volumes = me.volumes

@@ -6,15 +6,19 @@ are just starting.
 
 Always holds:
 - The witnesses are read before etcd, so the delay can only make etcd look newer.
+- No disk is created until a node has vouched for etcd. A disk with a reissued id would return
+  another disk's bytes, and no recovery could tell (I19).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sheepfs.core.errors import ProtocolError, UsageError
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.errors import ProtocolError, UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.map_log import epoch_of
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import Chain, id_of
@@ -87,6 +91,25 @@ async def refuse_lost_write(store: Store, keys: Keys, who: str, memory: EtcdMemo
                 else ", or has compacted the history that would show it"
             )
             raise refusal(who, f"it has lost the write of revision {seen.revision}{doubt}")
+
+
+def vouchers(cluster_map: ClusterMap) -> set[int]:
+    """Return the nodes that would have noticed a rollback to this map.
+
+    A node that was already off by then has noticed nothing. It is no `sync` member, except of
+    groups with one copy.
+    """
+    pools = (groups for pool, groups in cluster_map.pools.items() if copies_in(pool) > 1)
+    current = {node for groups in pools for group in groups for node in group.sync}
+    return current.intersection(cluster_map.nodes) or set(cluster_map.nodes)
+
+
+def nobody_vouches() -> UnreachableError:
+    """Return the error of a program that must create no disk, since it hears no voucher."""
+    return UnreachableError(
+        "no disk can be created now: no storage daemon with current data answers, so nothing"
+        " confirms that etcd is up to date. See: sheepctl cluster status"
+    )
 
 
 def refusal(who: str, finding: str) -> UsageError:

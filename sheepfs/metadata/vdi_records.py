@@ -229,6 +229,8 @@ class VdiRecords:
             copies = await self.default_copies()
         check_copies(copies)
         check_attributes(attributes or {})
+        if self._records.confirm_current:
+            await self._records.confirm_current()
         pool = make_pool(copies, device_class)
         now = self._records.clock()
 

@@ -41,7 +41,7 @@ def on_disk(monkeypatch, sheepctl):
     """The pools that the nodes have directories of. No daemon runs, and none is waited for."""
     pools = []
 
-    async def nobody(*_):
+    async def nobody(*_, **__):
         return {}
 
     async def ask_for_pools(*_):

@@ -149,6 +149,10 @@ class Chance:
         hosts = site.side_of(self._rng.choice(self._running()))
         site.lose_members(*hosts)
         site.run_members(site.copy_etcd(*self._snapshot), *hosts[: len(site.etcd_hosts)])
+        if self._rng.random() < 0.5:
+            # No program is left that has seen the rollback happen.
+            async with site.stopped(hosts):
+                await self._drill.users.do(hosts[0], "create")
 
     async def lose_drive(self) -> None:
         """A drive dies, and so do most members of etcd."""

@@ -7,7 +7,10 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
+from sheepfs.api import vdis
+from sheepfs.api.client import Client
 from sheepfs.recovery import admission
+from sim.disasters import product
 from sim.disasters.drill import at_work
 from sim.disasters.seeds import VOTE_S, make_site
 from sim.scenario import Size, run
@@ -169,6 +172,44 @@ async def a_stale_drive_leads_on_a_rolled_back_etcd(drill, first, second, third)
     drill.keep(site.etcds[-1])
 
 
+async def lose_a_disks_record(drill, host):
+    """Create a disk, cut the power of all hosts, and roll etcd back to before the disk."""
+    site = drill.site
+    snapshot = site.etcd.save()
+    await drill.users.do(host, "create", copies=3)
+    await trio.sleep(2)
+    for each in site.hosts:
+        if each.is_on:
+            await each.cut_power()
+    drill.keep(site.copy_etcd(site.etcd, snapshot))
+    drill.bring_hosts_back()
+    await trio.sleep(VOTE_S)
+
+
+async def a_disk_is_created_on_a_rolled_back_etcd(drill, first, second, third):
+    await lose_a_disks_record(drill, first)
+    await drill.users.do(first, "create", copies=3)
+    await drill.admin.accept(first)
+
+
+async def only_a_node_that_was_off_trusts_a_rolled_back_etcd(drill, first, second, third):
+    await third.cut_power()
+    await trio.sleep(VOTE_S)
+    await lose_a_disks_record(drill, first)
+    await drill.users.do(third, "create", copies=3)
+    with drill.site.command(third, "create, as a mount does", 20):
+        async with product.client() as client, client.connect() as cluster:
+            await vdis.create(Client.over(cluster), "d9-new.raw", 4096, copies=3)
+    await drill.admin.accept(first)
+
+
+async def resume_comes_before_any_node(drill, first, second, third):
+    await drill.users.do(first, "create", copies=2)
+    await drill.admin.restore(first)
+    assert not await drill.admin.run(first, "resume")
+    drill.keep(drill.site.etcds[-1])
+
+
 @pytest.mark.parametrize(
     ("story", "copies"),
     [(both_sides_write, 3), (a_rollback_follows_the_last_copy, 1)],
@@ -189,6 +230,9 @@ def test_a_recovery_destroys_nothing(story, copies):
         (a_restore_follows_the_choice_of_a_side, 3),
         (a_second_recovery_follows_an_outdated_restore, 3),
         (all_drives_meet_a_repeated_restore_at_once, 3),
+        (a_disk_is_created_on_a_rolled_back_etcd, 3),
+        (only_a_node_that_was_off_trusts_a_rolled_back_etcd, 3),
+        (resume_comes_before_any_node, 3),
     ],
 )
 def test_nor_does_it_in_a_rarer_case(story, copies):
