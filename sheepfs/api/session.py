@@ -23,7 +23,13 @@ from sheepfs.core.wire import Op
 from sheepfs.metadata import clocks
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.restored import nobody_vouches, refuse_lost_write, refuse_restored, vouchers
+from sheepfs.metadata.restored import (
+    nobody_vouches,
+    refuse_lost_write,
+    refuse_restored,
+    renews_lease,
+    vouchers,
+)
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.link import Link, connect_node
@@ -129,7 +135,7 @@ class Session:
 
         Raises:
             UsageError: a daemon has seen more than etcd knows.
-            UnreachableError: none of the `vouchers` answers, and one is needed.
+            UnreachableError: none of the `vouchers` runs, and one is needed.
         """
         links: dict[str, Link] = {}
         cluster_map = await self.cluster_map()
@@ -152,7 +158,9 @@ class Session:
         await refuse_restored(self.store, self.keys, [(who, links[who].seen) for who in links])
         for who, link in links.items():
             await refuse_lost_write(self.store, self.keys, who, link.etcd_memory)
-        if needs_voucher and credible and credible.isdisjoint(link.node for link in links.values()):
+        if not needs_voucher or any(link.node in credible for link in links.values()):
+            return
+        if credible and not await renews_lease(self.store, self.keys, credible):
             raise nobody_vouches()
 
     async def reports(self, cluster_map: ClusterMap) -> dict[int, NodeReport]:

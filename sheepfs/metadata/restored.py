@@ -12,7 +12,9 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+
+import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, UnreachableError, UsageError
@@ -24,6 +26,9 @@ from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import Chain, id_of
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
+
+STALE_LEASES_S = 15
+"""By then, a restored etcd has ended the nodes' leases that its backup had."""
 
 
 async def numbers_of(store: Store, keys: Keys) -> HighestSeen:
@@ -102,6 +107,20 @@ def vouchers(cluster_map: ClusterMap) -> set[int]:
     pools = (groups for pool, groups in cluster_map.pools.items() if copies_in(pool) > 1)
     current = {node for groups in pools for group in groups for node in group.sync}
     return current.intersection(cluster_map.nodes) or set(cluster_map.nodes)
+
+
+async def renews_lease(store: Store, keys: Keys, nodes: Collection[int]) -> bool:
+    """Return whether one of some nodes keeps its lease, which shows that it trusts etcd.
+
+    This is slow, and serves programs that reach etcd but not the storage network.
+    """
+    wanted = set(map(keys.alive_node, nodes))
+    for _ in range(STALE_LEASES_S):
+        await trio.sleep(1)
+        found, _ = await store.list(keys.alive)
+        if wanted.isdisjoint(kv.key for kv in found):
+            return False
+    return True
 
 
 def nobody_vouches() -> UnreachableError:

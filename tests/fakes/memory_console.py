@@ -64,6 +64,9 @@ class ToldSession(Session):
 
     statuses_told: dict[int, dict[str, Any]]
 
+    async def refuse_restored(self, **_):
+        """The nodes have seen nothing that etcd lacks."""
+
     async def ask(
         self, nodes: Iterable[Node], op: Op, question: dict[str, Any] | None = None
     ) -> Answers:

@@ -12,6 +12,7 @@ from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.snapshot_taker import KEYS, put
 from sheepctl.__main__ import main
 from sheepfs.core.records import ClusterConfig
+from sheepfs.metadata.catalog import Catalog
 
 CLUSTER = "ab" * 16
 
@@ -59,3 +60,7 @@ class Bench:
 
     def put(self, key: str, value: bytes) -> None:
         trio.run(put, FakeEtcd(self.server), key, value)
+
+    def add_disk(self, name: str) -> int:
+        """Make a disk's records, as while the nodes still ran; return its id."""
+        return trio.run(Catalog(FakeEtcd(self.server), KEYS).vdis.create, name, 1 << 20).id

@@ -5,21 +5,25 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from fakes.memory_console import MAP
 from fakes.memory_etcd import FakeServer
 from fakes.waiting import wait_until
+from sheepfs.api.disks import create_vdi
 from sheepfs.api.health import get_health
 from sheepfs.api.nodes import ok_to_stop
 from sheepfs.api.session import Session
 from sheepfs.cluster.connecting import join
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import ClusterConfig
 from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.recovery.procedure import accept, propose_acceptance
 from sheepfs.tasks import plain_errors
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership.etcd_witness import NOTE, decode_note, encode_note
+from storaged.membership.membership import ALIVE_TTL_S
 
 KEYS = Keys("test")
 FORMAT_1 = b'{"format": 1, "memory": [5, [6, 7], true]}\nf985ba847873c4de\n'
@@ -71,3 +75,17 @@ async def test_a_lost_write_that_issued_no_id_is_refused_until_it_is_accepted(tm
     await accept(catalog.store, await propose_acceptance(catalog.store, KEYS, 0.0))
     async with running(path, server):
         pass
+
+
+async def test_without_a_link_to_a_node_only_a_renewed_lease_vouches_for_etcd(autojump_clock):
+    def no_route(*_):
+        raise UnreachableError("no route")
+
+    store = FakeServer().client()
+    session = Session(store, KEYS, Catalog(store, KEYS), ClusterConfig(MAP.cluster), no_route)
+    stale = Put(KEYS.alive_node(1), b"", await store.grant(ALIVE_TTL_S))
+    await store.commit(Transaction([], [Put(KEYS.map, MAP.encoded), stale]))
+    with pytest.raises(UnreachableError, match="no disk can be created"):
+        await create_vdi(session, "vm.raw", 4096, 3)
+    await store.commit(Transaction([], [Put(stale.key, b"", await store.grant(3600))]))
+    assert (await create_vdi(session, "vm.raw", 4096, 3)).size == 4096

@@ -144,7 +144,7 @@ def test_an_unreadable_settings_file_is_not_taken_for_an_empty_one(site):
 
 
 def hold_a_disk(sheepctl, owner):
-    vdi = sheepctl.good("vdi create vm 1M --json").json["id"]
+    vdi = sheepctl.add_disk("vm.raw")
     sheepctl.put(KEYS.holder(vdi), HolderRecord(0, owner, "client", resumes=True).encode())
     return vdi
 

@@ -138,7 +138,7 @@ def test_a_full_cluster_names_the_trash(site):
 @pytest.fixture
 def held(site, sheepctl):
     """The id of a disk whose holder has lost its lock."""
-    vdi = sheepctl.good("vdi create vm 1M --json").json["id"]
+    vdi = sheepctl.add_disk("vm.raw")
     sheepctl.put(KEYS.holder(vdi), HolderRecord(0, OWNER, "client", resumes=True).encode())
     return vdi
 

@@ -260,7 +260,7 @@ def test_the_last_host_leaves_a_cluster_that_keeps_nothing(
     monkeypatch.setattr(leave, "own_address", lambda found: "10.0.0.1" in found or None)
     sheepctl.put(KEYS.map, map_of(1, copies=1).encoded)
     sheepctl.server.members = members(1)
-    sheepctl.good("vdi create vm1 1G")
+    sheepctl.add_disk("vm1.raw")
     assert "the last host that keeps data" in sheepctl.bad(1, "leave")
     sheepctl.good("vdi delete vm1 --now")
     assert "it ends with this one" in sheepctl.good("leave").err

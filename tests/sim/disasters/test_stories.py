@@ -200,6 +200,7 @@ async def only_a_node_that_was_off_trusts_a_rolled_back_etcd(drill, first, secon
     with drill.site.command(third, "create, as a mount does", 20):
         async with product.client() as client, client.connect() as cluster:
             await vdis.create(Client.over(cluster), "d9-new.raw", 4096, copies=3)
+    assert sum("no disk can be created" in line for line in drill.site.history.lines) == 2
     await drill.admin.accept(first)
 
 
