@@ -200,7 +200,8 @@ class EntryRecords:
                 raise self._not_empty(folder, names[0], len(names) - 1)
             for prefix, kv in names:
                 name = kv.key.removeprefix(prefix)
-                await self._names.move_aside(name, like=f"{target}/{name.replace('/', '-')}")
+                like = f"{target}/{name.replace('/', '-')}"
+                await self._names.move_aside(name, like, only_automatic=True)
 
     async def _gives_way(self, found: Below) -> bool:
         if found.prefix != self._keys.retired:

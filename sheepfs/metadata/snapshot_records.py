@@ -280,6 +280,9 @@ class SnapshotRecords:
             draft.unchanged(old, revision)
             draft.delete(old)
             draft.put(new, record)
+            # It is no longer automatic, so a concurrent `VdiNames.gives_way` must decide again.
+            if named := await draft.read(self._keys.vdi_name(record.vdi)):
+                draft.put(named.key, named.value)
 
         await self._records.commit(decide)
 

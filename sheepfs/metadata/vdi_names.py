@@ -6,9 +6,9 @@ Always holds:
   first.
 - `vdi-names/<id>` gives the name of every VDI that lives or has snapshots. One that was deleted
   while in use lives as `.deleted/<id>`; its snapshots keep its former name.
-- Adding or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's record);
-  deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept exactly as long
-  as it has snapshots, whatever happens concurrently.
+- Adding, renaming or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's
+  record); deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept
+  exactly as long as it has snapshots, whatever happens concurrently.
 - Snapshots never appear under a new VDI's name by accident. They pass to it (replacement.py), or
   they keep the name from it, or, if all are automatic, they get another name in its transaction.
 Source: docs/internals/etcd.md.
@@ -92,7 +92,7 @@ class VdiNames:
         retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
         if retired is None or retired.vdi == vdi:
             return
-        if not await self.gives_way(retired.vdi):
+        if not await self.gives_way(retired.vdi, draft):
             raise VdiExistsError(
                 f"snapshots of the deleted disk {name!r} still use its name: delete them"
                 f" ({command('sheepctl snapshot list', name)}), or take another name"
@@ -100,8 +100,14 @@ class VdiNames:
         new = await self.name_aside(name, retired.vdi, draft)
         await self._move_retired(name, new, retired, draft)
 
-    async def gives_way(self, vdi: int) -> bool:
-        """Return whether all snapshots of a VDI are automatic, so that none needs its name."""
+    async def gives_way(self, vdi: int, draft: Draft | None = None) -> bool:
+        """Return whether all snapshots of a VDI are automatic, so that none needs its name.
+
+        Args:
+            draft: commits only if no snapshot has been undeleted or renamed since.
+        """
+        if draft is not None:
+            await draft.read(self._keys.vdi_name(vdi))
         snapshots, _ = await self._records.store.list(self._keys.snapshots_of(vdi))
         return all(self._records.parsed(kv, _is_automatic) for kv in snapshots)
 
@@ -117,19 +123,22 @@ class VdiNames:
                     draft.unchanged(key, 0)
                 return new
 
-    async def move_aside(self, name: str, like: str = "") -> str:
-        """Free a name that only the snapshots of a deleted VDI keep, whoever took them.
+    async def move_aside(self, name: str, like: str = "", *, only_automatic: bool = False) -> str:
+        """Free a name that only the snapshots of a deleted VDI keep.
 
         Args:
             like: their new name is derived from this one; by default, from `name`.
+            only_automatic: move nothing unless `gives_way` allows it.
 
         Returns:
-            Their new name; empty if there are none.
+            Their new name; empty if none were moved.
         """
 
         async def decide(draft: Draft) -> str:
             retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
             if retired is None:
+                return ""
+            if only_automatic and not await self.gives_way(retired.vdi, draft):
                 return ""
             new = await self.name_aside(like or name, retired.vdi, draft)
             await self._join(folder_of(new), draft)

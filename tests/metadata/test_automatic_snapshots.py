@@ -137,3 +137,28 @@ async def test_one_that_a_user_has_renamed_keeps_name_and_folder(catalog, tag):
         await catalog.vdis.create(NAME, 0)
     with pytest.raises(FolderNotEmptyError, match="snapshots of it are left"):
         await catalog.entries.delete("team")
+
+
+@pytest.mark.parametrize("by", ["rename", "undelete"])
+@pytest.mark.parametrize("how", ["create", "rmdir"])
+async def test_a_users_snapshot_that_appears_meanwhile_keeps_the_name(
+    catalog, how, by, monkeypatch
+):
+    vdi, name_aside = await backed_up(catalog, NAME), catalog.names.name_aside
+    mine = await take_snapshot(catalog, catalog.store, NAME, "mine")
+    await catalog.snapshots.delete(NAME, "mine")
+    await catalog.vdis.delete(NAME)
+
+    async def overtaken(*arguments):
+        monkeypatch.setattr(catalog.names, "name_aside", name_aside)
+        other = Catalog(catalog.store, KEYS)
+        if by == "rename":
+            await other.snapshots.rename(NAME, "a", "mine")
+        else:
+            await other.trash.restore(mine.id)
+        return await name_aside(*arguments)
+
+    monkeypatch.setattr(catalog.names, "name_aside", overtaken)
+    with pytest.raises((VdiExistsError, FolderNotEmptyError)):
+        await (catalog.vdis.create(NAME, 0) if how == "create" else catalog.entries.delete("team"))
+    assert await catalog.names.id_of(NAME) == vdi
