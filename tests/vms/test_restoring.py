@@ -12,12 +12,12 @@ from e2e.soak import in_soak, slow
 from fakes.memory_console import memory_console
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
-from sheepfs.api import console_users
+from sheepfs.api import console_users, vdis
 from sheepfs.api.backups import restoring as single
 from sheepfs.api.backups import targets
 from sheepfs.api.backups.points import listed_times
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import host_requests, running, state_disks
+from sheepfs.api.schedules import host_requests, running, state_disks, unfinished
 from sheepfs.api.vms import backing, listing, restoring, saved
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
@@ -298,3 +298,13 @@ async def test_the_console_lists_and_restores_a_vm(tmp_path, monkeypatch):
             await wait_until(lambda: console.jobs.shown()[0].outcome)
             assert outcome in console.jobs.shown()[0].outcome
         assert await nights(site, ("db.raw", "test.raw")) == b"21"
+
+
+async def test_force_does_not_accept_an_unfinished_restore(tmp_path, host):
+    async with site_with(tmp_path, DISKS) as (site, _):
+        await save_domain(site, DISKS, "")
+        await unfinished.mark(site.client, [(await site.find("db.raw")).vdi], is_set=True)
+        with pytest.raises(UsageError, match="--accept-disks"):
+            await define(site.client, "db", force=True)
+        await define(site.client, "db", accept_disks=True)
+        assert not unfinished.among(await vdis.list_all(site.client))

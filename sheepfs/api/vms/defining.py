@@ -54,6 +54,7 @@ async def define(
     overwrite: bool = False,
     keep_state: bool = False,
     force: bool = False,
+    accept_disks: bool = False,
 ) -> DefinedVm:
     """Give this host's libvirt or Proxmox VE a VM, with its UEFI variables and TPM state.
 
@@ -65,6 +66,7 @@ async def define(
         overwrite: replace this host's definition and state of the same VM.
         keep_state: use the UEFI variables, TPM state and firewall rules that this host has.
         force: go on although the VM cannot start, or seems to run on another host.
+        accept_disks: give up an unfinished restore, and take the disks as they are.
 
     Raises:
         SheepError: it was not defined. The call can be repeated.
@@ -84,8 +86,12 @@ async def define(
         for disk in disks.values()
         if disk.held_by
     ]
-    if marked := unfinished.among([*disks.values(), *states]):
-        problems.append(unfinished.PROBLEM)
+    marked = unfinished.among([*disks.values(), *states])
+    if marked and not accept_disks:
+        raise UsageError(
+            f"{archive.name} was not defined, because {unfinished.PROBLEM}. To use the disks as"
+            " they are, and let schedules back them up again, give --accept-disks"
+        )
     try:
         if archive.kind == LIBVIRT:
             await libvirt_host.define(archive, await _paths(disks, mount), problems, choices)

@@ -71,6 +71,7 @@ AREA = Area(
         flag("--overwrite", "replace this host's definition and state of the same VM"),
         flag("--keep-state", "use the UEFI variables, TPM state and firewall that this host has"),
         flag("--force", "define it even if something that it needs is missing or in use"),
+        flag("--accept-disks", "take the disks as an unfinished restore has left them"),
         Argument("--snapshot", metavar="TAG", help="take what was saved with this snapshot"),
         Argument(
             "--mount", metavar="DIR", completer=files, help="the mount, if this host has several"

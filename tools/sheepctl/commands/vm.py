@@ -115,6 +115,7 @@ async def vm_define(arguments: Namespace) -> int:
             overwrite=arguments.overwrite,
             keep_state=arguments.keep_state,
             force=arguments.force,
+            accept_disks=arguments.accept_disks,
         )
     line = f"Defined {done.name} on this host. To start it: {done.start_command}"
     return answer(arguments, asdict(done), line)
