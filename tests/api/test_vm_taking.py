@@ -261,3 +261,18 @@ async def test_a_service_that_refuses_to_tell_its_vms_stops_no_backup(client, tw
         run = await run_now(client, "s")
     assert (run.errors, await complete(client, run.tag)) == ({}, [WHOLE])
     assert run.warnings[STATE].endswith("too old")
+
+
+@in_soak
+@simulated
+async def test_disks_stay_of_one_instant_if_their_state_disk_gets_no_snapshot(client, two):
+    async with host(client) as here:
+        await run_now(client, "s")
+        fail_snapshots_of(here.patch, (await vdis.get(client, STATE)).id)
+        run = await run_now(client, "s")
+        assert list(run.errors) == [STATE]
+        with pytest.raises(UnreachableError):
+            await manual.back_up(client, here.engine, None)
+        for tag in run.tag, "backup":
+            one, other = [e for e in await snapshots.list_all(client) if e.tag.startswith(tag)]
+            assert VmSet.of(one.record.attributes).id == VmSet.of(other.record.attributes).id

@@ -33,12 +33,15 @@ async def store(target, history, vm="db", folder="", **facts):
     """Store nights like `aB`: disks a and b were snapshotted together, but only a has arrived.
 
     A night that begins with `-` records no set, and `+` separates the sets of one night.
+    The disk s is the state disk.
     """
     repository = target.open()
     for night, sets in enumerate(history.split(), 1):
         for number, disks in enumerate(sets.split("+")):
             name = vm and vm + "'" * number
             vm_set = None if "-" in disks else VmSet(tuple(map(ord, disks.lower())), name)
+            if "s" in disks.lower():
+                vm_set = replace(vm_set, state=ord("s"))
             for disk in filter(str.islower, disks):
                 backup = (await repository.listing()).next_id()
                 snapshot = int(backup[:8])
@@ -76,6 +79,9 @@ def test_the_format_of_a_set_stays_readable():
         ("ab -a -b", "db", "a2 b3", False),
         ("ab -ab aB", "db", "a2 b2", False),
         ("-ab aB", "db", "a1 b1", False),
+        ("abs abS abS", "db", "a3 b3 s1", False),
+        ("abs abS aBs", "db", "a2 b2 s1", False),
+        ("abS", "db", "a1 b1", False),
         ("ab aB", "", "a1 b1", False),
         ("ab -a", "", "a2 b1", True),
         ("ABcd ab+cD", "", "a2 b2 c1 d1", False),

@@ -17,7 +17,7 @@ from sheepfs.api.backups import restoring as single
 from sheepfs.api.backups import targets
 from sheepfs.api.backups.points import listed_times
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import host_requests, running, state_disks, unfinished
+from sheepfs.api.schedules import host_requests, manage, manual, running, state_disks, unfinished
 from sheepfs.api.vms import backing, listing, restoring, saved
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
@@ -34,6 +34,7 @@ from vms.hosts import CONFIG, OTHER_UUID, STATE, UUID, back_up, disk_xml, domain
 pytestmark = slow
 
 DISKS = ("data.raw", "db.raw")
+STATE_DISK = state_disks.name_of(UUID)
 NETWORK = "<interface type='user'><mac address='52:54:00:00:00:01'/></interface>"
 
 
@@ -308,3 +309,47 @@ async def test_force_does_not_accept_an_unfinished_restore(tmp_path, host):
             await define(site.client, "db", force=True)
         await define(site.client, "db", accept_disks=True)
         assert not unfinished.among(await vdis.list_all(site.client))
+
+
+async def test_a_failing_state_disk_costs_no_data_and_is_reported(tmp_path, host):
+    async with two_nights(tmp_path, [STATE_DISK]) as (site, repository), one_node() as new:
+        assert "its current definition" in (await listing.list_all(site.client))[0].uncovered[-1]
+        done = await restore(new.client, repository, "db")
+        assert await nights(new) == b"22"
+        assert "from an earlier run" in done.warnings[0]
+        await define(new.client, "db")
+        assert host.tpm.read_bytes() == b"secret"
+
+
+@in_soak
+@pytest.mark.parametrize("fails_at", ["first site", "standby"])
+async def test_a_promotion_keeps_disks_that_are_ahead_of_their_state(
+    tmp_path, monkeypatch, fails_at
+):
+    update = single.update
+
+    async def failing(client, repository, point, **options):
+        if point.name == STATE_DISK and fails_at == "standby":
+            raise UnreachableError("no answer")
+        return await update(client, repository, point, **options)
+
+    async with two_nights(tmp_path) as (site, repository), one_node() as standby:
+        await targets.add(standby.client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
+        await add(standby.client, standby="nas")
+        assert not (await running.run_now(standby.client, "s")).errors
+        lost = [STATE_DISK] if fails_at == "first site" else []
+        await back_up(site, repository, "night-3", DISKS, lost)
+        monkeypatch.setattr(single, "update", failing)
+        done = await manage.promote(standby.client, "s")
+        assert await nights(standby) == b"22"
+        assert "older than its disks" in done.behind["db.raw"]
+
+
+@in_soak
+async def test_a_restore_that_has_marked_only_the_state_disk_completes_no_set(tmp_path):
+    async with two_nights(tmp_path) as (site, repository):
+        await unfinished.mark(site.client, [(await site.find(STATE_DISK)).vdi], is_set=True)
+        await add(site.client, backup="nas")
+        await running.run_now(site.client, "s")
+        await manual.back_up(site.client, repository, None)
+        assert [each.tag for each in (await saved.list_all(repository))[0].backups] == ["night-1"]

@@ -12,7 +12,7 @@ from sheepfs.api.backups import catalogue
 from sheepfs.api.backups.catalogue import Catalogue, Disk
 from sheepfs.api.backups.points import Point, by_disk, choose_at
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import Sets, vm_of
+from sheepfs.api.backups.sets import Sets, old_state_warning, vm_of
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.feedback import note
 
@@ -36,9 +36,14 @@ class Choice:
         chosen = _one_for_each_name(self.catalogue, skip_deleted)
         for name, why in self.passed_over.items():
             note(f"{name}: {why}")
-        for point in chosen:
-            if (own := point.vm_set) and own.has_old_state and own.state == point.vdi:
-                note(f"warning: the definition and TPM state of {own.vm} are older than its disks")
+        with_old_state = {
+            own.vm
+            for point in chosen
+            if (own := point.vm_set) and not self.sets.has_left_vm(point)
+            if own.has_old_state or self.sets.lacks_state(point)
+        }
+        for vm in sorted(with_old_state):
+            note(f"warning: {old_state_warning(vm)}")
         for warning in (*self.warnings, *self.sets.mixtures(chosen)):
             note(f"warning: {warning}")
         return chosen
@@ -136,7 +141,7 @@ class _Chooser:
     def _report_incomplete(self, point: Point) -> None:
         vm_set, lacking = point.vm_set, self._sets.lacking(point)
         assert vm_set
-        data = (f"{point.cluster}/{vdi}" for vdi in vm_set.disks if vdi != vm_set.state)
+        data = (f"{point.cluster}/{vdi}" for vdi in vm_set.data_disks)
         if vm_set.vm and not all(map(self._best.get, data)):
             why = f"it has no complete backup: {point.tag} lacks {lacking}"
             self._choice.broken[vm_set.vm] = why

@@ -38,6 +38,8 @@ class ReceivedSet(Record):
     cluster: str
     snapshots: str
     """Each as `vdi/snapshot` in that cluster, separated by spaces."""
+    state: str = ""
+    """That of the state disk, which is not among `snapshots`: no disk goes back for its sake."""
 
     def identities(self) -> list[str]:
         """Return those of its snapshots, as `Access.identity` gives them."""
@@ -52,12 +54,12 @@ def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
     """
     if not point.vm_set:
         return ""
-    ids = sorted(
-        f"{each.vdi}/{each.snapshot}" for each in sets.members(point) if each.id in covered
-    )
+    members = {p.vdi: f"{p.vdi}/{p.snapshot}" for p in sets.members(point) if p.id in covered}
+    state = members.pop(point.vm_set.state, _MISSING if sets.lacks_state(point) else "")
+    ids = sorted(members.values())
     if not sets.fits(point):
         ids.append(_MISSING)
-    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids))
+    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids), state)
     return received.encode().decode() if point.vm_set.vm or ids[1:] else ""
 
 
@@ -67,6 +69,7 @@ class Received:
     def __init__(self, access: Access, found: Sequence[ImageInfo]) -> None:
         self._access = access
         self._present = set(map(access.identity, found))
+        self._reached = versions_of(self._present, {})
         self._updates: dict[str, list[ImageInfo]] = defaultdict(list)
         for each in sorted(found, key=lambda each: each.snapshot):
             if each.is_marked(UPDATED):
@@ -115,13 +118,23 @@ class Received:
         agreed = [self._agreed(updates) for updates in self._updates.values()]
         vms = {each.name: _set_of(each.attributes).vm for each in agreed}
         whole = {vms[each.name] for each in agreed if self._is_whole(each)} - {""}
-        reached = versions_of(self._present, {})
         return {
             each.name: vms[each.name]
             for each in agreed
             if vms[each.name] not in whole
-            and not all(includes(reached, one) for one in _set_of(each.attributes).identities())
+            and not all(
+                includes(self._reached, one) for one in _set_of(each.attributes).identities()
+            )
         }
+
+    def without_state(self) -> dict[str, str]:
+        """Return the disks whose set has arrived without its state disk, each with its VM."""
+        found = {}
+        for name, updates in self._updates.items():
+            own = _set_of(self._agreed(updates).attributes)
+            if own.state and not includes(self._reached, f"{own.cluster}/{own.state}"):
+                found[name] = own.vm
+        return found
 
     async def _roll_back(self, agreed: ImageInfo, later: Sequence[ImageInfo]) -> None:
         access = self._access

@@ -1,7 +1,8 @@
 """Which points make a whole VM. Pure.
 
 Always holds: a set is complete by the points that are listed, never by a flag. So a run or a prune
-that dies halfway leaves nothing to correct.
+that dies halfway leaves nothing to correct. It needs no state disk, whose failure must not cost a
+VM its newest data.
 Source: docs/internals/vm-sets.md.
 """
 
@@ -57,11 +58,17 @@ class Sets:
         return [listed.get(point.vdi, point), *others]
 
     def missing(self, point: Point) -> list[int]:
-        """Return the ids of the disks that a point's set lacks."""
+        """Return the ids of the disks that a point's set lacks, apart from its state disk."""
         if not point.vm_set:
             return []
         listed = self._members[point.cluster, point.vm_set.id]
-        return [vdi for vdi in point.vm_set.disks if vdi not in listed]
+        return [vdi for vdi in point.vm_set.data_disks if vdi not in listed]
+
+    def lacks_state(self, point: Point) -> bool:
+        """Return whether a point's set has a state disk that has not reached the target."""
+        if not (point.vm_set and point.vm_set.state):
+            return False
+        return point.vm_set.state not in self._members[point.cluster, point.vm_set.id]
 
     def fits(self, point: Point) -> bool:
         """Return whether a point's set lacks no disk that still belongs with the point's."""
@@ -96,7 +103,7 @@ class Sets:
         """Return whether a sibling depends on this set, having no later point outside of sets."""
         if not (point.vm_set and vm_of(point)) or self.has_left_vm(point):
             return False
-        others = set(point.vm_set.disks) - {point.vdi, point.vm_set.state}
+        others = set(point.vm_set.data_disks) - {point.vdi}
         newest = (self._newest_fitting.get((point.cluster, vdi), point) for vdi in others)
         return any(each.vm_set and each.disk not in self._deleted for each in newest)
 
@@ -119,11 +126,13 @@ class Sets:
             surplus: applies the rules to a series of points.
             ruled: the points to which the rules apply.
         """
-        series: dict[tuple[str, str | int], list[Point]] = defaultdict(list)
+        series: dict[tuple[str | int, ...], list[Point]] = defaultdict(list)
         for members in self.complete:
             own = [point for point in members if point in ruled]
             if own and vm_of(members[0]):
                 series[own[0].cluster, vm_of(members[0])].append(own[0])
+                if not self.lacks_state(members[0]):
+                    series[own[0].cluster, vm_of(members[0]), "with state"].append(own[0])
             else:
                 for point in own:
                     series[point.cluster, point.vdi].append(point)
@@ -165,6 +174,8 @@ class Sets:
             elif point.schedule:
                 groups[f"of {point.schedule}, whose VMs are not recorded,"].add(point)
         for whose, points in groups.items():
+            if any(map(self.lacks_state, points)):  # That has a warning of its own.
+                points = {point for point in points if not is_state(point)}
             instants = {
                 point.vm_set.id if point.vm_set else point.tag: str(point)
                 for point in sorted(points, key=lambda point: point.id)
@@ -181,6 +192,16 @@ def complete_sets(points: Sequence[Point], deleted: Collection[str] = ()) -> lis
 def vm_of(point: Point) -> str:
     """Return the key of a point's VM; empty if that is unknown."""
     return point.vm_set.vm_key if point.vm_set else ""
+
+
+def is_state(point: Point) -> bool:
+    """Return whether a point is of its set's state disk."""
+    return point.vm_set is not None and point.vm_set.state == point.vdi
+
+
+def old_state_warning(vm: str) -> str:
+    """Return what to say about a VM whose disks come without the state of their instant."""
+    return f"the definition and TPM state of {vm} are older than its disks, or missing"
 
 
 def _infer(points: Sequence[Point], deleted: Collection[str]) -> dict[str, VmSet]:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules import unfinished
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.schedules.taking import MAX_GROUP, split
@@ -36,6 +37,10 @@ class Group:
         vm_set = replace(
             self.vm_set, disks=(*self.vm_set.disks, state.id), state=state.id, has_old_state=is_old
         )
+        if unfinished.among([state]):
+            # Some disks may not be restored yet. As an ordinary member, which the run skips, the
+            # state disk keeps this set incomplete.
+            vm_set = replace(vm_set, state=0)
         return replace(self, disks=(*self.disks, state), vm_set=vm_set)
 
     def only(self, ids: Collection[int]) -> Group:

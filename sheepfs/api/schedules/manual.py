@@ -105,7 +105,7 @@ def _recorded_if_whole(group: Group, found: Found, existing: set[int]) -> Group:
         if missing := ", ".join(disk.name for disk in vm.disks if disk.id in left_out):
             note(f"this is no backup of the whole VM {vm.name}: for that, also name {missing}")
             is_whole = False
-        elif unfinished.among(vm.disks):
+        elif unfinished.among([*vm.disks, vm.state]):
             note(f"this is no backup of the whole VM {vm.name}: {unfinished.PROBLEM}")
             is_whole = False
     elif len(group.disks) == 1 and (last := found.last_sets.get(group.disks[0].id)):
@@ -177,8 +177,12 @@ class Run:
                 return
         except SheepError as error:
             why = str(error)
-        if len(groups) == 1:
-            note(f"{', '.join(disk.name for disk in disks)} are not taken at one instant: {why}")
-        else:
+        first = groups[0]
+        if len(groups) > 1:
             for group in groups:
                 await self._take([group])
+        elif any(disk.id == first.vm_set.state for disk in disks):
+            note(f"the disks of VM {first.vm_set.vm} are taken without its definition: {why}")
+            await self._take([first.only(first.vm_set.data_disks)])
+        else:
+            note(f"{', '.join(disk.name for disk in disks)} are not taken at one instant: {why}")

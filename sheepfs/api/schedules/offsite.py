@@ -15,6 +15,7 @@ from sheepfs.api.backups import catalogue, choosing, following, history, restori
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.received_sets import Received, mark_of
 from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sets import old_state_warning
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import members
@@ -210,7 +211,8 @@ async def apply(
         work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
         due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
         # Slow disks of one set would otherwise fetch alternate runs, and complete none.
-        waiting = {marks[disk] for disk in based.intersection(work).difference(due)} - {""}
+        slow = based.intersection(work).difference(due)
+        waiting = {marks[disk] for disk in slow if not is_state_disk(disk)} - {""}
         due = [disk for disk in due if marks[disk] not in waiting]
         releases = {
             disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
@@ -270,7 +272,8 @@ async def make_whole(client: Client, name: str, outcome: Outcome) -> dict[str, s
     """Bring each VM of a standby to one instant. Return for which disks that is impossible."""
     async with _received(client, name) as received:
         await received.make_whole(outcome)
-        return {
+        old = {disk: old_state_warning(vm) for disk, vm in received.without_state().items()}
+        return old | {
             disk: f"no backup is here for all disks of {f'VM {vm}' if vm else 'its set'}, so they"
             " may not match. A disk that the other site has deleted is in the trash"
             for disk, vm in received.broken().items()

@@ -18,9 +18,9 @@ _MARK = INTERNAL + "unfinished-vm-restore"
 PROBLEM = "its restore has not finished, so its disks may be of different times (repeat it)"
 
 
-def among(disks: Iterable[VdiInfo]) -> list[int]:
+def among(disks: Iterable[VdiInfo | None]) -> list[int]:
     """Return the ids of the disks that have the mark."""
-    return [disk.id for disk in disks if _MARK in disk.record.attributes]
+    return [disk.id for disk in disks if disk and _MARK in disk.record.attributes]
 
 
 async def mark(client: Client, ids: Iterable[int], *, is_set: bool) -> None:

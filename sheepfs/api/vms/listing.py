@@ -63,7 +63,10 @@ async def list_all(client: Client) -> list[VmInfo]:
             try:
                 for key, each in (await _read(client, target, unclear)).items():
                     times[key] = each.backups[-1].created if each.backups else None
-                    gaps[key] = each.incomplete and f"in {target}, {each.incomplete}"
+                    if each.incomplete:
+                        gaps[key] = f"in {target}, {each.incomplete}"
+                    elif not each.has_current_state:
+                        gaps[key] = f"in {target}, the last backup lacks its current definition"
             except SheepError as error:
                 gaps = dict.fromkeys(unclear, f"its backups in {target} are unknown: {error}")
         for vm in there:
@@ -111,7 +114,7 @@ def _describe(vm: Vm, schedules: Mapping[str, ScheduleRecord]) -> VmInfo:
     uncovered = [*_schedule_gaps(own, schedules), *vm.uncovered]
     if vm.state is None:
         uncovered.append("no definition is saved")
-    if unfinished.among(vm.disks):
+    if unfinished.among([*vm.disks, vm.state]):
         uncovered.insert(0, unfinished.PROBLEM)
     return VmInfo(vm.name, vm.uuid, vm.host, tuple(d.name for d in vm.disks), tuple(uncovered))
 

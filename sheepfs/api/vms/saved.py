@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from sheepfs.api.backups import catalogue
 from sheepfs.api.backups.points import Point, choose_at, oldest_first
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import Sets, complete_sets, vm_of
+from sheepfs.api.backups.sets import Sets, complete_sets, is_state, vm_of
 from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UsageError, VdiNotFoundError
@@ -18,6 +18,8 @@ from sheepfs.metadata.vm_sets import proxmox_vm
 
 _MANIFESTS_AT_ONCE = 256
 _NO_SETTINGS = DiskSettings()
+_NO_STATE = "no definition was saved"
+_OLD_STATE = "its definition, UEFI variables and TPM state are from an earlier run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,11 @@ class SavedVm:
         """What a restore would not bring back."""
         lacking = self.backups[-1].uncovered if self.backups else ()
         return (*lacking, self.incomplete) if self.incomplete else lacking
+
+    @property
+    def has_current_state(self) -> bool:
+        """False if a restore would bring an earlier run's definition, or none."""
+        return {_NO_STATE, _OLD_STATE}.isdisjoint(self.uncovered)
 
 
 async def list_all(repository: Repository) -> list[SavedVm]:
@@ -104,25 +111,30 @@ async def among(repository: Repository, points: Sequence[Point]) -> list[SavedVm
     backups: dict[str, list[VmBackup]] = defaultdict(list)
     for members in sets.complete:
         if key := vm_of(members[0]):
-            backups[key].append(_describe(members, names))
+            earlier_state = backups[key][-1].state if backups[key] else ""
+            backups[key].append(_describe(members, names, earlier_state))
     with_sets = {point.id: point for own in sets.disks for point in own}
     newest = {vm_of(with_sets[point.id]): with_sets[point.id] for point in ordered}
     found = []
     for key, point in newest.items():
         if key and (last := point.vm_set):
-            lacking = sets.lacking(point)
+            # A state disk that was snapshotted apart is no newer backup than its run's disks.
+            is_apart = is_state(point) and any(each.tag == point.tag for each in backups[key])
+            lacking = "" if is_apart else sets.lacking(point)
             incomplete = lacking and f"the last backup ({moment(point.created)}) lacks {lacking}"
             found.append(SavedVm(last.vm, last.uuid, last.host, tuple(backups[key]), incomplete))
     return sorted(found, key=lambda vm: (vm.name, vm.uuid))
 
 
-def _describe(members: Sequence[Point], names: dict[str, str]) -> VmBackup:
+def _describe(members: Sequence[Point], names: dict[str, str], earlier_state: str) -> VmBackup:
     first, vm_set = members[0], members[0].vm_set
     assert vm_set is not None
     disks = sorted((each for each in members if each.vdi != vm_set.state), key=lambda p: p.name)
-    uncovered = [] if vm_set.state else ["no definition was saved"]
-    if vm_set.has_old_state:
-        uncovered.append("its definition, UEFI variables and TPM state are from an earlier run")
+    own_state = next((point.id for point in members if point.vdi == vm_set.state), "")
+    state = (own_state or earlier_state) if vm_set.state else ""
+    uncovered = [] if state else [_NO_STATE]
+    if state and (vm_set.has_old_state or not own_state):
+        uncovered.append(_OLD_STATE)
     for vdi in vm_set.left_out:
         if name := names.get(f"{first.cluster}/{vdi}"):
             uncovered.append(f"{name} is backed up separately, for sheepctl backup restore")
@@ -137,7 +149,7 @@ def _describe(members: Sequence[Point], names: dict[str, str]) -> VmBackup:
         tag=first.tag,
         disks={point.name: point.id for point in disks},
         size=sum(point.size for point in disks),
-        state=next((point.id for point in members if point.vdi == vm_set.state), ""),
+        state=state,
         uncovered=tuple(uncovered),
     )
 
