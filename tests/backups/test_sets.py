@@ -16,6 +16,7 @@ from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.writing import write_point
 from sheepfs.api.schedules import manage, offsite, running
 from sheepfs.api.schedules.outcome import Outcome
+from sheepfs.api.vms import saved
 from sheepfs.core.errors import UnreachableError
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
@@ -88,7 +89,7 @@ def test_the_format_of_a_set_stays_readable():
     ],
 )
 async def test_a_restore_takes_the_newest_complete_set(target, history, vm, wanted, is_mixed):
-    repository = await store(target, history, vm)
+    repository = await store(target, history, vm, schedule="" if vm else "nightly")
     for _ in range(2):
         choice = await choosing.read(repository)
         assert (brief(choice.points()), choice.broken) == (wanted, {})
@@ -122,6 +123,21 @@ async def test_sets_of_earlier_releases_are_inferred_or_warned_of(target, folder
     choice = await choosing.read(repository)
     assert brief(choice.points()) == wanted
     assert any(choice.sets.mixtures(choice.points())) == (not folder)
+
+
+async def test_an_old_inferred_set_is_restored_with_its_age_and_a_way_out(target):
+    repository = await store(target, "-ab -a -a -a", folder="images/100/", schedule="nightly")
+    (warning,) = (await choosing.read(repository)).warnings
+    assert "3 d before its newest backup. Its disks were guessed" in warning
+    assert (await saved.list_all(repository))[0].setback == warning
+
+
+@pytest.mark.parametrize(("vm", "wanted"), [("db", "a1 b1 c1"), ("", "a2 b2 c1")])
+async def test_a_manual_backup_that_finds_no_vm_never_mixes_one_silently(target, vm, wanted):
+    await store(target, "abc", vm, schedule="nightly")
+    choice = await choosing.read(await store(target, "ab", "", tag="2", created=2e9))
+    assert brief(choice.points()) == wanted
+    assert choice.passed_over if vm else any(choice.sets.mixtures(choice.points()))
 
 
 async def test_retention_counts_complete_sets_for_each_vm(target):

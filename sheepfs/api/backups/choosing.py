@@ -12,7 +12,7 @@ from sheepfs.api.backups import catalogue
 from sheepfs.api.backups.catalogue import Catalogue, Disk
 from sheepfs.api.backups.points import Point, by_disk, choose_at
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import Sets, old_state_warning, vm_of
+from sheepfs.api.backups.sets import Sets, going_back, is_state, old_state_warning, vm_of
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.feedback import note
 
@@ -102,9 +102,12 @@ class _Chooser:
         self._existing = {point.id for point in found.current.values()}
         self._held_back: set[str] = set()
         """The keys of the VMs whose newest set is incomplete."""
+        self._going_back: dict[str, str] = {}
+        """One warning for each VM that does not get its newest data."""
 
     def choose(self) -> Choice:
         chosen = [new for disk in self._choice.catalogue.disks if (new := self._take_back(disk))]
+        self._choice.warnings += self._going_back.values()
         chosen.sort(key=lambda disk: disk.last)
         return replace(self._choice, catalogue=Catalogue.of([*map(self._revive, chosen)]))
 
@@ -119,6 +122,8 @@ class _Chooser:
         if newest.id in self._existing:
             self._held_back.add(vm_of(newest))
             self._choice.waiting[name] = newest
+            if best and vm_of(best) and not is_state(best):
+                self._going_back[vm_of(best)] = going_back(best, newest.created)
         lacking = self._sets.lacking(newest) or "the other disks of its VM"
         outcome = f"taking {best.tag}" if best else "its VM is restored as it was before"
         self._choice.passed_over[name] = (

@@ -13,7 +13,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
 from sheepfs.api.backups.points import Point, by_disk
+from sheepfs.api.text import moment
 from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
+from sheepfs.units import format_duration
 
 _Disk = tuple[str, int]
 """A point's `cluster` and `vdi`."""
@@ -91,10 +93,13 @@ class Sets:
             return False
         return _is_later(other, point) and point.vdi not in other.vm_set.disks
 
+    def _has_surely_parted(self, point: Point, vdi: int) -> bool:
+        return self._has_parted(point, vdi) and _shows_siblings(self._newest[point.cluster, vdi])
+
     def best(self, points: Sequence[Point]) -> Point | None:
         """Return the newest point of one of `disks` that fits the other disks of its VM."""
         fitting = [point for point in reversed(points) if self.fits(point)]
-        in_set = next((point for point in fitting if point.vm_set), None)
+        in_set = next((point for point in fitting if _shows_siblings(point)), None)
         if in_set and self._is_awaited(in_set):
             return in_set
         return fitting[0] if fitting else None
@@ -105,7 +110,7 @@ class Sets:
             return False
         others = set(point.vm_set.data_disks) - {point.vdi}
         newest = (self._newest_fitting.get((point.cluster, vdi), point) for vdi in others)
-        return any(each.vm_set and each.disk not in self._deleted for each in newest)
+        return any(_shows_siblings(each) and each.disk not in self._deleted for each in newest)
 
     def undecided(self) -> set[_Disk]:
         """Return the disks of which `best` needs all points. For the others, the newest does."""
@@ -164,7 +169,9 @@ class Sets:
                 if self.has_left_vm(point):
                     continue
                 ids = (*vm_set.disks, *vm_set.left_out)
-                ids = tuple(vdi for vdi in ids if vm_set.vm or not self._has_parted(point, vdi))
+                ids = tuple(
+                    vdi for vdi in ids if vm_set.vm or not self._has_surely_parted(point, vdi)
+                )
                 whose = f"of VM {vm_set.vm}" if vm_set.vm else f"snapshotted in set {vm_set.id}"
                 groups[whose].update(filter(None, (by_id.get((point.cluster, v)) for v in ids)))
             elif point.disk in self._deleted:
@@ -204,6 +211,31 @@ def old_state_warning(vm: str) -> str:
     return f"the definition and TPM state of {vm} are older than its disks, or missing"
 
 
+def going_back(point: Point, newest: float) -> str:
+    """Return the warning that a VM gets this point's set, although it has a point of `newest`."""
+    assert point.vm_set
+    text = (
+        f"VM {point.vm_set.vm} goes back to {moment(point.created)}, which is"
+        f" {format_duration(newest - point.created)} before its newest backup"
+    )
+    if point.vm_set.id == _inferred_id(point.vm_set.vm, point.tag):
+        text += (
+            ". Its disks were guessed from their names, because earlier releases did not record"
+            " them. If it no longer had the disk that later backups lack, restore the others by"
+            " name with sheepctl backup restore"
+        )
+    return text
+
+
+def _shows_siblings(point: Point) -> bool:
+    """A manual backup that has found no VM records only the disks that somebody has named."""
+    return point.vm_set is not None and bool(vm_of(point) or point.schedule)
+
+
+def _inferred_id(vmid: str, tag: str) -> str:
+    return f"{vmid}@{tag}"
+
+
 def _infer(points: Sequence[Point], deleted: Collection[str]) -> dict[str, VmSet]:
     """Return, by their ids, the sets of the scheduled points of Proxmox guests that record none.
 
@@ -223,7 +255,7 @@ def _infer(points: Sequence[Point], deleted: Collection[str]) -> dict[str, VmSet
             runs[point.tag].add(point.vdi)
         for point in own:
             disks = tuple(sorted(runs[point.tag]))
-            inferred[point.id] = VmSet(disks, vmid, id=f"{vmid}@{point.tag}")
+            inferred[point.id] = VmSet(disks, vmid, id=_inferred_id(vmid, point.tag))
     return inferred
 
 

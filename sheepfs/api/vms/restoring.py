@@ -103,7 +103,7 @@ async def restore(
     found, backup = await saved.choose(repository, vm, at)
     warnings = list(backup.uncovered)
     if found.incomplete and backup is found.backups[-1]:
-        warnings.append(f"{found.incomplete}, so an earlier one is restored")
+        warnings.append(f"{found.incomplete}, so {found.setback}")
     for warning in warnings:
         note(warning)
     try:

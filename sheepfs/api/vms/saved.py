@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from sheepfs.api.backups import catalogue
 from sheepfs.api.backups.points import Point, choose_at, oldest_first
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import Sets, complete_sets, is_state, vm_of
+from sheepfs.api.backups.sets import Sets, complete_sets, going_back, is_state, vm_of
 from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UsageError, VdiNotFoundError
@@ -54,6 +54,8 @@ class SavedVm:
     """The complete ones, oldest first."""
     incomplete: str
     """What its newest backup lacks, as a sentence; empty if that one is complete."""
+    setback: str = ""
+    """How much older its last complete backup is in that case, as a sentence."""
 
     @property
     def uncovered(self) -> tuple[str, ...]:
@@ -115,6 +117,7 @@ async def among(repository: Repository, points: Sequence[Point]) -> list[SavedVm
             backups[key].append(_describe(members, names, earlier_state))
     with_sets = {point.id: point for own in sets.disks for point in own}
     newest = {vm_of(with_sets[point.id]): with_sets[point.id] for point in ordered}
+    whole = {vm_of(members[0]): members[0] for members in sets.complete}
     found = []
     for key, point in newest.items():
         if key and (last := point.vm_set):
@@ -122,7 +125,9 @@ async def among(repository: Repository, points: Sequence[Point]) -> list[SavedVm
             is_apart = is_state(point) and any(each.tag == point.tag for each in backups[key])
             lacking = "" if is_apart else sets.lacking(point)
             incomplete = lacking and f"the last backup ({moment(point.created)}) lacks {lacking}"
-            found.append(SavedVm(last.vm, last.uuid, last.host, tuple(backups[key]), incomplete))
+            setback = going_back(whole[key], point.created) if lacking and key in whole else ""
+            own = tuple(backups[key])
+            found.append(SavedVm(last.vm, last.uuid, last.host, own, incomplete, setback))
     return sorted(found, key=lambda vm: (vm.name, vm.uuid))
 
 
