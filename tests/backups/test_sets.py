@@ -8,6 +8,7 @@ from api.scheduling import add, tags
 
 from backups.in_memory import BLOCK, Blocks
 from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
+from e2e.soak import in_soak
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import choosing, pruning, restoring, sending, target_clock
 from sheepfs.api.backups.points import Point
@@ -21,7 +22,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
 DAY = 86400
-A, B = "images/100/a.raw", "images/100/b.raw"
+A, B, C = "images/100/a.raw", "images/100/b.raw", "images/100/c.raw"
 
 
 @pytest.fixture
@@ -173,17 +174,17 @@ async def night(site, data):
     await run(site, "out")
 
 
-async def fetch_only_a(site, monkeypatch):
+async def fetch_all_but(site, monkeypatch, lost):
     update = restoring.update
 
     async def failing(client, repository, point, **options):
-        if point.name == B:
+        if point.name == lost:
             raise UnreachableError("the target is down")
         return await update(client, repository, point, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(restoring, "update", failing)
-        assert (await running.run_now(site.client, "dr")).errors.keys() == {B}
+        assert (await running.run_now(site.client, "dr")).errors.keys() == {lost}
 
 
 async def test_a_promotion_without_the_target_goes_back_to_the_last_whole_set(monkeypatch):
@@ -194,7 +195,7 @@ async def test_a_promotion_without_the_target_goes_back_to_the_last_whole_set(mo
         assert len(await tags(second.client, A)) == 1
         for data in b"3", b"4":
             await night(first, data * BLOCK)
-            await fetch_only_a(second, monkeypatch)
+            await fetch_all_but(second, monkeypatch, B)
         assert len(await tags(second.client, A)) == 2
         target.requests_left = 0
         for _ in range(2):
@@ -203,10 +204,35 @@ async def test_a_promotion_without_the_target_goes_back_to_the_last_whole_set(mo
             assert await disks_of(second) == {A: b"2" * BLOCK, B: b"2" * BLOCK}
 
 
+@pytest.mark.parametrize(
+    ("new", "lost"),
+    [(B, A), *(pytest.param(*each, marks=in_soak) for each in [(B, B), (C, A), (C, C)])],
+)
+async def test_a_standby_keeps_a_replaced_disk_until_the_new_set_is_there(monkeypatch, new, lost):
+    async with two_sites() as (first, second, target):
+        await night(first, b"1" * BLOCK)
+        await run(second, "dr")
+        await vdis.delete(first.client, B, with_snapshots=True)
+        await make(first, new, b"2" * BLOCK)
+        await first.write(A, 0, b"2" * BLOCK)
+        await run(first, "out")
+        for _ in range(2):
+            await fetch_all_but(second, monkeypatch, lost)
+        target.requests_left = 0
+        for _ in range(2):
+            done, disks = await manage.promote(second.client, "dr"), await disks_of(second)
+            assert (done.behind, done.errors, done.disks.keys()) == ({}, {}, disks.keys())
+            assert disks[A] == disks[B] == b"1" * BLOCK
+        target.requests_left = float("inf")
+        await manage.resume(second.client, "dr")
+        await run(second, "dr")
+        assert await disks_of(second) == await disks_of(first)
+
+
 async def test_a_promotion_names_a_vm_that_never_arrived_whole(monkeypatch):
     async with two_sites() as (first, second, target):
         await night(first, b"1" * BLOCK)
-        await fetch_only_a(second, monkeypatch)
+        await fetch_all_but(second, monkeypatch, B)
         target.requests_left = 0
         assert "VM 100" in (await manage.promote(second.client, "dr")).behind[A]
 

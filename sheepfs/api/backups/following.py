@@ -5,6 +5,7 @@ Always holds:
   two renames leaves nothing that the next one cannot finish.
 - An id that a rolled-back cluster has given to two disks counts only together with the name.
 - A disk that is in use, or has changes that no backup has, is neither renamed nor deleted.
+- A disk that a VM has lost stays until that VM's next set has arrived.
 - A deleted disk stays in the trash for a week, since the catalogue may be forged.
 Source: docs/internals/backup-targets.md.
 """
@@ -23,15 +24,18 @@ from sheepfs.api.backups.catalogue import Catalogue
 from sheepfs.api.backups.lineage import Lineage, original_of
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sets import is_state, vm_of
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_temporary
 from sheepfs.api.transfer import switching
 from sheepfs.api.transfer.access import Access, ImageInfo, free_name, with_suffix
 from sheepfs.core.errors import ConflictError, VdiNotFoundError
-from sheepfs.core.names import folder_of
+from sheepfs.core.names import INTERNAL, folder_of
 from sheepfs.feedback import note
 
 DELETED_KEEP_S = 7 * 86400
+_FORMER_NAME = INTERNAL + "replaced-name"
+"""Attribute of a disk that a standby has renamed to make way for a namesake."""
 
 
 class Steps(Protocol):
@@ -47,6 +51,17 @@ class Steps(Protocol):
 async def newest_points(repository: Repository) -> dict[str, Point]:
     """Return the newest point of each disk that exists, by its present name."""
     return (await catalogue.read(repository)).current
+
+
+def name_aside(name: str, vdi: int) -> str:
+    """Return the name for a disk that has to make way."""
+    return with_suffix(name, f"replaced-{vdi}")
+
+
+def former_name(disk: ImageInfo) -> str:
+    """Return the name that a disk has given up for a namesake; empty if it has not."""
+    name = disk.attributes.get(_FORMER_NAME, "")
+    return name if disk.name == name_aside(name, disk.vdi) else ""
 
 
 class Follower:
@@ -70,6 +85,10 @@ class Follower:
         """The point that each local disk follows."""
         self._disks_with_id = Counter[str]()
         """How many disks of the catalogue have each `cluster/vdi`."""
+        self._of_vm: dict[str, list[Point]] = defaultdict(list)
+        """The points that each VM is to get."""
+        self._kept: dict[int, tuple[ImageInfo, Point]] = {}
+        """By id, the deleted disks that their VMs may still need, with their last points."""
 
     async def arrange(self, found: Catalogue, members: Collection[int]) -> dict[str, Point]:
         """Delete and rename disks. Return the points that can now be applied, by name.
@@ -81,17 +100,23 @@ class Follower:
         self._disks_with_id.update(disk.point.disk for disk in found.disks)
         continues = {disk.point.disk: disk.point.continues for disk in found.disks}
         self._pair(found, continues)
-        kept = {point.disk for point in (*found.current.values(), *found.displaced)}
-        for point, deleted_by, _ in reversed(found.deleted):
-            # Its own report may be outdated: the disk may have left the trash since.
-            if deleted_by - {self._access.cluster}:
-                for disk in self._unpaired(_ancestry(point, continues, kept), point.name):
-                    await self._delete(disk, point)
         wanted = {
             name: point
             for name, point in found.current.items()
             if point.cluster != self._access.cluster
         }
+        for name, point in wanted.items():
+            if vm_of(point) and self._matches(name):
+                self._of_vm[vm_of(point)].append(point)
+        kept = {point.disk for point in (*found.current.values(), *found.displaced)}
+        for point, deleted_by, _ in reversed(found.deleted):
+            # Its own report may be outdated: the disk may have left the trash since.
+            if deleted_by - {self._access.cluster}:
+                for disk in self._unpaired(_ancestry(point, continues, kept), point.name):
+                    if vm_of(point) in self._of_vm and not is_state(point):
+                        self._kept[disk.vdi] = disk, point
+                    else:
+                        await self._delete(disk, point)
         await self._rename_all(wanted)
         for name, disk in self._named.items():
             if (followed := self._paired.get(disk.vdi)) and followed.name != name:
@@ -99,6 +124,20 @@ class Follower:
                 wanted.pop(followed.name, None)
                 wanted.pop(name, None)
         return {name: point for name, point in wanted.items() if self._matches(name)}
+
+    async def delete_replaced(self, applied: Collection[str]) -> None:
+        """After the updates, delete the disks whose VMs are now whole without them.
+
+        Args:
+            applied: the names of the disks that are up to date.
+        """
+        for disk, last in self._kept.values():
+            points = self._of_vm[vm_of(last)]
+            # If only its state disk is left, the VM's new disks may not be in the target yet.
+            points = [point for point in points if not is_state(point)] or points
+            if all(point.name in applied and not _needs(point, last) for point in points):
+                with suppress(VdiNotFoundError):
+                    await self._delete(await self._access.find_again(disk), last)
 
     async def _load(self, members: Collection[int]) -> None:
         access = self._access
@@ -154,7 +193,7 @@ class Follower:
                 )
 
     async def _delete(self, disk: ImageInfo, point: Point) -> None:
-        if not (self._matches(disk.name) and self._steps.may_start(disk.name)):
+        if not (self._matches(former_name(disk) or disk.name) and self._steps.may_start(disk.name)):
             return
         with self._steps.step(disk.name):
             await self._check_unchanged(disk, point, "deleted. Clone it if need be, and delete it")
@@ -163,7 +202,7 @@ class Follower:
             await vdis.delete(
                 self._client, disk.vdi, keep_s=DELETED_KEEP_S, with_snapshots=own == taken
             )
-            del self._named[disk.name]
+            self._named.pop(disk.name, None)
             for each in own:
                 await self._access.delete_snapshot(each, DELETED_KEEP_S)
             note(f"{disk.name} was deleted at the other site, and is now in the trash")
@@ -179,19 +218,20 @@ class Follower:
                     event = f"renamed. Rename it to {point.name} here too"
                     await self._check_unchanged(disk, point, event)
                     moves[disk.vdi] = point.name
+        leaving = {*moves, *self._kept}
         # First clear the names, because renames may form a circle.
         for name, point in wanted.items():
             other = self._named.get(name)
-            if not other or not (other.vdi in moves or self._is_displaced(other, point)):
+            if not other or not (other.vdi in leaving or self._is_displaced(other, point)):
                 continue
             if self._steps.may_start(name):
                 with self._steps.step(name):
                     if other.vdi not in moves:
                         await self._check_unchanged(other, point, "replaced. Rename it here")
-                    await self._rename(other, with_suffix(name, f"replaced-{other.vdi}"))
+                    await self._move_aside(other)
         for name in sorted({*filter(self._matches, wanted), *moves.values()} - self._named.keys()):
             with self._steps.step(name):
-                await self._clear_path(name, moves)
+                await self._clear_path(name, leaving)
         for disk in [each for each in self._named.values() if each.vdi in moves]:
             with self._steps.step(moves[disk.vdi]):
                 await self._rename(disk, moves[disk.vdi])
@@ -199,18 +239,19 @@ class Follower:
     async def _clear_path(self, name: str, moving: Collection[int]) -> None:
         """Let a folder take the former name of a disk, or a disk that of a folder.
 
-        Only disks that are about to be renamed are moved aside, and only empty folders removed.
+        Only disks that are to be renamed or deleted are moved aside, and only empty folders
+        are removed.
         """
         entries, parent = self._client.catalog.entries, name
         while parent := folder_of(parent):
             if (disk := self._named.get(parent)) and disk.vdi in moving:
-                await self._rename(disk, with_suffix(parent, f"replaced-{disk.vdi}"))
+                await self._move_aside(disk)
             await free_name(self._access, parent)
         if await entries.get(name) is None:
             return
         for disk in list(self._named.values()):
             if disk.name.startswith(f"{name}/") and disk.vdi in moving:
-                await self._rename(disk, with_suffix(name, f"replaced-{disk.vdi}"))
+                await self._rename(disk, name_aside(name, disk.vdi))
         folders = [path for path, entry in await entries.all() if not entry.target]
         for folder in sorted(folders, reverse=True):
             if f"{folder}/".startswith(f"{name}/"):
@@ -228,11 +269,24 @@ class Follower:
         is_of_cluster = original.startswith(f"{point.cluster}/")
         return is_of_cluster and not is_ancestor and disk.vdi not in self._paired
 
+    async def _move_aside(self, disk: ImageInfo) -> None:
+        mark = {_FORMER_NAME: disk.name}
+        await self._client.catalog.vdis.update(
+            disk.vdi, lambda old: replace(old, attributes=old.attributes | mark)
+        )
+        await self._rename(disk, name_aside(disk.name, disk.vdi))
+
     async def _rename(self, disk: ImageInfo, name: str) -> None:
         await free_name(self._access, name)
         await vdis.rename(self._client, disk.vdi, name)
         self._named[name] = replace(self._named.pop(disk.name), name=name)
         note(f"{disk.name} is now {name}")
+
+
+def _needs(point: Point, other: Point) -> bool:
+    """Return whether a point's set includes the disk of another point."""
+    disks = point.vm_set.disks if point.vm_set else ()
+    return point.cluster == other.cluster and other.vdi in disks
 
 
 def _ancestry(point: Point, continues: dict[str, str], alive: Collection[str]) -> Iterator[str]:

@@ -11,13 +11,13 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from sheepfs.api import snapshots
-from sheepfs.api.backups.following import DELETED_KEEP_S, Steps
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.backups.following import DELETED_KEEP_S, Steps, former_name, name_aside
 from sheepfs.api.backups.points import Point, includes, versions_of
 from sheepfs.api.backups.sets import Sets
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
-from sheepfs.api.transfer.access import Access, ImageInfo, image_info
+from sheepfs.api.transfer.access import Access, ImageInfo, free_name, image_info
 from sheepfs.api.transfer.switching import UPDATED, is_same
 from sheepfs.core.errors import ConflictError
 from sheepfs.core.names import INTERNAL
@@ -112,6 +112,33 @@ class Received:
             if later := updates[updates.index(agreed) + 1 :]:
                 with steps.step(name):
                     await self._roll_back(agreed, later)
+        for each in self._last_whole():
+            with steps.step(each.name):
+                await self._give_name_back(await self._access.find_again(each))
+
+    def _last_whole(self) -> list[ImageInfo]:
+        """Return the snapshots of each VM's last set that has arrived whole."""
+        whole = filter(self._is_whole, map(self._agreed, self._updates.values()))
+        sets = [
+            (each, _set_of(each.attributes)) for each in sorted(whole, key=lambda e: e.snapshot)
+        ]
+        last = {own.vm: own.identities() for _, own in sets if own.vm}
+        return [each for each, own in sets if own.identities() == last.get(own.vm)]
+
+    async def _give_name_back(self, disk: ImageInfo) -> None:
+        """Undo that a disk has made way for a namesake whose set has not arrived."""
+        if not (name := former_name(disk)):
+            return
+        client = Client.over(self._access.connection)
+        if updates := self._updates.get(name):
+            if self._is_whole(namesake := self._agreed(updates)):
+                raise ConflictError(f"its VM knows it as {name}, which is now another disk")
+            await client.catalog.claims.check_not_open(name, namesake.vdi)
+            await vdis.rename(client, namesake.vdi, aside := name_aside(name, namesake.vdi))
+            note(f"the newer {name} is now {aside}")
+        await free_name(self._access, name)
+        await vdis.rename(client, disk.vdi, name)
+        note(f"{disk.name} is {name} again, because its VM's next backup has not fully arrived")
 
     def broken(self) -> dict[str, str]:
         """Return the disks that are ahead of a sibling and cannot go back, each with its VM."""

@@ -316,8 +316,9 @@ async def promote(client: Client, name: str) -> Promoted:
                 left_s = max(give_up - trio.current_time(), offsite.LIST_S / 2)
                 await offsite.apply(connected, schedule, outcome, left_s, name)
             behind, outcome.errors = outcome.passed_over | outcome.errors, {}
-            disks = await offsite.settle(connected, schedule, outcome)
+            await offsite.settle(connected, schedule, outcome)
             behind = await offsite.make_whole(connected, name, outcome) | behind
+            disks = [disk.name for disk in await members.covered(connected, schedule)]
         await _change(client, name, paused=True, promoted=True)
         await leases.release(client, held, outcome.ending(held.run, time.time()))
     target_error = behind.pop(offsite.target_step(schedule.standby), "")

@@ -194,8 +194,12 @@ async def apply(
 
     async with AsyncExitStack() as stack:
         stack.enter_context(plain_errors())
+        access = Access(
+            await stack.enter_async_context(client.connect()), exact_names=True, deep=False
+        )
         nursery = await stack.enter_async_context(trio.open_nursery())
         based: set[str] = set()
+        follower = None
         with outcome.step(step):
             with trio.move_on_after(list_s) as opening:
                 repository = await stack.enter_async_context(targets.opened(client, target))
@@ -204,7 +208,9 @@ async def apply(
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
-            points, marks = await _follow_catalogue(client, repository, schedule, outcome, known)
+            follower, points, marks = await _follow_catalogue(
+                access, repository, schedule, outcome, known
+            )
             based = set((await client.catalog.names.all()).values())
             repository.check_not_archived()
         # Also by its original: an earlier run may be fetching it under its former name.
@@ -218,6 +224,8 @@ async def apply(
             disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
         }
         await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
+        if follower:
+            await follower.delete_replaced(current)
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
     if any(marks.values()):
@@ -227,13 +235,13 @@ async def apply(
 
 
 async def _follow_catalogue(
-    client: Client,
+    access: Access,
     repository: Repository,
     schedule: ScheduleRecord,
     outcome: Outcome,
     known: dict[int, members.Member],
-) -> tuple[dict[str, Point], dict[str, str]]:
-    """Apply renames and deletions. Return the point for each disk, and the mark of its set."""
+) -> tuple[following.Follower, dict[str, Point], dict[str, str]]:
+    """Apply renames and deletions. Also return each disk's point, and the mark of its set."""
     choice = await choosing.read(repository)
     found, sets = choice.catalogue, choice.sets
     newest = [disk.point for disk in found.disks]
@@ -247,17 +255,16 @@ async def _follow_catalogue(
         name: f"{choice.passed_over[name]}. To take it all the same: "
         + command("sheepctl backup restore --update", repository.name, point.id)
         for name, point in choice.waiting.items()
-        if schedule.matches(name) and point.cluster != client.session.config.cluster
+        if schedule.matches(name) and point.cluster != access.cluster
     }
     if waiting := sorted(outcome.passed_over):
         more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
         outcome.notes.append(f"{waiting[0]}{more}: {choice.passed_over[waiting[0]]}")
-    async with client.connect() as cluster:
-        access = Access(cluster, exact_names=True, deep=False)
-        follower = following.Follower(access, repository, matches, outcome)
-        points = await follower.arrange(found, known)
+    follower = following.Follower(access, repository, matches, outcome)
+    points = await follower.arrange(found, known)
     covered = {point.id for name, point in found.current.items() if matches(name)}
-    return points, {name: mark_of(point, sets, covered) for name, point in points.items()}
+    marks = {name: mark_of(point, sets, covered) for name, point in points.items()}
+    return follower, points, marks
 
 
 @asynccontextmanager
