@@ -186,6 +186,7 @@ CASES = {
     "schedule-clock": after_run(clock="the target's clock is behind"),
     "schedule-failed": after_run(errors={"vm1.raw": "no room"}),
     "schedule-overdue": after_run(slot=NOW - 86400),
+    "vm-too-many-disks": after_run(too_large="db"),
     "vm-state-unsaved": after_run(warnings={".vms/100.raw": "no answer"}),
     "snapshot-inconsistent": after_run(warnings={"vm1.raw": "no agent"}),
     "standby-behind": after_run(replace(OFTEN, standby="nas", max_lag_s=60), as_of=NOW - 99),

@@ -4,9 +4,9 @@ import time
 from dataclasses import replace
 
 import pytest
-from api.scheduling import add, tags
+from api.scheduling import add, keys_of_problems, tags
 
-from backups.in_memory import BLOCK, Blocks
+from backups.in_memory import BLOCK, Blocks, restored
 from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
 from e2e.soak import in_soak
 from sheepfs.api import snapshots, vdis
@@ -15,9 +15,9 @@ from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.writing import write_point
-from sheepfs.api.schedules import manage, offsite, running
+from sheepfs.api.schedules import grouping, manage, offsite, running, taking
 from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.vms import saved
+from sheepfs.api.vms import listing, saved
 from sheepfs.core.errors import UnreachableError
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
@@ -266,3 +266,18 @@ async def test_backups_outlive_their_snapshots_and_are_still_pruned():
         for _ in range(5):
             await run(site, "s")
         assert (len(await tags(site.client, A)), len(await target.open().points())) == (1, 3)
+
+
+async def test_a_vm_with_too_many_disks_is_reported_and_keeps_every_disk(monkeypatch):
+    for module in taking, grouping:
+        monkeypatch.setattr(module, "MAX_GROUP", 2)
+    async with two_sites() as (site, _, target):
+        await night(site, b"1" * BLOCK)
+        await make(site, C, b"2" * BLOCK)
+        await night(site, b"2" * BLOCK)
+        assert "schedule:out:too-many-disks" in await keys_of_problems(site.client)
+        assert "it has 3 disks" in (await listing.list_all(site.client))[0].uncovered[0]
+        repository = target.open()
+        assert "VM 100 goes back" in (await choosing.read(repository)).warnings[0]
+        newest = (await choosing.read(repository, mixed=True)).points()
+        assert [await restored(repository, point) for point in newest] == [{0: b"2" * BLOCK}] * 3

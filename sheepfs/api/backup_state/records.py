@@ -139,6 +139,8 @@ class RunRecord(Record):
     """Why the last run expired nothing: which clocks disagreed. Empty if they agreed."""
     codes: dict[str, str] = field(default_factory=dict, metadata=LATER)
     """The `ErrorCode` of those `errors` that have one."""
+    too_large: str = field(default="", metadata=LATER)
+    """The VMs that have too many disks for a complete set."""
 
     @property
     def retry_at(self) -> float | None:

@@ -137,6 +137,12 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
         text = f"schedule {name} failed: {summary(run.errors)}"
         causes = sorted((what, run.codes.get(what, "")) for what in run.errors)
         yield finding("schedule-failed", name, text, remedy, f"{run.failed} {causes}")
+    if run.too_large:
+        text = (
+            f"schedule {name} makes no complete backup of VMs with too many disks: {run.too_large}"
+        )
+        remedy = "give each at most 31 disks; until then, restore them with sheepctl backup restore"
+        yield finding("vm-too-many-disks", name, text, remedy, run.too_large)
     if unsaved := {what: why for what, why in run.warnings.items() if is_state_disk(what)}:
         text = f"schedule {name} could not save the state of VMs: {summary(unsaved)}"
         remedy = "on each VM's host: systemctl status sheepfs-scheduler"

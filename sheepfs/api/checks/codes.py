@@ -53,6 +53,7 @@ BACKUP_CODES: dict[str, Code] = {
     "backup-overdue": Code(WARNING, key="schedule:{}:stale"),
     "backup-dropped": Code(WARNING, key="schedule:{}:dropped"),
     "standby-behind": Code(WARNING, key="schedule:{}:lag"),
+    "vm-too-many-disks": Code(WARNING, key="schedule:{}:too-many-disks"),
     "vm-state-unsaved": Code(WARNING, key="schedule:{}:unsaved"),
     "snapshot-inconsistent": Code(WARNING, key="schedule:{}:inconsistent"),
 }

@@ -58,6 +58,12 @@ def sets_of(groups: Iterable[Group]) -> dict[int, VmSet]:
     return {disk.id: group.vm_set for group in groups for disk in group.disks}
 
 
+def is_too_large(vm: Vm, covered: Collection[int]) -> bool:
+    """Return whether one transaction cannot take these disks of a VM, and its state disk."""
+    own = [disk for disk in vm.disks if disk.id in covered and disk.id not in vm.shared]
+    return len(own) + bool(vm.state or vm.local_id) > MAX_GROUP
+
+
 def plan(
     covered: Sequence[VdiInfo],
     found: Found,

@@ -47,7 +47,8 @@ class Outcome:
     damage: str | None = None
     older: tuple[str, float] | None = None
     tend_by: float | None = None
-    """For these four, None means that this attempt has not looked."""
+    too_large: str | None = None
+    """For these five, None means that this attempt has not looked."""
     passed_over: dict[str, str] = field(default_factory=dict)
     """On a standby, by disk: why its newest point was not applied."""
     clock: str = ""
@@ -127,5 +128,6 @@ class Outcome:
             older_to=self.older[0] if self.older else run.older_to,
             older_at=self.older[1] if self.older else run.older_at,
             tend_by=self.tend_by or run.tend_by,
+            too_large=run.too_large if self.too_large is None else self.too_large,
             damage=run.damage if self.damage is None else self.damage,
         )

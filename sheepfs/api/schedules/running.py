@@ -22,6 +22,7 @@ from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import (
     discovery,
     expiry,
+    grouping,
     leases,
     members,
     offsite,
@@ -39,6 +40,7 @@ from sheepfs.api.schedules.records import (
     ScheduleKeys,
     ScheduleRecord,
 )
+from sheepfs.api.text import some_of
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import plain_errors
 
@@ -212,6 +214,8 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     ids = {disk.id for disk in disks}
     states = [vm.state for vm in found.vms if vm.state and any(d.id in ids for d in vm.disks)]
     expected = [disk for disk in (*disks, *states) if not disk.record.doubt]
+    large = [vm.name for vm in found.vms if schedule.backup and grouping.is_too_large(vm, ids)]
+    outcome.too_large = some_of(large) if large else ""
     has_all = trio.Event()
     async with trio.open_nursery() as nursery:
         if schedule.backup:

@@ -11,7 +11,7 @@ import trio
 from sheepfs.api import snapshots
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import discovery, status, unfinished
+from sheepfs.api.schedules import discovery, grouping, status, taking, unfinished
 from sheepfs.api.schedules.discovery import Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.text import some_of
@@ -114,6 +114,9 @@ def _describe(vm: Vm, schedules: Mapping[str, ScheduleRecord]) -> VmInfo:
     uncovered = [*_schedule_gaps(own, schedules), *vm.uncovered]
     if vm.state is None:
         uncovered.append("no definition is saved")
+    if grouping.is_too_large(vm, {disk.id for disk in vm.disks}):
+        why = f"it has {len(own)} disks, but a complete backup has at most {taking.MAX_GROUP - 1}"
+        uncovered.insert(0, f"{why}: restore them by name, with sheepctl backup restore")
     if unfinished.among([*vm.disks, vm.state]):
         uncovered.insert(0, unfinished.PROBLEM)
     return VmInfo(vm.name, vm.uuid, vm.host, tuple(d.name for d in vm.disks), tuple(uncovered))
