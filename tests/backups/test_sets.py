@@ -2,15 +2,18 @@
 
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from api.scheduling import add, keys_of_problems, tags
 
 from backups.in_memory import BLOCK, Blocks, restored
 from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
+from console.several_disks import change_several
 from e2e.soak import in_soak
+from fakes.one_node import one_node
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import choosing, pruning, restoring, sending, target_clock
+from sheepfs.api.backups import choosing, pruning, restoring, sending, target_clock, targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, DeniedError
@@ -281,3 +284,18 @@ async def test_a_vm_with_too_many_disks_is_reported_and_keeps_every_disk(monkeyp
         assert "VM 100 goes back" in (await choosing.read(repository)).warnings[0]
         newest = (await choosing.read(repository, mixed=True)).points()
         assert [await restored(repository, point) for point in newest] == [{0: b"2" * BLOCK}] * 3
+
+
+@in_soak
+async def test_the_console_backs_up_ticked_disks_as_a_set(tmp_path):
+    async with one_node() as site:
+        client = site.client
+        await targets.add(client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
+        for name in A, B:
+            await make(site, name, b"1" * BLOCK)
+        ticked = {f"disk{disk.id}": str(disk.id) for disk in await vdis.list_all(client)}
+        desk = SimpleNamespace(client=client, session=client.session)
+        job = await change_several(desk, "alice", {"what": "backup/nas", **ticked})
+        await job.do(lambda *_: None)
+        async with targets.opened(client, "nas") as repository:
+            assert list((await saved.list_all(repository))[0].backups[0].disks) == [A, B]

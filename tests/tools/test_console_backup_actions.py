@@ -1,6 +1,7 @@
 """Starting a backup and creating a schedule in the console."""
 
 import errno
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -119,13 +120,17 @@ async def test_ticked_disks_take_turns_and_a_failure_stops_no_other(console, mon
     caplog.set_level("INFO")
     asked = []
 
-    async def run(_client, _repository, disks):
-        asked.extend(disks)
-        if disks == [2]:
+    async def back_up(disk):
+        asked.append(disk)
+        if disk == 2:
             raise TerminalError("it is damaged")
-        return [SimpleNamespace(data=0)]
 
-    monkeypatch.setattr(manual, "back_up", run)
+    def prepared(_client, _repository, named, full):
+        assert [disk.id for disk in named] == [2, 3], "only one run can take them as a set"
+        items = {disk.name: disk.id for disk in named}
+        return nullcontext(SimpleNamespace(items=items, back_up=back_up))
+
+    monkeypatch.setattr(manual, "prepared", prepared)
     alice, wall = await console.user(), await console.user(is_read_only=True)
     full_page = {f"disk{number}": "3" for number in range(pages.PAGE - 1)}
     form = {"what": "backup/nas", "disk": "2", **full_page}

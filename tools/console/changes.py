@@ -295,20 +295,27 @@ async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     target = await targets.get(desk.client, form.get("target", ""))
 
     async def do(on_progress: OnProgress) -> Done:
-        SHOW_PROGRESS.set(partial(_counting, on_progress))
-        gc.collect()  # The errors of earlier backups hold their packs in cycles.
-        try:
-            vdi, opening = disk.record.id, targets.opened(desk.client, target.name)
+        vdi, opening = disk.record.id, targets.opened(desk.client, target.name)
+        with backing_up(target.url, on_progress):
             async with sending.opened_for(desk.client, target.name, [vdi], opening) as repository:
                 done, *_ = await manual.back_up(desk.client, repository, [vdi])
-        except DeniedError as error:
-            if getattr(error.__cause__, "errno", None) != errno.EROFS:
-                raise
-            advice = f"sheepfs-console.service may need ReadWritePaths={target.url}"
-            raise DeniedError(f"{error}; {advice}") from error
         return Done(f"backed up {disk.name} to {target.name}: {format_size(done.data)} was new")
 
     return Later(f"backing up {disk.name} to {target.name}", do, disk.record.id, is_backup=True)
+
+
+@contextmanager
+def backing_up(url: str, on_progress: OnProgress) -> Iterator[None]:
+    """Show the progress of one disk's backup, and explain a target that is read-only."""
+    SHOW_PROGRESS.set(partial(_counting, on_progress))
+    gc.collect()  # The errors of earlier backups hold their packs in cycles.
+    try:
+        yield
+    except DeniedError as error:
+        if getattr(error.__cause__, "errno", None) != errno.EROFS:
+            raise
+        advice = f"sheepfs-console.service may need ReadWritePaths={url}"
+        raise DeniedError(f"{error}; {advice}") from error
 
 
 async def add_schedule(desk: Desk, form: Form) -> Done:

@@ -7,7 +7,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,7 @@ from console.changes import (
     Form,
     Later,
     NamedDisk,
-    back_up,
+    backing_up,
     explain,
     find_disk,
     number_in,
@@ -25,7 +25,9 @@ from console.changes import (
     tell,
 )
 from sheepfs.api import snapshots
-from sheepfs.api.backups import targets
+from sheepfs.api.backups import sending, targets
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules import manual
 from sheepfs.api.schedules.status import summary
 from sheepfs.api.text import some_of
 from sheepfs.core.errors import TerminalError, UsageError
@@ -48,31 +50,63 @@ async def change_several(desk: Desk, user: str, form: Form) -> Later:
     names = some_of([disk.name for disk in disks])
 
     async def do(on_progress: OnProgress) -> Done:
-        await _in_turn(desk, user, disks, target, on_progress)
+        if target:
+            await _back_up_all(desk, user, disks, target, on_progress)
+        else:
+            await _snapshot_all(desk, user, disks, on_progress)
         return Done(f"backed up {names} to {target}" if target else f"took snapshots of {names}")
 
     doing = f"backing up {names} to {target}" if target else f"taking snapshots of {names}"
     return Later(doing, do, is_backup=bool(target))
 
 
-async def _in_turn(
+async def _snapshot_all(
+    desk: Desk, user: str, disks: Sequence[NamedDisk], on_progress: OnProgress
+) -> None:
+    form, named = {"tag": snapshots.default_tag()}, {disk.name: disk for disk in disks}
+    await _in_turn(user, named, lambda name, _: snapshot(desk, named[name], form), on_progress)
+
+
+async def _back_up_all(
     desk: Desk, user: str, disks: Sequence[NamedDisk], target: str, on_progress: OnProgress
 ) -> None:
-    """Back up each disk or, without a target, snapshot it. Raises TerminalError: some failed."""
+    """Back up disks in one run, which snapshots those of a VM at one instant."""
+    client, ids = desk.client, [disk.record.id for disk in disks]
+    named = [VdiInfo.of(disk.name, disk.record) for disk in disks]
+    url = (await targets.get(client, target)).url
+
+    async def send(name: str, on_disk: OnProgress) -> Done:
+        with backing_up(url, on_disk):
+            await run.back_up(run.items[name])
+        return Done(f"backed up {name} to {target}")
+
+    async with (
+        sending.opened_for(client, target, ids, targets.opened(client, target)) as repository,
+        manual.prepared(client, repository, named, full=False) as run,
+    ):
+        await _in_turn(user, run.items, send, on_progress)
+
+
+async def _in_turn(
+    user: str,
+    disks: Collection[str],
+    change: Callable[[str, OnProgress], Awaitable[Done]],
+    on_progress: OnProgress,
+) -> None:
+    """Change each of the disks with these names. Raises TerminalError: some failed."""
 
     def advance(finished: int, done: int, total: int) -> None:
         on_progress(100 * finished + 100 * done // max(total, 1), 100 * len(disks))
 
-    form = {"target": target, "tag": snapshots.default_tag()}
     failures: dict[str, str] = {}
     changed: list[Done] = []
     try:
         for finished, disk in enumerate(disks):
             advance(finished, 0, 0)
             try:
-                changed.append(await _change(desk, disk, form, partial(advance, finished)))
+                changed.append(await change(disk, partial(advance, finished)))
             except Exception as raised:
-                failures[disk.name] = explain(raised)
+                failures[disk] = explain(raised)
     finally:
         # The job itself records only a complete success.
         if 0 < len(changed) < len(disks):
@@ -80,10 +114,3 @@ async def _in_turn(
     if failures:
         done = f"{len(changed)} of {len(disks)} disks are done"
         raise TerminalError(f"{done}. {summary(failures, most=10)}")
-
-
-async def _change(desk: Desk, disk: NamedDisk, form: Form, on_progress: OnProgress) -> Done:
-    if not form["target"]:
-        return await snapshot(desk, disk, form)
-    backup = await back_up(desk, disk, form)
-    return await backup.do(on_progress)
