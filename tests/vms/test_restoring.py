@@ -353,3 +353,14 @@ async def test_a_restore_that_has_marked_only_the_state_disk_completes_no_set(tm
         await running.run_now(site.client, "s")
         await manual.back_up(site.client, repository, None)
         assert [each.tag for each in (await saved.list_all(repository))[0].backups] == ["night-1"]
+
+
+@in_soak
+async def test_a_state_disk_that_reaches_the_standby_late_is_not_missed(tmp_path):
+    async with two_nights(tmp_path, [STATE_DISK]) as (site, repository), one_node() as standby:
+        await targets.add(standby.client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
+        await add(standby.client, standby="nas")
+        await running.run_now(standby.client, "s")
+        late = await site.find(STATE_DISK, "night-2")
+        await manual.back_up(site.client, repository, [late.snapshot])
+        assert not (await manage.promote(standby.client, "s")).behind

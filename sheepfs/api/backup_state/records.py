@@ -137,7 +137,7 @@ class RunRecord(Record):
     """The first disk whose error is a folder's quota."""
     clock: str = field(default="", metadata=LATER)
     """Why the last run expired nothing: which clocks disagreed. Empty if they agreed."""
-    codes: dict[str, str] = field(default_factory=dict, metadata=LATER)
+    codes: dict[str, str] = field(default_factory=dict)
     """The `ErrorCode` of those `errors` that have one."""
     too_large: str = field(default="", metadata=LATER)
     """The VMs that have too many disks for a complete set."""

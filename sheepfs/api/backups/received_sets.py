@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups.following import DELETED_KEEP_S, Steps, former_name, name_aside
 from sheepfs.api.backups.points import Point, includes, versions_of
-from sheepfs.api.backups.sets import Sets
+from sheepfs.api.backups.sets import Sets, is_state
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access, ImageInfo, free_name, image_info
@@ -23,6 +23,7 @@ from sheepfs.core.errors import ConflictError
 from sheepfs.core.names import INTERNAL
 from sheepfs.core.record_format import Record
 from sheepfs.feedback import note
+from sheepfs.metadata.vm_sets import is_state_disk
 
 RECEIVED = INTERNAL + "received-set"
 """Attribute of a standby's snapshot: a `ReceivedSet`."""
@@ -38,8 +39,8 @@ class ReceivedSet(Record):
     cluster: str
     snapshots: str
     """Each as `vdi/snapshot` in that cluster, separated by spaces."""
-    state: str = ""
-    """That of the state disk, which is not among `snapshots`: no disk goes back for its sake."""
+    has_state: bool = False
+    """The set has a state disk. That is not among `snapshots`, so no disk goes back for it."""
 
     def identities(self) -> list[str]:
         """Return those of its snapshots, as `Access.identity` gives them."""
@@ -54,12 +55,11 @@ def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
     """
     if not point.vm_set:
         return ""
-    members = {p.vdi: f"{p.vdi}/{p.snapshot}" for p in sets.members(point) if p.id in covered}
-    state = members.pop(point.vm_set.state, _MISSING if sets.lacks_state(point) else "")
-    ids = sorted(members.values())
+    members = (each for each in sets.members(point) if each.id in covered and not is_state(each))
+    ids = sorted(f"{each.vdi}/{each.snapshot}" for each in members)
     if not sets.fits(point):
         ids.append(_MISSING)
-    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids), state)
+    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids), bool(point.vm_set.state))
     return received.encode().decode() if point.vm_set.vm or ids[1:] else ""
 
 
@@ -69,7 +69,6 @@ class Received:
     def __init__(self, access: Access, found: Sequence[ImageInfo]) -> None:
         self._access = access
         self._present = set(map(access.identity, found))
-        self._reached = versions_of(self._present, {})
         self._updates: dict[str, list[ImageInfo]] = defaultdict(list)
         for each in sorted(found, key=lambda each: each.snapshot):
             if each.is_marked(UPDATED):
@@ -122,8 +121,9 @@ class Received:
         sets = [
             (each, _set_of(each.attributes)) for each in sorted(whole, key=lambda e: e.snapshot)
         ]
-        last = {own.vm: own.identities() for _, own in sets if own.vm}
-        return [each for each, own in sets if own.identities() == last.get(own.vm)]
+        last = {own.vm: own for each, own in sets if own.vm and not is_state_disk(each.name)}
+        identities = {one for own in last.values() for one in own.identities()}
+        return [each for each, own in sets if identities.intersection(own.identities())]
 
     async def _give_name_back(self, disk: ImageInfo) -> None:
         """Undo that a disk has made way for a namesake whose set has not arrived."""
@@ -145,23 +145,21 @@ class Received:
         agreed = [self._agreed(updates) for updates in self._updates.values()]
         vms = {each.name: _set_of(each.attributes).vm for each in agreed}
         whole = {vms[each.name] for each in agreed if self._is_whole(each)} - {""}
+        reached = versions_of(self._present, {})
         return {
             each.name: vms[each.name]
             for each in agreed
             if vms[each.name] not in whole
-            and not all(
-                includes(self._reached, one) for one in _set_of(each.attributes).identities()
-            )
+            and not all(includes(reached, one) for one in _set_of(each.attributes).identities())
         }
 
     def without_state(self) -> dict[str, str]:
         """Return the disks whose set has arrived without its state disk, each with its VM."""
-        found = {}
-        for name, updates in self._updates.items():
-            own = _set_of(self._agreed(updates).attributes)
-            if own.state and not includes(self._reached, f"{own.cluster}/{own.state}"):
-                found[name] = own.vm
-        return found
+        sets = {each.name: _set_of(each.attributes) for each in self._last_whole()}
+        with_state = {own.vm for name, own in sets.items() if is_state_disk(name)}
+        return {
+            name: own.vm for name, own in sets.items() if own.has_state and own.vm not in with_state
+        }
 
     async def _roll_back(self, agreed: ImageInfo, later: Sequence[ImageInfo]) -> None:
         access = self._access
