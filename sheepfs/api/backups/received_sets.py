@@ -117,10 +117,8 @@ class Received:
 
     def _last_whole(self) -> list[ImageInfo]:
         """Return the snapshots of each VM's last set that has arrived whole."""
-        whole = filter(self._is_whole, map(self._agreed, self._updates.values()))
-        sets = [
-            (each, _set_of(each.attributes)) for each in sorted(whole, key=lambda e: e.snapshot)
-        ]
+        agreed = sorted(map(self._agreed, self._updates.values()), key=lambda each: each.snapshot)
+        sets = [(each, _set_of(each.attributes)) for each in agreed if self._is_whole(each)]
         last = {own.vm: own for each, own in sets if own.vm and not is_state_disk(each.name)}
         identities = {one for own in last.values() for one in own.identities()}
         return [each for each, own in sets if identities.intersection(own.identities())]
@@ -144,7 +142,8 @@ class Received:
         """Return the disks that are ahead of a sibling and cannot go back, each with its VM."""
         agreed = [self._agreed(updates) for updates in self._updates.values()]
         vms = {each.name: _set_of(each.attributes).vm for each in agreed}
-        whole = {vms[each.name] for each in agreed if self._is_whole(each)} - {""}
+        data = (each for each in agreed if not is_state_disk(each.name))
+        whole = {vms[each.name] for each in data if self._is_whole(each)} - {""}
         reached = versions_of(self._present, {})
         return {
             each.name: vms[each.name]
