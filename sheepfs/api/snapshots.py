@@ -37,6 +37,7 @@ from sheepfs.metadata import audit_events
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.tasks import gather
 from sheepfs.units import MAX_DURATION_S
 
 if TYPE_CHECKING:
@@ -252,15 +253,13 @@ async def take(
     for one in group.values():
         vdis.check_text(tag=one.tag)
         check_tag(one.tag)
-    wanted = {(await vdis.get_record(client, vdi))[1].id: one for vdi, one in group.items()}
+    # Concurrent reads share their calls to etcd.
+    records = await gather(lambda vdi: vdis.get_record(client, vdi), list(group))
+    wanted = {record.id: group[vdi] for vdi, (_, record) in records}
 
     async def existing() -> list[SnapshotInfo]:
-        found = [
-            SnapshotInfo.of(each)
-            for vdi, one in wanted.items()
-            for each in await client.catalog.snapshots.of(vdi)
-            if each.tag == one.tag
-        ]
+        answers = await gather(lambda vdi: _with_tag(client, vdi, wanted[vdi].tag), list(wanted))
+        found = [snapshot for _, snapshot in answers if snapshot]
         if not found:
             raise SnapshotNotFoundError("the snapshot was deleted just when it was made")
         return found
@@ -278,6 +277,14 @@ async def take(
         return await existing()
 
     return await make_or_find(make, find, exist_ok)
+
+
+async def _with_tag(client: Client, vdi: int, tag: str) -> SnapshotInfo | None:
+    """Return one snapshot of a disk, if it exists, without listing the others."""
+    if name := await client.catalog.names.name_of(vdi):
+        with suppress(SnapshotNotFoundError):
+            return SnapshotInfo.of(await client.catalog.snapshots.get(name.shown, tag, vdi))
+    return None
 
 
 async def _capture(client: Client, group: Mapping[int, Wanted], freeze: str | None) -> None:

@@ -67,7 +67,7 @@ from sheepfs.metadata.clocks import compare_through
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.net.router import Router
-from sheepfs.tasks import sleep_about
+from sheepfs.tasks import gather, sleep_about
 from sheepfs.volume.frozen import snapshot_attributes
 from sheepfs.volume.volume import Volume
 from sheepfs.volume.write_gate import LetGoError
@@ -370,17 +370,16 @@ class Cluster:
 
     async def snapshot_group(self, group: Mapping[int, Wanted]) -> Sequence[Attributes]:
         """Snapshot several VDIs at one instant; those in use must have the same holder."""
-        names = [await self._name_of_vdi(vdi) for vdi in group]
+        names = dict(await gather(self._name_of_vdi, list(group)))
         reading = await self.store.read([self.keys.lock(vdi) for vdi in group], (), 0)
         locks = {kv.key for kv in reading.found}
         # The holder of one of them also attaches those that are free.
         first = next((vdi for vdi in group if self.keys.lock(vdi) in locks), next(iter(group)))
         await self._at_holder(first, "snapshot group", encode_group(group))
-        made = [
-            await self.catalog.snapshots.get(name, wanted.tag, vdi)
-            for name, (vdi, wanted) in zip(names, group.items(), strict=True)
-        ]
-        return [snapshot_attributes(one.file, one.record) for one in made]
+        made = await gather(
+            lambda vdi: self.catalog.snapshots.get(names[vdi], group[vdi].tag, vdi), list(group)
+        )
+        return [snapshot_attributes(one.file, one.record) for _, one in made]
 
     async def _name_of_vdi(self, vdi: int) -> str:
         """Return a VDI's name. Raises UsageError for a snapshot."""

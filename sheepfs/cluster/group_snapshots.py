@@ -17,14 +17,16 @@ import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.snapshots import Snapshots
-from sheepfs.core.errors import HeldElsewhereError, UsageError
+from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import plain_errors
+from sheepfs.tasks import for_each, gather, plain_errors
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
 
 TAKE_BACK_S = 5.0
 """Not used; kept for existing callers."""
+_AT_ONCE = 32
+"""VDIs that are attached concurrently."""
 
 
 class Wanted(NamedTuple):
@@ -76,12 +78,7 @@ class GroupSnapshots:
             SheepError: there is no snapshot of any.
         """
         self._catalog.vdis.remember(first.record.id, first.name)
-        async with self._reserved(group), AsyncExitStack() as stack:
-            others = [
-                await stack.enter_async_context(self._held(vdi, first))
-                for vdi in group
-                if vdi != first.record.id
-            ]
+        async with self._reserved(group), self._others_held(group, first) as others:
             await self._take([first, *others], group)
 
     @asynccontextmanager
@@ -97,6 +94,30 @@ class GroupSnapshots:
             for vdi in group:
                 del self._busy[vdi]
             ended.set()
+
+    @asynccontextmanager
+    async def _others_held(
+        self, group: Mapping[int, Wanted], first: Volume
+    ) -> AsyncIterator[list[Volume]]:
+        """Hold all but `first`. Each free VDI takes many calls to etcd, so they overlap."""
+        stacks = {vdi: AsyncExitStack() for vdi in group if vdi != first.record.id}
+        held: dict[int, Volume] = {}
+        errors: list[SheepError] = []
+
+        async def hold(vdi: int) -> None:
+            try:
+                held[vdi] = await stacks[vdi].enter_async_context(self._held(vdi, first))
+            except SheepError as error:
+                errors.append(error)  # Raising it now would cancel the other attaches halfway.
+
+        try:
+            await for_each(hold, stacks, min(len(stacks), _AT_ONCE))
+            if errors:
+                raise errors[0]
+            yield [held[vdi] for vdi in stacks]
+        finally:
+            with trio.CancelScope(shield=True):
+                await gather(AsyncExitStack.aclose, list(stacks.values()))
 
     @asynccontextmanager
     async def _held(self, vdi: int, first: Volume) -> AsyncIterator[Volume]:

@@ -138,6 +138,22 @@ def test_disks_of_different_hosts_have_no_moment_in_common() -> None:
     tell_machine(story)
 
 
+def test_a_refused_group_gives_its_free_disks_back_clean() -> None:
+    async def story(two: Two) -> None:
+        records = two.other.catalog.vdis
+        free = [(await records.create(f"d{n}.raw", MIB, 3)).id for n in range(3)]
+        used = (await records.create("used.raw", MIB, 3)).id
+        async with two.other.opened(used) as volume:
+            await volume.attach()
+            with pytest.raises(UsageError, match="not in use by the same host"):
+                await two.one.snapshot_group(dict.fromkeys([two.vdi, *free, used], Wanted("x")))
+            assert (await records.locks()).keys() == {two.vdi, used}
+        for vdi in free:
+            assert (await records.find(vdi))[1].clean
+
+    tell_two(story)
+
+
 @pytest.mark.parametrize("fault", ["lose_next_reply", "fail_next_commit"])
 @pytest.mark.parametrize("for_good", [False, True])
 def test_etcd_never_has_a_part_of_a_group(
