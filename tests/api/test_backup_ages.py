@@ -454,3 +454,13 @@ def test_thousands_of_overdue_disks_are_one_alert_that_is_repeated_when_it_gets_
     ages = [Age(f"vm{n}", n, "t", "s", 0, FRIDAY + HOUR * (not n)) for n in range(5000)]
     phases = [late(ages, 1), *(late(ages[:4500], after) for after in (2, 2 * HOUR, DAY))]
     assert messages(*phases) == [1, 0, 1, 1]
+
+
+@simulated
+async def test_only_snapshots_that_are_all_spared_are_marked_late(client, two):
+    async with in_use.marked(client.catalog, {7, 8}, spared={8}):
+        assert await in_use.is_marked(client.catalog, 7)
+    async with in_use.marked(client.catalog, {7, 8}, spared={7, 8}):
+        assert not await in_use.is_marked(client.catalog, 7)
+        await until(lambda: in_use.is_marked(client.catalog, 7))
+    assert not await in_use.is_marked(client.catalog, 7)

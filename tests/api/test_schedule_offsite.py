@@ -54,7 +54,7 @@ class Engine(Repository):
         current = {point.name: point for point in await self.points()}
         return choosing.Choice(catalogue.Catalogue([], current, [], []), Sets([]))
 
-    async def back_up(self, client, repository, snapshot, schedule, inventory):
+    async def back_up(self, client, repository, snapshot, schedule, inventory, spared):
         self.calls.append(snapshot)
 
     async def prune(self, repository, keep, **which):

@@ -17,7 +17,7 @@ from backups.in_memory import BLOCK, restored
 from backups.two_sites import disks_of, target_in_memory
 from e2e.soak import always_or_at_full_length, slow
 from fakes.one_node import one_node
-from sheepfs.api import vdis
+from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import choosing, pruning, sending, sets, target_clock
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.retention import Keep
@@ -72,8 +72,7 @@ class Months:
                     self._count_change()
 
         async def unless_failing(client, repository, snapshot, **options):
-            stem = str(snapshot).partition("@")[0]
-            if any(self.names.get(vdi) == f"{stem}.raw" for vdi in self.failing):
+            if (await snapshots.get(client, snapshot)).vdi_id in self.failing:
                 raise NoSpaceError("the target has no room for this disk")
             return await back_up(client, repository, snapshot, **options)
 

@@ -6,13 +6,23 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
+from weakref import WeakKeyDictionary
+
+import trio
 
 from sheepfs.api.backup_state.listing import followed as followed
 from sheepfs.api.backup_state.records import LastBackup as LastBackup
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.core.errors import SheepError
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
+
+SWEEP_EVERY_S = 60.0
+"""A sweep lists all disks, and the first run to a target adds a record for each of them."""
+_SWEPT_AT: WeakKeyDictionary[Catalog, dict[str, float]] = WeakKeyDictionary()
+"""When a new record last caused a sweep, by target."""
 
 
 async def all_last(client: Client) -> list[LastBackup]:
@@ -93,13 +103,16 @@ async def _update(
             draft.delete(key)
         return old is None
 
-    if await client.catalog.records.commit(decide):
-        with suppress(SheepError):  # The backup is good; the next new record tries again.
+    is_new = await client.catalog.records.commit(decide)
+    swept_at, now = _SWEPT_AT.setdefault(client.catalog, {}), trio.current_time()
+    if is_new and now >= swept_at.get(target, -inf) + SWEEP_EVERY_S:
+        swept_at[target] = now
+        with suppress(SheepError):  # The backup is good; a later new record tries again.
             await _forget_purged(client)
 
 
 async def _forget_purged(client: Client) -> None:
-    """Remove the records of disks that are gone for good.
+    """Sweep away the records of disks that are gone for good.
 
     Whoever adds a record does this, since a mount that deletes a disk may not write these keys.
     """

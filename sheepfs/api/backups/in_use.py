@@ -7,7 +7,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Container
 from contextlib import asynccontextmanager, suppress
 
 import trio
@@ -23,8 +23,15 @@ RELEASE_S = 2.0
 
 
 @asynccontextmanager
-async def marked(catalog: Catalog, snapshots: Collection[int]) -> AsyncIterator[None]:
-    """Mark snapshots, by id, for the block, as far as etcd allows."""
+async def marked(
+    catalog: Catalog, snapshots: Collection[int], spared: Container[int] = ()
+) -> AsyncIterator[None]:
+    """Mark snapshots, by id, for the block, as far as etcd allows.
+
+    Args:
+        spared: the snapshots that retention keeps for now anyway. If all are among these, the
+            marks are put only after `RENEW_S`, which saves a short backup three writes to etcd.
+    """
     store, lease = catalog.store, 0
 
     async def renew() -> None:
@@ -41,7 +48,8 @@ async def marked(catalog: Catalog, snapshots: Collection[int]) -> AsyncIterator[
             await trio.sleep(RENEW_S)
             await renew()
 
-    await renew()
+    if not all(each in spared for each in snapshots):
+        await renew()
     try:
         with plain_errors():
             async with trio.open_nursery() as nursery:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
@@ -22,6 +22,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import OWN_TAG, Access, ImageInfo, image_info
+from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
@@ -34,6 +35,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import LOSS
 from sheepfs.core.names import TAKEN_FOR as TAKEN_FOR
+from sheepfs.core.records import SnapshotRecord
 from sheepfs.feedback import note, progress
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 from sheepfs.units import format_size
@@ -161,6 +163,7 @@ async def back_up(
     schedule: str = "",
     full: bool = False,
     inventory: Inventory | None = None,
+    spared: Container[int] = (),
 ) -> BackedUp:
     """Back up a snapshot, unless the target has it.
 
@@ -171,6 +174,7 @@ async def back_up(
         schedule: the schedule that the point belongs to, for its retention.
         full: store everything again, so that the point shares no object with older ones.
         inventory: lets the backups of several disks share one listing.
+        spared: see `in_use.marked`.
     """
     info = await snapshots.get(client, snapshot)
     await doubts.check_may_back_up(client.catalog, info.vdi_id)
@@ -183,7 +187,8 @@ async def back_up(
         access = Access(cluster, exact_names=True)
         found = image_info(info)
         inventory = inventory or Inventory(repository)
-        done = await _Backup(access, repository, inventory, found, schedule).run(client, full)
+        backup = _Backup(access, repository, inventory, found, schedule)
+        done = await backup.run(client, full, spared)
     if not targets.is_url(repository.name):
         await history.note_success(client, repository.name, done.point)
     return done
@@ -235,11 +240,12 @@ class _Backup:
         self._schedule = schedule
         self._data = 0
 
-    async def run(self, client: Client, full: bool) -> BackedUp:
+    async def run(self, client: Client, full: bool, spared: Container[int]) -> BackedUp:
         found = self._found
         last = await history.last_point(client, self._repository.name, found.vdi)
         listing = await self._repository.recent_listing(found.vdi, last)
-        siblings = await self._access.snapshots(found)
+        listed = await client.catalog.snapshots.of(found.vdi, found.name)
+        siblings = [image_info(SnapshotInfo.of(each)) for each in listed]
         # The snapshot itself, those before it, then those after it; the nearest first.
         nearest = sorted(
             siblings, key=lambda s: (s.snapshot > found.snapshot, abs(s.snapshot - found.snapshot))
@@ -252,12 +258,13 @@ class _Backup:
                 if is_there and not await self._inventory.damage(point):
                     return BackedUp(point, False, "", 0)
             if points:
+                both = {found.snapshot, other.snapshot}
                 try:
-                    async with in_use.marked(client.catalog, {found.snapshot, other.snapshot}):
+                    async with in_use.marked(client.catalog, both, spared):
                         return await self._write(listing, siblings, (other, points[-1]))
                 except BaseLostError as error:
                     note(f"{found} cannot build on {other}: {error}")
-        async with in_use.marked(client.catalog, {found.snapshot}):
+        async with in_use.marked(client.catalog, {found.snapshot}, spared):
             return await self._write(listing, siblings, None)
 
     def _is_of_this(self, point: Point) -> bool:
@@ -268,11 +275,24 @@ class _Backup:
         noted = found.attributes.get(digests.DIGEST, point.digest)
         return is_same and point.digests is not None and point.digest == noted
 
+    async def _check_unchanged(self, base: ImageInfo | None) -> dict[int, SnapshotRecord]:
+        """Raise if the snapshot or its base is gone or changed. Return the records, by id."""
+        found = self._found
+        listed = await self._access.connection.catalog.snapshots.of(found.vdi, found.name)
+        now = {each.record.id: each.record for each in listed}
+        for each in (found, base) if base else (found,):
+            if each.snapshot not in now:
+                raise SnapshotNotFoundError(f"{found}, or its base, was deleted during the backup")
+            if now[each.snapshot].attributes.get(LOSS) != each.attributes.get(LOSS):
+                raise SheepError(f"an accepted loss may have changed {each}: back up again")
+        return now
+
     async def _open(
         self, listing: Listing, on: tuple[ImageInfo, Point] | None
     ) -> tuple[Source, Base | None]:
-        image, now = await self._access.image(self._found), self._found.created
-        base = Base(on[1], await self._access.image(on[0])) if on else None
+        records = await self._check_unchanged(on[0] if on else None)
+        image, now = self._access.image_of(records[self._found.snapshot]), self._found.created
+        base = Base(on[1], self._access.image_of(records[on[0].snapshot])) if on else None
         await self._access.confirm_images()
         source = Source(self._repository, image)
         if not (on and base):
@@ -294,38 +314,29 @@ class _Backup:
         access, found = self._access, self._found
         earlier = [access.identity(each) for each in siblings if each.snapshot <= found.snapshot]
         known = on[1].versions if on and on[0].snapshot <= found.snapshot else {}
+        disk = None
+        with suppress(VdiNotFoundError):
+            _, disk = await vdis.get_record(Client.over(access.connection), found.vdi)
+        settings = DiskSettings.of(disk) if disk else await access.settings(found)
         draft = Point(
             listing.next_id(), found.name, found.tag, found.created, found.size, found.copies,
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
-            await access.settings(found), found.allocated, versions=versions_of(earlier, known),
+            settings, found.allocated, versions=versions_of(earlier, known),
             vm_set=_own_set(found),
         )  # fmt: skip
         # The snapshot that the restore left may be deleted by now.
         inherited = on[1].continues if on and on[1].disk == draft.disk else ""
         draft = replace(draft, continues=original_of(access, siblings) or inherited)
-        with suppress(VdiNotFoundError):
-            _, disk = await vdis.get_record(Client.over(access.connection), found.vdi)
+        if disk:
             is_latest = found.snapshot == disk.parent and len(earlier) == len(siblings)
             draft = replace(draft, born=disk.created, is_latest=is_latest)
         source, base = await self._open(listing, on)
 
-        async def check() -> None:
-            listed = await access.connection.catalog.snapshots.of(found.vdi, found.name)
-            now = {each.record.id: each.record for each in listed}
-            for each in (found, on[0]) if on else (found,):
-                if each.snapshot not in now:
-                    raise SnapshotNotFoundError(
-                        f"{found}, or its base, was deleted during the backup"
-                    )
-                if now[each.snapshot].attributes.get(LOSS) != each.attributes.get(LOSS):
-                    raise SheepError(f"an accepted loss may have changed {each}: back up again")
-
         async def finish() -> None:
-            await check()
+            await self._check_unchanged(on[0] if on else None)
             await digests.remember(access, found, digests.total(source.digests))
 
         self._data = 0
-        await check()
         with progress(str(found), None if on else found.allocated or None) as show:
 
             def moved(count: int) -> None:

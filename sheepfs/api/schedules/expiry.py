@@ -29,7 +29,7 @@ def _rules(schedule: ScheduleRecord) -> Keep:
     return schedule.retention()
 
 
-def _bases(made: Sequence[SnapshotInfo]) -> set[int]:
+def bases_among(made: Sequence[SnapshotInfo]) -> set[int]:
     """Return the ids on which the next increments build: each disk's last in each target."""
     last = {
         (each.vdi_id, target): each.id
@@ -44,7 +44,7 @@ def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[Snap
     by_disk: dict[int, list[SnapshotInfo]] = {}
     for each in made:
         by_disk.setdefault(each.vdi_id, []).append(each)
-    keep, period, spared = _rules(schedule), schedule.calendar().format, _bases(made)
+    keep, period, spared = _rules(schedule), schedule.calendar().format, bases_among(made)
     return [
         each
         for of_disk in by_disk.values()
@@ -95,7 +95,8 @@ async def expire(
     old = outlived(made, schedule, tag, time.time())
     if old:
         # A disk that comes back from the trash would have to be sent in full.
-        trashed, bases = {item.id for item, _ in await client.catalog.trash.all()}, _bases(made)
+        trashed = {item.id for item, _ in await client.catalog.trash.all()}
+        bases = bases_among(made)
         old = [each for each in old if not (each.vdi_id in trashed and each.id in bases)]
     old += expired(made, schedule)
     if old:

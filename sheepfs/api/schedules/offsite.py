@@ -18,10 +18,10 @@ from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sets import old_state_warning
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.schedules import members
+from sheepfs.api.schedules import expiry, members
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
-from sheepfs.api.schedules.taking import BACKED_UP
+from sheepfs.api.schedules.taking import BACKED_UP, made_by
 from sheepfs.api.schedules.upkeep import Upkeep
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access
@@ -59,6 +59,8 @@ async def back_up(
     """
     target, step = schedule.backup, target_step(schedule.backup)
     based = {e.vdi for e in await history.all_last(client) if e.target == target and e.point}
+    # Only the schedule's own runs expire its snapshots. They spare these, and all reserved ones.
+    spared = expiry.bases_among(await made_by(client, name, schedule))
     if not outcome.may_start(_OPENING):
         return
 
@@ -79,9 +81,13 @@ async def back_up(
 
     async def send(reserved: _Reserved) -> None:
         each, release = reserved
+        spared.add(each.id)
         with outcome.step(each.vdi_name):
-            file = await _present_name(client, each)
-            await sending.back_up(client, opened, file, schedule=name, inventory=upkeep.inventory)
+            # The snapshot is looked up by its id, because its disk may have been renamed.
+            client.catalog.snapshots.remember(each.record)
+            await sending.back_up(
+                client, opened, each.id, schedule=name, inventory=upkeep.inventory, spared=spared
+            )
             await _mark(client, each, target)
         release(*_work_of(each))
         _free_if_failed(outcome, each.vdi_name)
@@ -138,12 +144,6 @@ def _free_if_failed(outcome: Outcome, disk: str) -> None:
     """Its error holds packs in a cycle, and the collector counts objects, not bytes."""
     if disk in outcome.errors:
         gc.collect()
-
-
-async def _present_name(client: Client, snapshot: SnapshotInfo) -> str | int:
-    """Its disk may have been renamed; a search by id would list all snapshots."""
-    siblings = await client.catalog.snapshots.of(snapshot.vdi_id)
-    return {each.record.id: each.file for each in siblings}.get(snapshot.id, snapshot.id)
 
 
 async def _mark(client: Client, snapshot: SnapshotInfo, target: str) -> None:

@@ -171,7 +171,7 @@ class Access:
         router = self._cluster.router
         if found.tag:
             frozen = (await self._catalog.snapshots.get(found.name, found.tag, found.vdi)).record
-            return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
+            return self.image_of(frozen)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         compares = False
         if not record.clean and not await self._cluster.attachments.is_kept_in_order(record.id):
@@ -185,6 +185,11 @@ class Access:
         reader = ObjectReader(router, record.id)
         reader.compares = compares
         return Image(reader, record.size, record.map, record.maps)
+
+    def image_of(self, snapshot: SnapshotRecord) -> Image:
+        """Open a snapshot whose record was just read."""
+        reader = ObjectReader(self._cluster.router, snapshot.vdi)
+        return Image(reader, snapshot.size, snapshot.map, snapshot.maps)
 
     async def _with_later_data(self, record: VdiRecord) -> VdiRecord:
         """Return a restored record with the map objects and the size that an attach would find."""
