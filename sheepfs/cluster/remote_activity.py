@@ -19,7 +19,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.errors import ProtocolError, SheepError
-from sheepfs.core.file_times import next_time
+from sheepfs.core.file_times import later_time
 from sheepfs.core.records import HolderRecord, VdiRecord
 from sheepfs.metadata.activity import Reported, with_activity
 from sheepfs.metadata.catalog import Catalog
@@ -121,7 +121,7 @@ class RemoteActivity:
     def _assume_change(self, record: VdiRecord, alive_at: float) -> None:
         known = self._assumed.get(record.id)
         if known is None or (known.generation, known.alive_at) != (record.generation, alive_at):
-            modified = next_time(self.current(record).modified, time.time())
+            modified = later_time(self.current(record).modified, time.time())
             self._assumed[record.id] = _Assumed(record.generation, alive_at, modified)
 
     async def _alive_at(self, client: str) -> float:

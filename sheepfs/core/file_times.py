@@ -20,8 +20,11 @@ LEAST_STEP_S = 1e-6
 
 def next_time(last: float, now: float) -> float:
     """Return the time of a change at `now`, for a disk that has shown the time `last`."""
-    if last - now > MOST_SKEW_S:
-        return now
+    return now if last - now > MOST_SKEW_S else later_time(last, now)
+
+
+def later_time(last: float, now: float) -> float:
+    """Like `next_time`, for a time that must not go back, however far ahead of the clock it is."""
     if math.floor(last - now) == MOST_LEAD_S:
         return last + LEAST_STEP_S
     return max(now, math.floor(last) + 1.0)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import trio
 
-from sheepfs.core.file_times import LEAST_STEP_S, next_time, shown_time
+from sheepfs.core.file_times import LEAST_STEP_S, later_time, next_time, shown_time
 from sheepfs.metadata.attach import Attachment
 
 STEP_EVERY_S = 1.0
@@ -59,7 +59,7 @@ class Stamps:
             self._changed = time.time()
         stamp = next_time(last, self._changed)
         if held.stamp:
-            stamp = max(stamp, next_time(held.stamp, self._changed))
+            stamp = max(stamp, later_time(held.stamp, self._changed))
         if stamp > self._changed and not at_once and now < self._stepped_at + STEP_EVERY_S:
             if self._is_new:
                 held.stamp = max(self._changed, held.stamp + LEAST_STEP_S)

@@ -79,6 +79,27 @@ def test_time_advances_when_the_next_holder_has_another_clock(ahead_s):
     tell_two(story)
 
 
+@gate_cases("False")
+@pytest.mark.parametrize("has_etcd", [True, False])
+def test_time_advances_after_the_holders_clock_was_set_back(has_etcd):
+    async def story(two):
+        set_clock(two, "mount", 3 * 86400)
+        await two.write(b"b")
+        times = [await second(two)]
+        set_clock(two, "mount", 0)
+        assert times[0] > time.time() + 2 * 86400
+        if not has_etcd:
+            two.lose_etcd()
+            await trio.sleep(LEASE_OVER_S)
+        for _ in range(2):
+            await two.write(b"b")
+            times.append(await second(two))
+        assert times == sorted(set(times))
+        two.heal()
+
+    tell_two(story)
+
+
 def test_quick_changes_get_seconds_of_their_own_and_do_not_outrun_the_clock():
     async def story(two):
         times = []
