@@ -40,6 +40,7 @@ redirect(
         "sheepfs.api.feedback": "sheepfs.feedback",
         "sheepfs.api.guest_agent": "sheepfs.api.hypervisor.guest_agent",
         "sheepfs.api.instances": "sheepfs.api.ebs.instances",
+        "sheepfs.api.mutes:apply_mutes": "sheepfs.api.checks.muting",
         "sheepfs.api.pending_snapshots": "sheepfs.api.ebs.pending_snapshots",
         "sheepfs.api.provisioning": "sheepfs.api.ebs.provisioning",
         "sheepfs.api.regions": "sheepfs.api.ebs.regions",

@@ -10,12 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api import mutes, quotas
+from sheepfs.api import quotas
 from sheepfs.api.analysis.health import PoolHealth
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backup_state.status import BackupState, over_quota, read_state
+from sheepfs.api.checks import muting
 from sheepfs.api.checks.facts import ColdSettings, Facts
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
@@ -161,8 +162,9 @@ async def health_with(
     muted = []
     if health.findings:
         with suppress(ProtocolError):  # An unreadable record must not hide the findings.
-            muted = await mutes.list_all(session)
-    return replace(health, findings=mutes.apply_mutes(health.findings, muted))
+            record = await session.setting(muting.SETTING, muting.MutesRecord())
+            muted = record.reviewed(health.findings).mutes()
+    return replace(health, findings=muting.apply_mutes(health.findings, muted))
 
 
 async def _with_recovery(session: Session, facts: Facts) -> Facts:

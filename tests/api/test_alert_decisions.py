@@ -9,8 +9,8 @@ from sheepfs.api.alerts import conditions
 from sheepfs.api.alerts.conditions import of_backup
 from sheepfs.api.alerts.ledger import KEEP_RESOLVED_S, MOST_ALERTS, Debouncer, Ledger, Progress
 from sheepfs.api.alerts.messages import compose
+from sheepfs.api.checks.muting import Mute, apply_mutes
 from sheepfs.api.checks.verdict import judge
-from sheepfs.api.mutes import Mute, apply_mutes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.export_record import ExportsRecord
 from sheepfs.core.node_status import RECOVERY_PAUSED, stalled_disk
@@ -105,6 +105,12 @@ def test_numbers_and_stages_only_refresh_the_text(before, after):
         (health(DOWN), says(DOWN, peering=1)),
         (says(DOWN, free=9), says(free=9)),
         (says(free=9), says(free=0)),
+        (says(unreadable_blocks=16), says(unreadable_blocks=80)),
+        (says(wear_percent=90), says(wear_percent=100)),
+        tuple(says(packing={"lost_packs": count}) for count in (1, 50)),
+        tuple(says(packing={"gaps": [(129, 0, count)]}) for count in (1, 50)),
+        tuple(says(inodes={"total": 1000, "free": free}) for free in (50, 0)),
+        tuple(says(authority_until=NOW + days * 86400) for days in (170, 30)),
         (says(DOWN, peering=1), says(cluster("abcd", down=[4], sync=(1,)), peering=1)),
         tuple(says(recovery={"groups_left": 1, "waits": why}) for why in (RECOVERY_PAUSED, "full")),
         (health(members=members(answers=False)), health(members=members(answers=False, name="b"))),
@@ -118,6 +124,24 @@ def test_another_cause_or_verdict_is_news(before, after):
     since = sender.ledger.open["health"].since
     assert sender.sees(after, 600) == 1
     assert sender.ledger.open["health"].since == since
+
+
+def test_slow_growth_adds_up_and_wavering_sends_nothing():
+    sender, sent = Sender(), []
+    for count in (10, 20, 49, 50, 49, 50, 2, 60, 250):
+        sender.debouncer = Debouncer(30)  # Another host takes over.
+        sent += [count] * sender.sees(says(unrepaired_blocks=count), 120)
+    assert sent == [10, 50, 250]
+
+
+@pytest.mark.parametrize("stored", ["", "{", "[]", '{"blocks-corrupt": {"blocks": null}}'])
+def test_an_alert_without_a_usable_baseline_gets_one_silently(stored):
+    sender = Sender()
+    sender.sees(says(unrepaired_blocks=100), 60)
+    sender.ledger = Ledger(1, {"health": replace(sender.ledger.open["health"], baselines=stored)})
+    assert sender.sees(says(unrepaired_blocks=100), 120) == 0
+    assert sender.sees(says(unrepaired_blocks=500), 35) == 1
+    assert "Much worse now: blocks-corrupt" in sender.ledger.open["health"].text
 
 
 def test_a_mute_opens_no_alert_and_its_end_sends_the_alert():

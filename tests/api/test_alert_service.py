@@ -10,9 +10,11 @@ import trio
 
 from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
+from sheepfs.api import mutes
 from sheepfs.api.alerts import cache, conditions, delivery, status
 from sheepfs.api.alerts.receivers import ReceiverRecord
 from sheepfs.api.checks import backups, verdict
+from sheepfs.api.checks.finding import finding
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.services import alert_checks
 from sheepfs.api.services.alerter import TURN_S, Service
@@ -155,6 +157,30 @@ async def test_a_broken_check_is_an_alert_and_resolves_nothing(new_site, autojum
         assert await site.told() == ["vm1 is overdue"]
         site.health = None
         assert await site.told() == ["the health check fails"]
+
+
+async def test_a_mute_made_ahead_ends_for_good_when_its_finding_gets_much_worse(
+    new_site, autojump_clock, monkeypatch
+):
+    async def no_reports(*_):
+        return {}
+
+    async def told_at(errors):
+        found[:] = [finding("drive-failing", 1, "it fails", amounts={"errors": errors})]
+        return await site.told(60)
+
+    check, found = alert_checks._health, []
+    monkeypatch.setattr(Session, "reports", no_reports)
+    monkeypatch.setattr(verdict, "CHECKS", (lambda _: found,))
+    async with new_site() as site:
+        monkeypatch.setattr(alert_checks, "_health", check)
+        session = Session.over(Catalog(site.server.client(), KEYS), ClusterConfig(CLUSTER))
+        await mutes.mute(session, "drive-failing", for_s=86400)
+        other = await mutes.mute(session, "drive-failing", "2", for_s=86400)
+        assert await told_at(100) == await told_at(400) == []
+        assert await told_at(500) == [OPENED]
+        assert await told_at(100) == []
+        assert await mutes.list_all(session) == [other]
 
 
 async def test_a_failed_schedule_is_an_alert(new_site, autojump_clock, monkeypatch):

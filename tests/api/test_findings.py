@@ -19,8 +19,8 @@ from sheepfs.api.backup_state.records import FrozenRecord, LastBackup, RunRecord
 from sheepfs.api.backup_state.status import BackupState, Status
 from sheepfs.api.checks.codes import ADVICE, BACKUP_CODES, CODES
 from sheepfs.api.checks.facts import ColdSettings, PolicyUse
+from sheepfs.api.checks.muting import Mute, apply_mutes
 from sheepfs.api.checks.verdict import judge
-from sheepfs.api.mutes import Mute, apply_mutes
 from sheepfs.api.quotas import Quota
 from sheepfs.api.services.health_metrics import health_metrics
 from sheepfs.core.clustermap import HOT, NodeState, PlacementGroup, Sickness

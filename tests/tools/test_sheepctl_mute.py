@@ -44,6 +44,21 @@ def test_a_mute_is_for_one_subject_or_for_all(sheepctl):
     assert "nothing to do" in sheepctl.good("alert unmute node-down").out
 
 
+@pytest.mark.parametrize("name", ["drive-failing 1", "drive-failing"])
+def test_a_much_worse_finding_is_loud_until_it_is_muted_again(name, sheepctl, monkeypatch):
+    async def ask(_session, nodes, *_):
+        return {node.id: report if node.id == 1 else "refused" for node in nodes}
+
+    report = {"total": 9, "free": 9, "unreadable_blocks": 16}
+    monkeypatch.setattr(Session, "ask", ask)
+    for _ in range(2):
+        sheepctl.good(f"alert mute {name} --for 90d")
+        report["unreadable_blocks"] *= 3
+        assert muted(sheepctl) == ["drive-failing"]
+        report["unreadable_blocks"] *= 3
+        assert not muted(sheepctl)
+
+
 @pytest.mark.parametrize(
     ("words", "error"),
     [

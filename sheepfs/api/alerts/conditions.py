@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import TYPE_CHECKING
 
 from sheepfs.api.checks.codes import ADVICE, DOWN, WARNING
 from sheepfs.api.checks.finding import Finding, digest, verdict_of
+from sheepfs.api.checks.worsening import Amounts, amounts_of
 
 if TYPE_CHECKING:
     from sheepfs.api.checks.verdict import Health
@@ -31,6 +32,7 @@ class Condition:
         key: the same for as long as it lasts.
         signature: receivers are told again if this changes, whatever the text does.
         is_muted: it opens no alert, and keeps an open one from seeming resolved.
+        amounts: of its findings. Receivers are also told again if these get much worse.
     """
 
     key: str
@@ -39,6 +41,7 @@ class Condition:
     remedy: str
     signature: str = ""
     is_muted: bool = False
+    amounts: Amounts = field(default_factory=dict, hash=False)
 
 
 def of_health(health: Health) -> list[Condition]:
@@ -52,7 +55,7 @@ def _of_warning(found: Finding) -> Condition:
     text, remedy = _describe([found])
     if found.muted_until:
         return Condition(key, f"muted: {title}", text, remedy, "muted", is_muted=True)
-    return Condition(key, title, text, remedy, found.gist)
+    return Condition(key, title, text, remedy, found.gist, amounts=amounts_of([found]))
 
 
 def _of_verdict(health: Health) -> list[Condition]:
@@ -72,7 +75,8 @@ def _of_verdict(health: Health) -> list[Condition]:
     text, remedy = _describe([*loud, *advice])
     verdict = verdict_of(loud)
     signature = digest("\n".join((verdict, *sorted(news))))
-    return [Condition(HEALTH, f"health is {verdict}", text, remedy, signature)]
+    amounts = amounts_of(each for each in loud if not each.follows or each.severity == DOWN)
+    return [Condition(HEALTH, f"health is {verdict}", text, remedy, signature, amounts=amounts)]
 
 
 def _describe(findings: Sequence[Finding]) -> tuple[str, str]:

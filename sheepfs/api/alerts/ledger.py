@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from sheepfs.api.alerts.conditions import BACKUP, Condition
-from sheepfs.api.checks.finding import digest
-from sheepfs.core.records import Record
+from sheepfs.api.checks import worsening
+from sheepfs.api.checks.finding import digest, some
+from sheepfs.core.record_format import LATER, Record
 
 KEEP_RESOLVED_S = 7 * 86400.0
 REFRESH_S = 60.0
@@ -31,6 +32,7 @@ class Alert(Record):
     Attributes:
         number: of its last change that is news.
         since, resolved: seconds since 1970; `resolved` is 0 while it is open.
+        baselines: of its findings; see `worsening`.
     """
 
     key: str
@@ -41,6 +43,7 @@ class Alert(Record):
     number: int
     since: float
     resolved: float = 0.0
+    baselines: str = field(default="", metadata=LATER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,19 +129,18 @@ class _Timer:
     """For how long a condition has differed from its alert.
 
     Attributes:
-        told: the signature of the open alert; None without one.
+        told: the number of the open alert; None without one.
         state: of the last sample: `same`, `changed` or `gone`.
         state_s: for how long that state has lasted without a break.
         changed_s: all time in the state `changed`, so that a flapping condition is reported too.
     """
 
-    told: str | None
+    told: int | None
     state: str = ""
     state_s: float = 0.0
     changed_s: float = 0.0
 
-    def is_due(self, seen: str | None, elapsed_s: float, delay_s: float) -> bool:
-        state = "same" if seen == self.told else "gone" if seen is None else "changed"
+    def is_due(self, state: str, elapsed_s: float, delay_s: float) -> bool:
         if state != self.state:
             self.state, self.state_s, elapsed_s = state, 0.0, 0.0
         self.state_s += elapsed_s
@@ -181,28 +183,56 @@ class Debouncer:
         alerts, number, timers = dict(ledger.alerts), ledger.number, {}
         for key in sorted({*seen, *opened, *self._timers}):
             alert, condition = opened.get(key), seen.get(key)
-            told = alert.signature if alert else None
+            told = alert.number if alert else None
             timer = self._timers.get(key)
             if timer is None or timer.told != told:
                 timer = _Timer(told)
-            if timer.is_due(condition.signature if condition else None, elapsed_s, self._delay_s):
+            if timer.is_due(_state(alert, condition), elapsed_s, self._delay_s):
                 number += 1
                 if condition:
-                    alerts[key] = _alert(condition, number, alert.since if alert else now)
+                    alerts[key] = _news(alert, condition, number, now)
                 else:
                     alerts[key] = replace(alerts[key], number=number, resolved=now)
             elif refreshes and alert and condition and timer.state == "same":
-                alerts[key] = _alert(condition, alert.number, alert.since)
+                alerts[key] = _refreshed(alert, condition)
             if timer.state != "same" or timer.changed_s:
                 timers[key] = timer
         self._timers = timers
         return Ledger(number, alerts, ledger.receivers)
 
 
+def _state(alert: Alert | None, condition: Condition | None) -> str:
+    """Compare a sample with the open alert; see `_Timer.state`."""
+    if condition is None:
+        return "gone" if alert else "same"
+    if alert is None or alert.signature != condition.signature or _worse(alert, condition):
+        return "changed"
+    return "same"
+
+
+def _worse(alert: Alert, condition: Condition) -> list[str]:
+    return worsening.much_worse(condition.amounts, worsening.decode(alert.baselines))
+
+
+def _news(alert: Alert | None, condition: Condition, number: int, now: float) -> Alert:
+    if alert and (names := _worse(alert, condition)):
+        condition = replace(condition, text=f"{condition.text}\nMuch worse now: {some(names)}")
+    return _alert(condition, number, alert.since if alert else now)
+
+
+def _refreshed(alert: Alert, condition: Condition) -> Alert:
+    """Renew the texts. The baselines stay, because no receiver learns of the new amounts."""
+    baselines = condition.amounts | worsening.decode(alert.baselines)
+    return _alert(replace(condition, amounts=baselines), alert.number, alert.since)
+
+
 def _alert(condition: Condition, number: int, since: float) -> Alert:
     title = _cut(condition.title, 120)
     text, remedy = _cut(condition.text, MOST_TEXT), _cut(condition.remedy, MOST_TEXT // 2)
-    return Alert(condition.key, title, text, remedy, condition.signature, number, since)
+    baselines = worsening.encode(condition.amounts)
+    return Alert(
+        condition.key, title, text, remedy, condition.signature, number, since, baselines=baselines
+    )
 
 
 def _cut(text: str, limit: int) -> str:

@@ -99,7 +99,7 @@ def _overdue_disks(
             gist += _doublings(now - min(deadlines))
         shown = {each.name: _last_good(each, now) for each in late[: MOST_NAMED + 1]}
         text = f"{title}: {summary(shown, MOST_NAMED)}"
-        yield finding(code, name, text, remedy, gist)
+        yield finding(code, name, text, remedy, gist, amounts={"disks": len(late)})
 
 
 def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Finding]:
@@ -108,7 +108,8 @@ def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Findin
         text = f"the last backup to {target} failed: {summary(errors)}"
         remedy = f"sheepctl backup run {target} VDI; or give it up: sheepctl schedule release VDI"
         causes = sorted((name, last.code) for name, last in failed if last.target == target)
-        yield finding("backup-failed", target, text, remedy, str(causes))
+        amounts = {"disks": len(errors)}
+        yield finding("backup-failed", target, text, remedy, str(causes), amounts=amounts)
 
 
 def _last_good(age: Age, now: float) -> str:
@@ -136,7 +137,10 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
             )
         text = f"schedule {name} failed: {summary(run.errors)}"
         causes = sorted((what, run.codes.get(what, "")) for what in run.errors)
-        yield finding("schedule-failed", name, text, remedy, f"{run.failed} {causes}")
+        amounts = {"errors": len(run.errors)}
+        yield finding(
+            "schedule-failed", name, text, remedy, f"{run.failed} {causes}", amounts=amounts
+        )
     if run.too_large:
         text = (
             f"schedule {name} makes no complete backup of VMs with too many disks: {run.too_large}"
@@ -146,11 +150,15 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
     if unsaved := {what: why for what, why in run.warnings.items() if is_state_disk(what)}:
         text = f"schedule {name} could not save the state of VMs: {summary(unsaved)}"
         remedy = "on each VM's host: systemctl status sheepfs-scheduler"
-        yield finding("vm-state-unsaved", name, text, remedy, str(sorted(unsaved)))
+        amounts = {"vms": len(unsaved)}
+        yield finding("vm-state-unsaved", name, text, remedy, str(sorted(unsaved)), amounts=amounts)
     if flaws := {what: why for what, why in run.warnings.items() if what not in unsaved}:
         text = f"schedule {name} took snapshots as after a power failure: {summary(flaws)}"
         remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
-        yield finding("snapshot-inconsistent", name, text, remedy, str(sorted(flaws)))
+        amounts = {"warnings": len(flaws)}
+        yield finding(
+            "snapshot-inconsistent", name, text, remedy, str(sorted(flaws)), amounts=amounts
+        )
     if run.damage and schedule.backup:
         remedy = (
             f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"

@@ -20,7 +20,13 @@ def check_certificates(facts: Facts) -> Iterator[Finding]:
     for whose, until in sorted(ending.items()):
         text = f"the certificate of the {whose} expires on {_day(until)}"
         remedy = "`sheepctl identity renew` there says why it does not renew itself"
-        yield finding("certificate-expires", whose.replace(" ", "/", 1), text, remedy)
+        yield finding(
+            "certificate-expires",
+            whose.replace(" ", "/", 1),
+            text,
+            remedy,
+            amounts=_urgency(until - facts.now),
+        )
 
 
 def check_authority(facts: Facts) -> Iterator[Finding]:
@@ -32,8 +38,9 @@ def check_authority(facts: Facts) -> Iterator[Finding]:
             f"the authority that signs all certificates expires on {_day(min(ends))}, and the"
             " cluster then stops working"
         )
+        remedy = "`sheepctl identity rotate --begin` replaces it"
         yield finding(
-            "authority-expires", "", text, "`sheepctl identity rotate --begin` replaces it"
+            "authority-expires", "", text, remedy, amounts=_urgency(min(ends) - facts.now)
         )
     if any(report.rotation for report in reports):
         text = "the certificate authority is being replaced"
@@ -48,10 +55,21 @@ def check_clocks(facts: Facts) -> Iterator[Finding]:
     for node, offset_s in offsets.items():
         if abs(offset_s - usual_s) > MOST_SKEW_S:
             text = f"node {node} has clock skew: its clock is {describe_skew(offset_s - usual_s)}"
-            yield finding("clock-skew", node, text, "check NTP on its host")
+            yield finding(
+                "clock-skew",
+                node,
+                text,
+                "check NTP on its host",
+                amounts={"skew_s": abs(offset_s - usual_s)},
+            )
     if abs(usual_s) > MOST_SKEW_S:
         text = f"clock skew: this host's clock is {describe_skew(-usual_s)}"
         yield finding("own-clock-skew", facts.own_host, text, "check NTP")
+
+
+def _urgency(left_s: float) -> dict[str, float]:
+    """Return an amount that grows as the time runs out, until the last hour."""
+    return {"urgency": 86400 / max(left_s, 3600)}
 
 
 def _day(seconds: float) -> str:

@@ -30,7 +30,9 @@ def check_cold(facts: Facts) -> Iterator[Finding]:
     slots = (s for pool in facts.map.cold.values() for stripe in pool.stripes for s in stripe.slots)
     rebuilding = {str(slot.node) for slot in slots if not slot.is_filled}
     for code, subject, text in (*gaps.unreadable(), *gaps.weakened()):
-        found = finding(code, subject, text, _REMEDIES.get(code, ""))
+        found = finding(
+            code, subject, text, _REMEDIES.get(code, ""), amounts=_amounts(gaps, code, subject)
+        )
         # A node that takes over another's slots lacks their shards as a matter of course.
         yield replace(found, follows=True) if subject in rebuilding else found
     for number in sorted(facts.map.cold):
@@ -38,6 +40,16 @@ def check_cold(facts: Facts) -> Iterator[Finding]:
     yield from _removal(facts)
     yield from _policies(facts)
     yield from _strays(facts)
+
+
+def _amounts(gaps: ShardGaps, code: str, subject: str) -> dict[str, int]:
+    if code == "shards-missing":
+        return {"shards": sum(nodes.get(int(subject)) or 0 for nodes in gaps.missing.values())}
+    return {
+        "packs-lost": {"packs": gaps.lost_packs},
+        "packs-unreadable": {"packs": gaps.waiting.total()},
+        "shards-damaged": {"shards": gaps.damaged},
+    }.get(code, {})
 
 
 def _stripes(facts: Facts, number: int) -> Iterator[Finding]:
@@ -55,7 +67,9 @@ def _stripes(facts: Facts, number: int) -> Iterator[Finding]:
         why = f"they wait for {_nodes(filter(None, known))}" if known else "their nodes are gone"
         text = f"{len(unreadable)} {of_all} cannot be read: {why}"
         remedy = f"if those nodes of {name} never come back: sheepctl cluster recover"
-        yield finding("stripes-unreadable", name, text, remedy)
+        yield finding(
+            "stripes-unreadable", name, text, remedy, amounts={"stripes": len(unreadable)}
+        )
     if degraded:
         rebuilt = sum(
             any(slot.holder not in up and slot.node in up for slot in each.slots)

@@ -21,10 +21,10 @@ def check_damage(facts: Facts) -> Iterator[Finding]:
     older = (r.corrupt_blocks - r.repaired_blocks for r in reports if r.unrepaired_blocks is None)
     if count := max(0, sum(older)) + sum(report.unrepaired_blocks or 0 for report in reports):
         text = f"{count} corrupt blocks were found and not repaired yet"
-        yield finding("blocks-corrupt", "", text, SEE_DAMAGE)
+        yield finding("blocks-corrupt", "", text, SEE_DAMAGE, amounts={"blocks": count})
     if count := sum(report.scrub.get("unrepairable") or 0 for report in reports):
         text = f"{count} damaged or differing replicas cannot be repaired: sheepctl scrub status"
-        yield finding("replicas-unrepairable", "", text, SEE_DAMAGE)
+        yield finding("replicas-unrepairable", "", text, SEE_DAMAGE, amounts={"replicas": count})
 
 
 def check_scrubs(facts: Facts) -> Iterator[Finding]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
-from sheepfs.api.checks.resources import FEW_FILES_LEFT, few_files, is_above
+from sheepfs.api.checks.resources import FEW_FILES_LEFT, few_files, is_above, scarcity
 from sheepfs.core.node_status import (
     Reports,
 )
@@ -65,10 +65,21 @@ def shortages(members: Sequence[EtcdMember]) -> Iterator[Finding]:
                 f"etcd on {member.name} is nearly full ({format_size(size)} of its"
                 f" quota of {format_size(quota)})"
             )
-            yield finding("etcd-nearly-full", member.name, text, MAKE_ROOM)
+            yield finding(
+                "etcd-nearly-full",
+                member.name,
+                text,
+                MAKE_ROOM,
+                amounts=scarcity(quota - size, quota),
+            )
         if is_above(member.open_files, member.most_files, FEW_FILES_LEFT):
             told = few_files(f"etcd on {member.name}", member.open_files, member.most_files)
-            yield finding("etcd-few-descriptors", member.name, *told)
+            yield finding(
+                "etcd-few-descriptors",
+                member.name,
+                *told,
+                amounts=scarcity(member.most_files - member.open_files, member.most_files),
+            )
 
 
 def _is_full(members: Sequence[EtcdMember]) -> bool:

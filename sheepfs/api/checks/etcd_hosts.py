@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.api.checks.resources import scarcity
 from sheepfs.core.clustermap import endpoint
 from sheepfs.core.node_status import Reports
 from sheepfs.core.room import Room
@@ -39,7 +40,9 @@ def check_etcd_hosts(facts: Facts) -> Iterator[Finding]:
                 f"free space on that file system of {name}: see `df -h /var/lib/etcd`, and `df -i`"
                 " for inodes"
             )
-            yield finding("etcd-host-full", name, text, remedy)
+            yield finding(
+                "etcd-host-full", name, text, remedy, amounts=scarcity(room.free, room.total)
+            )
         if slowness := _slowness(member, facts.answers):
             text = f"the drive below etcd on {name} is slow: {slowness}"
             remedy = "keep other writers off that drive, or move /var/lib/etcd to an SSD"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from sheepfs.api.checks.codes import CODES, DEGRADED, DOWN
 
@@ -21,6 +21,8 @@ class Finding:
         muted_until: in seconds since 1970; None unless it is muted.
         key: names a warning's alert; empty for other severities.
         gist: changes when a warning has other causes or victims. Its alert is then sent again.
+        amounts: how bad each symptom is, such as a number of blocks. If one grows much, or a new
+            one appears, the finding's mute ends and its alert is sent again.
     """
 
     code: str
@@ -32,6 +34,7 @@ class Finding:
     muted_until: float | None = None
     key: str = ""
     gist: str = ""
+    amounts: Mapping[str, float] = field(default_factory=dict, hash=False)
 
     @property
     def affects_verdict(self) -> bool:
@@ -56,7 +59,15 @@ class Finding:
         return f"{self.text}{'; ' if ': ' in self.text else ': '}{self.remedy}"
 
 
-def finding(code: str, subject: str | int, text: str, remedy: str = "", gist: str = "") -> Finding:
+def finding(
+    code: str,
+    subject: str | int,
+    text: str,
+    remedy: str = "",
+    gist: str = "",
+    *,
+    amounts: Mapping[str, float] | None = None,
+) -> Finding:
     """Return a finding. A new subject sends a new alert, so keep amounts and times out of it."""
     kind = CODES[code]
     return Finding(
@@ -68,6 +79,7 @@ def finding(code: str, subject: str | int, text: str, remedy: str = "", gist: st
         kind.follows,
         key=kind.key.format(subject),
         gist=digest(gist),
+        amounts=dict(amounts or {}),
     )
 
 

@@ -20,7 +20,7 @@ def check_pools(facts: Facts) -> Iterator[Finding]:
         of_all = f"of {pool.groups} groups of the pool of {pool.name}"
         if pool.stopped:
             text = f"{pool.stopped} {of_all} take no writes: too few of their nodes are up"
-            yield finding("groups-stopped", "", text)
+            yield finding("groups-stopped", "", text, amounts={"groups": pool.stopped})
         if pool.degraded:
             text = f"{pool.degraded} {of_all} have fewer good copies than they should"
             yield finding("groups-degraded", "", text)
@@ -47,7 +47,7 @@ def check_outage(facts: Facts) -> Iterator[Finding]:
         )
         if all(will_resume(facts.map, *group) for group in groups):
             remedy = "wait. Other nodes have that data too, and take over after the peer wait"
-        yield finding("groups-await-node", "", text, remedy)
+        yield finding("groups-await-node", "", text, remedy, amounts={"groups": len(groups)})
     for text in peering_reasons(facts.map, facts.answers):
         yield finding("groups-peering", "", text)
     if count := unadmitted_groups(facts.map, facts.answers):

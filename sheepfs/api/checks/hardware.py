@@ -51,9 +51,10 @@ def check_wear(facts: Facts) -> Iterator[Finding]:
         if report.smart_problems:
             text = f"SMART warns of the drive of node {node}: {some(report.smart_problems)}"
             yield finding("drive-smart-warning", node, text, _replace(facts, node))
-        if (report.wear_percent or 0) >= WORN_PERCENT:
-            text = f"the drive of node {node} has used {report.wear_percent} % of its rated life"
-            yield finding("drive-worn", node, text, _replace(facts, node))
+        if (wear := report.wear_percent or 0) >= WORN_PERCENT:
+            text = f"the drive of node {node} has used {wear} % of its rated life"
+            amounts = {"percent": wear, "life_is_over": int(wear >= 100)}
+            yield finding("drive-worn", node, text, _replace(facts, node), amounts=amounts)
 
 
 def _replace(facts: Facts, node: int) -> str:

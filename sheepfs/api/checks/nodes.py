@@ -155,14 +155,22 @@ def _in_service(facts: Facts, node: Node, report: NodeReport) -> Iterator[Findin
             f"histories diverged: the cluster went on without {report.diverged} objects of node"
             f" {n}, which keeps them in quarantine"
         )
-        yield finding("histories-diverged", n, text, "sheepctl cluster check")
+        yield finding(
+            "histories-diverged",
+            n,
+            text,
+            "sheepctl cluster check",
+            amounts={"objects": report.diverged},
+        )
     if report.unreadable_blocks >= MANY_UNREADABLE:
         text = (
             f"the drive of node {n} could not read blocks {report.unreadable_blocks} times since"
             " its daemon started: replace it"
         )
         remedy = (drive and drive.remedy) or replacement_command(n, drive)
-        yield finding("drive-failing", n, text, remedy)
+        yield finding(
+            "drive-failing", n, text, remedy, amounts={"errors": report.unreadable_blocks}
+        )
     if problem := (report.conversion or {}).get("problem"):
         yield finding("conversion-stuck", n, f"node {n} cannot convert its object files: {problem}")
 

@@ -12,16 +12,19 @@ from sheepfs.units import format_size
 def check_folders(facts: Facts) -> Iterator[Finding]:
     """Name each folder with the limits that it exceeds."""
     for quota in facts.exceeded_quotas:
-        excess = []
+        excess, amounts = [], {}
         if quota.max_size is not None and quota.size > quota.max_size:
             excess.append(f"{format_size(quota.size)} of {format_size(quota.max_size)}")
+            amounts["bytes"] = quota.size
         if quota.max_snapshots is not None and quota.snapshots > quota.max_snapshots:
             excess.append(f"{quota.snapshots} of {quota.max_snapshots} snapshots")
+            amounts["snapshots"] = quota.snapshots
         yield finding(
             "folder-over-quota",
             quota.folder,
             f"folder {quota.folder} is over its quota: it has {' and '.join(excess)}",
             "make room in it, or raise its limit with sheepctl quota set",
+            amounts=amounts,
         )
 
 

@@ -43,11 +43,18 @@ def check_limits(facts: Facts) -> Iterator[Finding]:
             what = "few inodes" if inodes["free"] else "no inodes, so new objects are refused"
             text = f"node {node} has {what} ({inodes['free']} of {inodes['total']} are free)"
             remedy = "remove other files from its file system, grow it, or add drives"
-            yield finding("few-inodes", node, text, remedy)
+            yield finding(
+                "few-inodes", node, text, remedy, amounts=scarcity(inodes["free"], inodes["total"])
+            )
         files = report.descriptors
         if files and is_above(files["open"], files["limit"], FEW_FILES_LEFT):
             told = few_files(f"node {node}", files["open"], files["limit"])
-            yield finding("few-descriptors", node, *told)
+            yield finding(
+                "few-descriptors",
+                node,
+                *told,
+                amounts=scarcity(files["limit"] - files["open"], files["limit"]),
+            )
 
 
 def _lacks_inodes(report: NodeReport, total: int, free: int) -> bool:
@@ -66,3 +73,8 @@ def few_files(who: str, used: int, limit: int) -> tuple[str, str]:
     """Return the text and the remedy for a process that is short of descriptors."""
     text = f"{who} is running out of file descriptors ({used} of {limit} are open)"
     return text, "raise LimitNOFILE of its service, and restart it"
+
+
+def scarcity(free: int, total: int) -> dict[str, float]:
+    """Return an amount that grows as something runs out, until a thousandth is left."""
+    return {"scarcity": total / max(free, total / 1000, 1)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from sheepfs.api import mutes
 from sheepfs.api.alerts import conditions
 from sheepfs.api.alerts.conditions import Condition
 from sheepfs.api.alerts.ledger import Ledger
@@ -12,7 +13,7 @@ from sheepfs.api.checks.codes import CODES
 from sheepfs.api.client import Client
 from sheepfs.api.health import get_health
 from sheepfs.api.session import ask_node
-from sheepfs.core.errors import UnreachableError
+from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.quoting import cause
 from sheepfs.tasks import gather
 
@@ -39,7 +40,15 @@ async def find_conditions(client: Client, ledger: Ledger) -> list[Condition]:
 
 
 async def _health(client: Client) -> list[Condition]:
-    return conditions.of_health(await get_health(client.session))
+    health = await get_health(client.session)
+    try:
+        for each in await mutes.review(client.session, health.findings):
+            log.info(
+                "a mute has ended, as its finding is much worse: %s %s", each.code, each.subject
+            )
+    except SheepError as error:  # The alerts are right without it, and the next check tries again.
+        log.debug("the mutes cannot be updated: %s", error)
+    return conditions.of_health(health)
 
 
 def _with_unchecked(found: list[Condition], ledger: Ledger, *prefixes: str) -> list[Condition]:

@@ -75,7 +75,7 @@ AREA = Area(
 
         `sheepctl cluster status` shows each finding's code and subject in brackets.
         You can mute a finding before it appears. The status still lists it, and the
-        verdict does not change.
+        verdict does not change. The mute ends early if the finding gets much worse.
         """,
         CODE,
         SUBJECT,
