@@ -193,7 +193,7 @@ install_for_tests() {
     want_test_tools
     if [ "$1" = all ]; then
         want_slow_test_tools
-        steps+=(fetch_kubernetes fetch_nfs_server)
+        steps+=(fetch_kubernetes fetch_nfs_server fetch_mesh_tools)
     fi
     if [ "$(id -u)" = 0 ] || has_command sudo; then
         (install_missing) || say "Going on without: ${missing[*]}"
@@ -291,6 +291,15 @@ fetch_nfs_server() {
         apt_update
         unpack_package "$package" "$cache_dir/$package"
     done
+}
+
+# A test runs the hardware guide's routed mesh. Installed, they would manage this machine's network.
+fetch_mesh_tools() {
+    local libssh
+    [ -d "$cache_dir/mesh" ] && return 0
+    apt_update
+    libssh=$(apt-cache depends bird2 | grep -o 'libssh.*')
+    unpack_packages "$cache_dir/mesh" bird2 "$libssh" ifupdown
 }
 
 # A test has a real Prometheus look at a cluster. Installed, it would start a service.
