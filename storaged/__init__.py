@@ -10,6 +10,7 @@ redirect(
         "storaged.leader.leader:FOLLOW_POLL_S": "storaged.leader.election",
         "storaged.recovery.recovery:ROOM_FOR_CLIENTS": "storaged.store.reserve:_ROOM_FOR_CLIENTS",
         "storaged.scrub.mapreading:PAGES_AT_ONCE": "sheepfs.core.stored_map",
+        "storaged.smart:MANY_BAD_SECTORS": "storaged.smart_damage",
         "storaged.store.entry:ObjectInfo": "storaged.store.entry:StoredObject",
         "storaged.store.format:MAGIC,HEADER_SIZE,META_OFFSET,META_SIZE,Header": _HEADERS,
         "storaged.store.format:encode_meta,decode_header,decode_meta,SourcesLostError": _HEADERS,

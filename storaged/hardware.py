@@ -39,6 +39,7 @@ class Hardware:
         found: dict[str, Any] = {
             "wear_percent": smart.wear_percent,
             "smart_problems": smart.problems,
+            "smart_amounts": dict(smart.amounts) or None,
         }
         if self._etcd_data and (room := room_below(self._etcd_data)):
             found |= {"system_total": room.total, "system_free": room.free}

@@ -1,7 +1,8 @@
 """What a drive says of its own wear and health.
 
 `smartctl` needs root, so sheepfs-smart.service runs it and leaves its JSON where the daemon can
-read it. A missing or malformed report means only that nothing is known.
+read it: `sdb.json`, and a report of some weeks ago in `sdb.earlier`, to show whether damage grows.
+A missing or malformed report means only that nothing is known.
 
 Source: smartmontools, src/ataprint.cpp, src/nvmeprint.cpp and src/scsiprint.cpp.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import inf
@@ -18,19 +20,10 @@ from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED
 from storaged.membership.drive_report import serial_number
+from storaged.smart_damage import NVME_LOG, attributes, symptoms
 
 REPORTS = Path("/run/sheepfs-smart")
 READ_EVERY_S = 10.0
-MANY_BAD_SECTORS = 16
-"""A few are normal, and are repaired from other nodes."""
-_NVME_LOG = "nvme_smart_health_information_log"
-_NVME_WARNINGS = {
-    0x01: "its spare blocks are running out",
-    0x04: "its reliability is degraded",
-    0x08: "it has become read-only",
-    0x10: "its power-loss protection has failed",
-}
-"""Bits of `critical_warning`. 0x02 is the temperature, which a new drive would not mend."""
 _ENDURANCE_STATISTIC = (7, 8)
 """The page and offset of "Percentage Used Endurance Indicator" among ATA's device statistics."""
 _LIFE_LEFT = ("SSD_Life_Left", "Wear_Leveling")
@@ -39,10 +32,16 @@ _MICRON_LIFE_LEFT = (202, "Percent_Lifetime_Remain")
 
 
 class Smart(NamedTuple):
-    """`wear_percent`: how much of its rated life an SSD has used. It can exceed 100."""
+    """The gist of a report.
+
+    Attributes:
+        wear_percent: how much of its rated life an SSD has used. It can exceed 100.
+        amounts: the name and the amount of the symptom behind each of the `problems`.
+    """
 
     wear_percent: int | None = None
     problems: tuple[str, ...] = ()
+    amounts: tuple[tuple[str, int], ...] = ()
 
 
 class SmartReports:
@@ -64,7 +63,10 @@ class SmartReports:
                 for name, each in found.items()
                 for problem in each.problems
             )
-            self._read_at, self._known = now, Smart(max(wear, default=None), problems)
+            # Summed over the drives, since their names can change at a boot.
+            amounts = sum((Counter(dict(each.amounts)) for each in found.values()), Counter[str]())
+            self._known = Smart(max(wear, default=None), problems, tuple(amounts.items()))
+            self._read_at = now
         return self._known
 
     def _read(self, name: str) -> Smart:
@@ -75,45 +77,35 @@ class SmartReports:
             # cannot decide alone: behind some adapters, the kernel knows another one.
             is_same = report.get("serial_number") == self._serials[name]
             if is_same or file.stat().st_mtime > self._started:
-                return parse(report)
+                return parse(report, self._earlier(name, report))
         return Smart()
 
+    def _earlier(self, name: str, report: Mapping[str, Any]) -> Mapping[str, Any]:
+        with suppress(OSError, *MALFORMED):
+            earlier: dict[str, Any] = json.loads((self._reports / f"{name}.earlier").read_bytes())
+            if earlier["serial_number"] == report["serial_number"]:
+                return earlier
+        return {}
 
-def parse(report: Mapping[str, Any]) -> Smart:
-    """Return the gist of what `smartctl --json` has printed."""
+
+def parse(report: Mapping[str, Any], earlier: Mapping[str, Any] | None = None) -> Smart:
+    """Return the gist of what `smartctl --json` has printed, now and some weeks `earlier`."""
     wear = next((int(percent) for percent in _wear(report) if percent is not None), None)
-    return Smart(wear, tuple(_problems(report)))
+    found = symptoms(report, earlier or {})
+    amounts = tuple((each.name, each.amount) for each in found)
+    return Smart(wear, tuple(each.text for each in found), amounts)
 
 
 def _wear(report: Mapping[str, Any]) -> Iterator[int | None]:
     """Yield what each source says, the best first. Older versions of smartctl lack the first."""
     yield report.get("endurance_used", {}).get("current_percent")
-    yield report.get(_NVME_LOG, {}).get("percentage_used")
+    yield report.get(NVME_LOG, {}).get("percentage_used")
     yield report.get("scsi_percentage_used_endurance_indicator")
     for page in report.get("ata_device_statistics", {}).get("pages", ()):
         for row in page.get("table", ()):
             if (page["number"], row["offset"]) == _ENDURANCE_STATISTIC:
                 yield row.get("value")
-    for row in _attributes(report):
+    for row in attributes(report):
         is_life_left = row["id"] >= 100 and row["name"].startswith(_LIFE_LEFT)
         if "value" in row and (is_life_left or (row["id"], row["name"]) == _MICRON_LIFE_LEFT):
             yield max(100 - row["value"], 0)
-
-
-def _problems(report: Mapping[str, Any]) -> Iterator[str]:
-    if _NVME_LOG in report:
-        warnings = report[_NVME_LOG].get("critical_warning", 0)
-        yield from (text for bit, text in _NVME_WARNINGS.items() if warnings & bit)
-        if (errors := int(report[_NVME_LOG].get("media_errors", 0))) >= MANY_BAD_SECTORS:
-            yield f"it has had {errors} media errors"
-    elif report.get("smart_status", {}).get("passed") is False:
-        yield "it predicts its own failure"
-    for row in _attributes(report):
-        if row.get("when_failed") == "now" and row["flags"]["prefailure"]:
-            yield f"{row['name']} has reached its limit"
-        elif row["name"] == "Current_Pending_Sector" and row["raw"]["value"] >= MANY_BAD_SECTORS:
-            yield f"it cannot read {row['raw']['value']} sectors"
-
-
-def _attributes(report: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    return list(report.get("ata_smart_attributes", {}).get("table", ()))

@@ -86,6 +86,7 @@ class NodeReport:
     work_per_s: float = 0.0
     wear_percent: int | None = None
     smart_problems: Sequence[str] = ()
+    smart_amounts: Mapping[str, int] | None = None
 
     # Its host's file system below etcd.
     system_total: int | None = None

@@ -106,6 +106,10 @@ def test_numbers_and_stages_only_refresh_the_text(before, after):
         (says(DOWN, free=9), says(free=9)),
         (says(free=9), says(free=0)),
         (says(unreadable_blocks=16), says(unreadable_blocks=80)),
+        tuple(
+            says(smart_problems=["it is damaged"], smart_amounts={"remapped": 8000, **more})
+            for more in ({}, {"predicts_failure": 1})
+        ),
         (says(wear_percent=90), says(wear_percent=100)),
         tuple(says(packing={"lost_packs": count}) for count in (1, 50)),
         tuple(says(packing={"gaps": [(129, 0, count)]}) for count in (1, 50)),

@@ -61,7 +61,79 @@ def attribute(number, name, value=100, raw=0, when_failed="", prefailure=False):
     ],
 )
 def test_reports_of_each_kind_of_drive_are_understood(report, wear, problem):
-    assert parse(report) == Smart(wear, (problem,) if problem else ())
+    assert parse(report)[:2] == (wear, (problem,) if problem else ())
+
+
+def remapped(sectors):
+    return attribute(5, "Reallocated_Sector_Ct", raw=sectors)
+
+
+def scsi_errors(**counts):
+    log = {kind: {"total_uncorrected_errors": count} for kind, count in counts.items()}
+    return {"scsi_error_counter_log": log}
+
+
+@pytest.mark.parametrize(
+    ("report", "earlier", "amounts"),
+    [
+        (remapped(60), {}, {}),
+        (remapped(60), remapped(52), {}),
+        (remapped(60), remapped(8), {"remapped": 60}),
+        (remapped(8000), remapped("odd"), {"remapped": 8000}),
+        (remapped(8000) | {"ata_smart_self_test_log": 5}, {}, {"remapped": 8000}),
+        (attribute(187, "Reported_Uncorrect", raw=600), {}, {"errors": 600}),
+        (attribute(198, "Offline_Uncorrectable", raw=600), {}, {"unreadable": 600}),
+        (attribute(198, "Offline_Uncorrectable", raw=1 << 40), {}, {}),
+        (attribute(187, "Uncorrectable_Error_Cnt", raw=150_000_000), {}, {}),
+        (attribute(198, "Host_Reads_GiB", raw=600), {}, {}),
+        ({"scsi_grown_defect_list": 40}, {}, {}),
+        ({"scsi_grown_defect_list": 40}, {"scsi_grown_defect_list": 2}, {"remapped": 40}),
+        ({"scsi_pending_defects": {"count": 30}}, {}, {"unreadable": 30}),
+        (scsi_errors(read=2), scsi_errors(read=0), {}),
+        (scsi_errors(read=8, write=8, verify=8), {}, {"errors": 24}),
+        (nvme(media_errors=12), nvme(media_errors=0), {"errors": 12}),
+        (nvme(available_spare=70), nvme(available_spare=72), {}),
+        (nvme(available_spare=70), nvme(available_spare=99), {"spare_used": 30}),
+    ],
+)
+def test_damage_counts_if_it_is_large_or_grows(report, earlier, amounts):
+    assert dict(parse(report, earlier).amounts) == amounts
+
+
+@pytest.mark.parametrize("shown", ["8 (0 21)", "8/1376264"])
+def test_other_figures_in_a_raw_value_are_no_sectors(shown):
+    report = remapped(21 << 16 | 8)
+    report["ata_smart_attributes"]["table"][0]["raw"]["string"] = shown
+    assert not parse(report).problems
+
+
+SHORT, LONG = 1, 2
+PASSED, ABORTED, FAILED = 0, 1, 7
+
+
+@pytest.mark.parametrize(
+    ("newest_first", "warns"),
+    [
+        ([(LONG, ABORTED)], False),
+        ([(SHORT, FAILED), (LONG, PASSED)], True),
+        ([(SHORT, PASSED), (LONG, ABORTED), (LONG, FAILED)], True),
+        ([(LONG, PASSED), (LONG, FAILED)], False),
+    ],
+)
+def test_a_failed_self_test_counts_until_a_long_one_passes(newest_first, warns):
+    def rows(kind_key, result_key, shift=0):
+        return [
+            {kind_key: {"value": kind}, result_key: {"value": result << shift}}
+            for kind, result in newest_first
+        ]
+
+    for report in (
+        {"ata_smart_self_test_log": {"standard": {"table": rows("type", "status", 4)}}},
+        {"ata_smart_self_test_log": {"extended": {"table": rows("type", "status", 4)}}},
+        {f"scsi_self_test_{n}": row for n, row in enumerate(rows("code", "result"))},
+        {"nvme_self_test_log": {"table": [None, *rows("self_test_code", "self_test_result")]}},
+    ):
+        assert parse(report).problems == ("it has failed a self-test",) * warns
 
 
 @pytest.fixture
@@ -89,12 +161,36 @@ def test_a_malformed_report_or_that_of_a_former_drive_is_ignored(text, drive, tm
     assert reports.current(READ_EVERY_S).problems
 
 
+def unit_scripts():
+    unit = (Path(__file__).parents[2] / "systemd/sheepfs-smart.service").read_text()
+    return re.findall(r"ExecStart=/bin/sh -c '(.*?)'", unit.replace("$$", "$"), re.DOTALL)
+
+
+def test_growth_is_remembered_across_boots_for_one_to_two_months(drive, tmp_path_factory):
+    def warns(sectors, after_days=0, serial="S1"):
+        reports = tmp_path_factory.mktemp("run")  # Empty, as after a boot.
+        (drive / "serial").write_text(serial)
+        (reports / "sdb.json").write_text(json.dumps(remapped(sectors) | {"serial_number": serial}))
+        for file in state.iterdir():
+            os.utime(file, (0, file.stat().st_mtime - after_days * 86400))
+        env = os.environ | {"STATE_DIRECTORY": str(state)}
+        subprocess.run(["sh", "-c", unit_scripts()[1]], cwd=reports, env=env, check=True)
+        return bool(SmartReports([drive], reports).current(0).problems)
+
+    state = tmp_path_factory.mktemp("state")
+    assert not warns(30)
+    assert not warns(45, after_days=10)
+    assert warns(60, after_days=10)
+    assert not warns(60, serial="another drive")
+    assert warns(60, after_days=11)
+    assert warns(60, after_days=-1000)
+    assert not warns(60, after_days=31)
+
+
 def test_the_unit_saves_a_failing_drives_report_and_keeps_it_while_the_drive_sleeps(
     drive, tmp_path
 ):
-    unit = (Path(__file__).parents[2] / "systemd/sheepfs-smart.service").read_text()
-    script = re.search(r"ExecStart=/bin/sh -c '(.*?)'", unit, re.DOTALL)[1].replace("$$", "$")
-    script = script.replace("/sys/block/", "sys/block/").replace("/dev/", "sys/block/")
+    script = unit_scripts()[0].replace("/sys/block/", "sys/block/").replace("/dev/", "sys/block/")
     for output in (FAILING, {"smartctl": {"exit_status": 2}}):
         (tmp_path / "smartctl").write_text(f"#!/bin/sh\necho '{json.dumps(output)}'; exit 8")
         (tmp_path / "smartctl").chmod(0o755)

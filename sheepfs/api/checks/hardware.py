@@ -50,7 +50,8 @@ def check_wear(facts: Facts) -> Iterator[Finding]:
             continue
         if report.smart_problems:
             text = f"SMART warns of the drive of node {node}: {some(report.smart_problems)}"
-            yield finding("drive-smart-warning", node, text, _replace(facts, node))
+            remedy = _replace(facts, node)
+            yield finding("drive-smart-warning", node, text, remedy, amounts=report.smart_amounts)
         if (wear := report.wear_percent or 0) >= WORN_PERCENT:
             text = f"the drive of node {node} has used {wear} % of its rated life"
             amounts = {"percent": wear, "life_is_over": int(wear >= 100)}
