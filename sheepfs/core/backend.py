@@ -157,7 +157,8 @@ class OpenVolume(Protocol):
         """Shrink or grow; truncated data is gone, and reads as zeros after growing again.
 
         Args:
-            is_write: the growth stands for a write of zeros, and quotas treat it as one.
+            is_write: the growth stands for a write of zeros. Quotas treat it as one, and only
+                a flush makes it durable.
         """
 
     async def seek_data(self, offset: int) -> int | None:

@@ -98,22 +98,18 @@ class QuotaReservation:
             await self._raise_to(end)
 
     @asynccontextmanager
-    async def resizing(self, size: int, *, is_write: bool = False) -> AsyncIterator[None]:
+    async def resizing(self, size: int) -> AsyncIterator[None]:
         """Keep room for the disk to have `size` bytes, while the block cuts or grows it.
-
-        Args:
-            is_write: the growth stands for a write of zeros.
 
         Raises:
             QuotaExceededError: there is none.
             LetGoError: the disk was released meanwhile.
             SheepError: see `Attachment.save`.
         """
-        is_exempt = is_write and self._is_exempt_write(size)
-        if self._free_until and not is_exempt and await self._needs_room(size):
+        if self._free_until and await self._needs_room(size):
             self._free_until = 0
         try:
-            if is_exempt or (self._free_until and not self._attachment.record.reserved_size):
+            if self._free_until and not self._attachment.record.reserved_size:
                 yield
             else:
                 async with self._turn, self._reserving(size):

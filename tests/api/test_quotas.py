@@ -60,6 +60,7 @@ async def test_a_running_vm_is_limited_in_all_but_its_writes(client, two):
     two.volume.is_written_by_qemu = lambda: True
     await two.write(b"c", 30 * MIB)
     await two.volume.resize(32 * MIB, is_write=True)
+    await completion(two.volume.flush)
     await refused(two.volume.resize(33 * MIB))
     assert await used(client) == (32 * MIB, 1)
 

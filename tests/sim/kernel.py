@@ -342,6 +342,10 @@ class SimMount:
         former, self.journal = self.journal, copied(self.journal)
         os.close(former.file)
         former.file = -1
+        self._close_device()
+
+    def _close_device(self) -> None:
+        """Drop the process's later replies, and keep its requests for the next one."""
         if self.process is not None:
             unanswered = list(self.process.taken.values())
             for request in unanswered:
@@ -378,6 +382,7 @@ class SimMount:
                 handles.processes = self
                 await self._serve(_Process(self, handles, nursery))
                 nursery.cancel_scope.cancel()
+            self._close_device()
             await self.cluster.close()
             self._take_back()
 
@@ -436,6 +441,9 @@ class File:
 
     async def punch(self, offset: int, size: int) -> None:
         await self.fallocate(offset, size, FallocateMode.PUNCH_HOLE | FallocateMode.KEEP_SIZE)
+
+    async def seek(self, offset: int, whence: int) -> int:
+        return struct.unpack("<Q", await self._ask(Op.LSEEK, "QI4x", offset, whence))[0]
 
     async def size(self) -> int:
         async def work(handles: Handles, unique: int) -> int:
