@@ -6,6 +6,7 @@ Requests reach QEMU through its NBD server, which stands in for a guest's device
 needed. With --debian-kernel everything runs in an emulator: compare its rows only with each other.
 """
 
+import atexit
 import itertools
 import json
 import os
@@ -83,17 +84,18 @@ class Queue:
         return round(count / took_s)
 
 
-def start_qemu(stack, disk, address, aio, has_iothread):
+def start_qemu(stack, disk, address, aio, has_iothread, image_format="raw"):
     """Export a disk over NBD; return a function that runs a monitor command."""
     argv = [
         *(QEMU, "-machine", "none", "-accel", "tcg,tb-size=1", "-nodefaults", "-display", "none"),
         *("-qmp", "stdio", "-object", "iothread,id=io", "-blockdev"),
-        "raw,node-name=disk,cache.direct=on,discard=unmap,"
+        f"{image_format},node-name=disk,cache.direct=on,discard=unmap,"
         f"file.driver=file,file.filename={disk},file.aio={aio}",
     ]
     qemu = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     stack.enter_context(qemu)
     stack.callback(qemu.kill)
+    atexit.register(qemu.kill)  # A failed torture run abandons its threads.
     qemu.stdout.readline()
 
     def monitor(command, **arguments):

@@ -74,6 +74,16 @@ def test_vms_work_without_any_one_host(tmp_path, site):
 
 
 @in_soak
+def test_no_outage_gives_qemu_an_error(tmp_path):
+    faults = "--faults=kill_etcd,kill_mount,replace_mount,restart_nodes,isolate_host"
+    options = "--qemu", "--light", "--filesystem=ext4", f"--count={30 if SOAK else 5}"
+    with torture(tmp_path, "1", "0", *ONE_VM, faults, *options) as process:
+        output, progress = process.communicate()
+    assert process.returncode == 0, progress + output + evidence(tmp_path)
+    assert json.loads(output)["operations"].keys() >= {"raw requests", "qcow2 requests"}
+
+
+@in_soak
 def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
     with torture(tmp_path, "1", "120", *ONE_VM, "--faults=kill_node") as process:
         wait_for_line(process, "kill_node")

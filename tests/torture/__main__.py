@@ -113,6 +113,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
     add("--splitting", action="store_true", help="double the placement groups as faults begin")
+    add("--qemu", action="store_true", help="also run QEMU on a raw and a growing qcow2 file")
     either = parser.add_mutually_exclusive_group().add_argument
     either("--secure", action="store_true", help="use certificates, and encrypt all traffic")
     either("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
@@ -159,6 +160,8 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
             packing=options.packing,
             splitting=options.splitting,
         )
+        if options.qemu:
+            trial.add_qemu_guests()
         end = time.monotonic() + seconds
         if options.packing:
             trial.inject(read_without_node)
@@ -236,8 +239,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.ageing and (options.faults or options.packing or options.moves is not MOVES):
         parser.error("--ageing has its own workload: leave out --faults, --moves and --packing")
-    if options.ageing and (options.splitting or options.count):
-        parser.error("--ageing has no faults: leave out --splitting and --count")
+    if options.ageing and (options.splitting or options.count or options.qemu):
+        parser.error("--ageing has no faults: leave out --splitting, --count and --qemu")
     options.layout = _layout(parser, options)
     for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
         if reason:

@@ -60,6 +60,9 @@ def _stop_vms(trial: Trial, hosts: Sequence[Host]) -> None:
             vm.io.stop()
             vm.io.flush()
             vm.switch_off()
+    for guest in trial.guests:
+        if guest.mount.name in _mounts(hosts):
+            guest.stop()
     if trial.family.mount.name in _mounts(hosts):
         trial.family.rest()
 

@@ -272,6 +272,8 @@ def power_cut_after_flush(trial: Trial) -> None:
     with ExitStack() as stack:
         # Any later flush would empty the devices' caches, and hide what this one left there.
         trial.family.rest()
+        for guest in trial.guests:
+            guest.stop()
         for vm in trial.vms:
             stack.enter_context(vm.pinned)
             stack.enter_context(vm.quiet())

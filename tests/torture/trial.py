@@ -18,6 +18,7 @@ from torture.layout import Layout
 from torture.moving_vm import MovingVm
 from torture.packing import Packing
 from torture.progress import BulkDisk, fill
+from torture.qemu_guest import FORMATS, QemuGuest
 from torture.recorder import Recorder
 from torture.testbed import Remote, Testbed
 
@@ -44,6 +45,7 @@ class Trial:
         self.rng = rng
         self.remote = remote
         self.vms: list[MovingVm] = []
+        self.guests: list[QemuGuest] = []
         self.mounts = [directory / name for name in layout.mounts]
         self._filling: BulkDisk | None = None
         self.recorder = recorder
@@ -86,6 +88,12 @@ class Trial:
             self.vms.append(MovingVm(name, self.mounts, remote, self.recorder, rng, think_s, cold))
         rng = Random(self.rng.random())
         self.family = Family(self.mounts, self.remote, self.recorder, rng, light)
+
+    def add_qemu_guests(self) -> None:
+        """Have a real QEMU use a disk of each format during every fault."""
+        for image_format in FORMATS:
+            mount, rng = self.rng.choice(self.mounts), Random(self.rng.random())
+            self.guests.append(QemuGuest(mount, image_format, self.recorder, rng))
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
@@ -158,12 +166,16 @@ class Trial:
         mounts = self.layout.mounts if mounts is None else mounts
         for vm in self.vms:
             vm.io.may_fail |= self.mount_of(vm) in mounts
+        for guest in self.guests:
+            guest.may_fail |= guest.mount.name in mounts
         self.family.may_fail |= self.family.mount.name in mounts
 
     def inject(self, fault: Callable[[Trial], None]) -> None:
         """Run a fault, wait for the cluster to heal, and verify all disks."""
         recorder = self.recorder
         began = time.monotonic()
+        for guest in self.guests:
+            guest.start()
         self.family.change()
         self.family.start()
         spent_s = time.monotonic() - began
@@ -180,6 +192,8 @@ class Trial:
             self.do(Testbed.sheepctl, "cluster", "groups", str(self._groups))
         fault(self)
         self.family.stop()
+        for guest in self.guests:
+            guest.stop()
         self.wait_healthy()
         for vm in self.vms:
             with vm.pinned:
@@ -195,6 +209,10 @@ class Trial:
         for vm in self.vms:
             vm.shut_down()
         names = [*(vm.name for vm in self.vms), *self.family.shut_down()]
+        for guest in self.guests:
+            guest.start()
+            guest.stop()
+            names.append(guest.name)
         if self._filling:
             self._filling.verify(self.mounts[0])
             names.append(self._filling.name)
