@@ -88,8 +88,9 @@ class Snapshots:
                 draft.put(key, record.restricted(disk.mode, disk.uid, disk.gid, by_root=True))
 
             def change(old: VdiRecord) -> VdiRecord:
+                # Not the captured size: a later flush may have saved a larger one.
                 return dataclasses.replace(
-                    old, layer=captured.layer, next=0, parent=ident, size=captured.size,
+                    old, layer=captured.layer, next=0, parent=ident,
                     maps=captured.maps | old.maps, allocated=captured.allocated,
                 )  # fmt: skip
 

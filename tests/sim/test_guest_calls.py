@@ -134,3 +134,21 @@ def test_a_qcow2_file_grows_without_etcd_and_keeps_its_size_through_a_restart():
         assert (await tool.catalog.vdis.get("vm.raw"))[0].size == END + MIB
 
     on_two_hosts(story)
+
+
+def test_a_snapshot_does_not_undo_a_growth_that_was_flushed_meanwhile():
+    async def story(a, b, tool):
+        await (await a.open(DISK)).close()
+        file = await running_vm(a, tool, "vm")
+        new_id = a.cluster.catalog.vdis.new_id
+
+        async def after_an_append():
+            await commit(file, b"b", END)
+            return await new_id()
+
+        a.cluster.catalog.vdis.new_id = after_an_append
+        await take_snapshot(Client.over(tool), "vm.raw", "s")
+        await restart(a)
+        assert await file.read(END, BLOCK) == NEW
+
+    on_two_hosts(story)
