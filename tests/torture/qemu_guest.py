@@ -27,6 +27,8 @@ THINK_S = 0.4
 MOST_BLOCKS = 200
 """It tracks only so many, since all are read after each fault."""
 _ZEROS = bytes(BLOCK)
+_ONLY_LEAKS = 3
+"""The exit code of `qemu-img check` after a harmless crash."""
 _REQUEST_MAGIC = 0x25609513
 
 
@@ -65,6 +67,7 @@ class QemuGuest:
         self.may_fail = False
         for offset, versions in self._versions.items():
             self._versions[offset] = [self._read(offset, versions)]
+        self._flush()
         self._stopping.clear()
         stack.callback(self._recorder.spawn(self.name, self._work).join)
 
@@ -72,6 +75,16 @@ class QemuGuest:
         """Flush, and end QEMU if it runs."""
         self._stopping.set()
         self._running.close()
+
+    def finish(self) -> None:
+        """Read all blocks once more, and have QEMU check a qcow2 file's tables."""
+        self.start()
+        self.stop()
+        if self._format == "qcow2":
+            check = ["qemu-img", "check", self.mount / self.name]
+            done = subprocess.run(check, capture_output=True, text=True, check=False)
+            if done.returncode not in (0, _ONLY_LEAKS):
+                raise Violation(f"{self.name} is damaged: {done.stdout}{done.stderr}")
 
     def _work(self) -> None:
         try:

@@ -210,8 +210,7 @@ class Trial:
             vm.shut_down()
         names = [*(vm.name for vm in self.vms), *self.family.shut_down()]
         for guest in self.guests:
-            guest.start()
-            guest.stop()
+            guest.finish()
             names.append(guest.name)
         if self._filling:
             self._filling.verify(self.mounts[0])
