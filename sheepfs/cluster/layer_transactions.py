@@ -94,6 +94,7 @@ class LayerTransactions:
     @asynccontextmanager
     async def new_layers(self) -> AsyncIterator[NewLayers]:
         """Make layers in the block; if it fails, they are abandoned."""
+        await self._catalog.records.confirm_current()
         async with leased(self._catalog.store) as lease:
             layers = NewLayers(self._catalog, self._router, lease)
             try:

@@ -102,7 +102,7 @@ def vouchers(cluster_map: ClusterMap) -> set[int]:
     """Return the nodes that would have noticed a rollback to this map.
 
     A node that was already off by then has noticed nothing. It is no `sync` member, except of
-    groups with one copy.
+    groups with one copy. If it went off later, the terms show the fork (`timeline.seen_from`).
     """
     pools = (groups for pool, groups in cluster_map.pools.items() if copies_in(pool) > 1)
     current = {node for groups in pools for group in groups for node in group.sync}

@@ -158,6 +158,10 @@ def merge(transactions: Sequence[Transaction]) -> Transaction | None:
     return Transaction(conditions, changes)
 
 
+async def _assume_current() -> None:
+    """Without links to the nodes, the caller checks etcd (`Session.refuse_restored`)."""
+
+
 class Records:
     """Reads the records of one cluster, and changes them by compare-and-swap.
 
@@ -167,7 +171,7 @@ class Records:
     Attributes:
         admit: checks each draft that has charges; see `Quotas.admit`.
         compare_clocks: asked before a date allows a deletion. Whoever connects to nodes sets it.
-        confirm_current: raises if etcd may be rolled back, and so must issue no id for a disk.
+        confirm_current: raises if etcd may be rolled back, and so must issue no new id.
     """
 
     def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
@@ -176,7 +180,7 @@ class Records:
         self.clock = clock
         self.admit: Decide[bool] | None = None
         self.compare_clocks: CompareClocks = assume_agreement
-        self.confirm_current: Callable[[], Awaitable[None]] | None = None
+        self.confirm_current: Callable[[], Awaitable[None]] = _assume_current
         self._complained: set[str] = set()
         self._repeatable = MergedCalls(self._commit_one, self._commit_many, _MOST_MERGED)
 

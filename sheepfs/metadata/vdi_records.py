@@ -171,6 +171,7 @@ class VdiRecords:
 
     async def new_id(self) -> int:
         """Allocate a unique id for a VDI or snapshot that is being created."""
+        await self._records.confirm_current()
         counter = self._keys.counter("vdi")
         return await self._records.commit(lambda draft: draft.next_number(counter))
 
@@ -229,8 +230,7 @@ class VdiRecords:
             copies = await self.default_copies()
         check_copies(copies)
         check_attributes(attributes or {})
-        if self._records.confirm_current:
-            await self._records.confirm_current()
+        await self._records.confirm_current()
         pool = make_pool(copies, device_class)
         now = self._records.clock()
 

@@ -172,10 +172,10 @@ async def a_stale_drive_leads_on_a_rolled_back_etcd(drill, first, second, third)
     drill.keep(site.etcds[-1])
 
 
-async def lose_a_disks_record(drill, host):
+async def lose_a_disks_record(drill, host, snapshot=None):
     """Create a disk, cut the power of all hosts, and roll etcd back to before the disk."""
     site = drill.site
-    snapshot = site.etcd.save()
+    snapshot = snapshot or site.etcd.save()
     await drill.users.do(host, "create", copies=3)
     await trio.sleep(2)
     for each in site.hosts:
@@ -201,6 +201,16 @@ async def only_a_node_that_was_off_trusts_a_rolled_back_etcd(drill, first, secon
         async with product.client() as client, client.connect() as cluster:
             await vdis.create(Client.over(cluster), "d9-new.raw", 4096, copies=3)
     assert sum("no disk can be created" in line for line in drill.site.history.lines) == 2
+    await drill.admin.accept(first)
+
+
+async def a_node_that_went_off_after_the_backup_vouches_for_it(drill, first, second, third):
+    await trio.sleep(2)
+    snapshot = drill.site.etcd.save()
+    await third.cut_power()
+    await trio.sleep(VOTE_S)
+    await lose_a_disks_record(drill, first, snapshot)
+    await drill.users.do(third, "create", copies=3)
     await drill.admin.accept(first)
 
 
@@ -233,6 +243,7 @@ def test_a_recovery_destroys_nothing(story, copies):
         (all_drives_meet_a_repeated_restore_at_once, 3),
         (a_disk_is_created_on_a_rolled_back_etcd, 3),
         (only_a_node_that_was_off_trusts_a_rolled_back_etcd, 3),
+        (a_node_that_went_off_after_the_backup_vouches_for_it, 3),
         (resume_comes_before_any_node, 3),
     ],
 )
