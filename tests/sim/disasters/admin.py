@@ -6,7 +6,7 @@ from random import Random
 
 import trio
 
-from sheepfs.api import adoption, health, losses, nodes, restored_metadata, vdis
+from sheepfs.api import adoption, damage, health, losses, nodes, restored_metadata, vdis
 from sheepfs.api.client import Client
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
@@ -137,6 +137,13 @@ class Administrator:
                 etcd=client.session.store.server,
             )
             await losses.accept_loss(client, cluster_map, report)
+
+    async def _accept_outdated(self, host: Host, client: Client) -> None:
+        """If a node advises it: it was given a new group while it was behind. Nothing is lost."""
+        reports = await client.session.reports(await client.session.cluster_map())
+        codes = {trouble.code for report in reports.values() for trouble in report.troubles}
+        if "groups-outdated" in codes:
+            await damage.accept_outdated(client)
 
     async def _remove_nodes(self, host: Host, client: Client) -> None:
         for node in (await client.session.cluster_map()).nodes.values():

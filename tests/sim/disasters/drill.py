@@ -83,8 +83,10 @@ class Drill:
         self.users.may_vms_run = False
         await self._consider_newer_source()
         await self._restart_refusing()
-        for _ in range(LOOKS):
+        for look in range(LOOKS):
             await trio.sleep(LOOK_EVERY_S)
+            if look == LOOKS - 10:  # By now, no other node will take such a group over.
+                await self.admin.run(host, "accept_outdated")
             if not await self._follow_reports(host) and await self._finish(host):
                 await self.admin.run(host, "repair")
                 self.ledger.flushed = self.ledger.owed()  # The losses of this side are now final.
