@@ -22,7 +22,7 @@ from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
-from sheepfs.api.disk_classes import say_move
+from sheepfs.api.disk_classes import lacks_copies, say_move
 from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
@@ -211,7 +211,9 @@ async def get_status(session: Session) -> ClusterStatus:
     health = await health_with(session, cluster_map, reports, drives=drives, backups=backups)
     named = await session.catalog.vdis.all()
     vdis = [record for _, record, _ in named]
-    moves = [say_move(name, record) for name, record, _ in named if record.is_moving]
+    moves = [
+        say_move(name, disk) for name, disk, _ in named if disk.is_moving or lacks_copies(disk)
+    ]
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,

@@ -62,6 +62,17 @@ async def test_an_interrupted_move_shows_and_goes_on_or_back(site, client):
 
 
 @on_site
+async def test_the_status_names_a_disk_until_it_has_all_its_copies(site, client):
+    disk = await site.disk("v.raw", "ssd", objects=12)
+    await vdis.set_copies(client, disk.id, 1)
+    with trio.CancelScope() as scope:
+        await vdis.set_copies(client, disk.id, 2, lambda *_: scope.cancel())
+    assert "vdi copies v.raw 2" in str((await health.get_status(client)).health.activity)
+    await vdis.set_copies(client, disk.id, 2)
+    assert "v.raw" not in str((await health.get_status(client)).health.activity)
+
+
+@on_site
 async def test_a_vm_that_starts_during_a_move_gets_its_disk(site, client):
     disk, begun = await site.disk("v.raw", "ssd", objects=80), trio.Event()
     host = site.world.network.host("other")
