@@ -126,8 +126,8 @@ async def renews_lease(store: Store, keys: Keys, nodes: Collection[int]) -> bool
 def nobody_vouches() -> UnreachableError:
     """Return the error of a program that must create no disk, since it hears no voucher."""
     return UnreachableError(
-        "no disk can be created now: no storage daemon with current data answers, so nothing"
-        " confirms that etcd is up to date. See: sheepctl cluster status"
+        "no disk can be created or changed now: no storage daemon with current data answers, so"
+        " nothing confirms that etcd is up to date. See: sheepctl cluster status"
     )
 
 

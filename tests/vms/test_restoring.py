@@ -14,10 +14,18 @@ from fakes.one_node import one_node
 from fakes.waiting import wait_until
 from sheepfs.api import console_users, vdis
 from sheepfs.api.backups import restoring as single
-from sheepfs.api.backups import targets
+from sheepfs.api.backups import sending, targets
 from sheepfs.api.backups.points import listed_times
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import host_requests, manage, manual, running, state_disks, unfinished
+from sheepfs.api.schedules import (
+    host_requests,
+    manage,
+    manual,
+    offsite,
+    running,
+    state_disks,
+    unfinished,
+)
 from sheepfs.api.vms import backing, listing, restoring, saved
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
@@ -342,7 +350,7 @@ async def test_a_promotion_keeps_disks_that_are_ahead_of_their_state(
         monkeypatch.setattr(single, "update", failing)
         done = await manage.promote(standby.client, "s")
         assert await nights(standby) == b"22"
-        assert "older than its disks" in done.behind["db.raw"]
+        assert "not of its disks' instant" in done.behind["db.raw"]
 
 
 @in_soak
@@ -364,3 +372,19 @@ async def test_a_state_disk_that_reaches_the_standby_late_is_not_missed(tmp_path
         late = await site.find(STATE_DISK, "night-2")
         await manual.back_up(site.client, repository, [late.snapshot])
         assert not (await manage.promote(standby.client, "s")).behind
+
+
+@in_soak
+async def test_a_standby_drops_a_deleted_vms_disk_whose_name_is_used_again(tmp_path):
+    async with two_nights(tmp_path, ()) as (site, repository), one_node() as standby:
+        await targets.add(standby.client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
+        await add(standby.client, standby="nas")
+        await running.run_now(standby.client, "s")
+        for name in DISKS:
+            await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
+        await site.create("db.raw", 4096, 1)
+        await sending.back_up(site.client, repository, "db.raw")
+        await offsite.finish_run(site.client, repository)
+        await running.run_now(standby.client, "s")
+        assert not (await manage.promote(standby.client, "s")).errors
+        assert not [name for name in standby.names if "replaced" in name]

@@ -133,9 +133,11 @@ class Follower:
         """
         for disk, last in self._kept.values():
             points = self._of_vm[vm_of(last)]
+            data = [point for point in points if not is_state(point)]
             # If only its state disk is left, the VM's new disks may not be in the target yet.
-            points = [point for point in points if not is_state(point)] or points
-            if all(point.name in applied and not _needs(point, last) for point in points):
+            is_whole = all(p.name in applied and not _needs(p, last) for p in data or points)
+            is_taken_by_other_vm = not data and last.name in applied
+            if is_whole or is_taken_by_other_vm:
                 with suppress(VdiNotFoundError):
                     await self._delete(await self._access.find_again(disk), last)
 

@@ -208,7 +208,7 @@ def is_state(point: Point) -> bool:
 
 def old_state_warning(vm: str) -> str:
     """Return what to say about a VM whose disks come without the state of their instant."""
-    return f"the definition and TPM state of {vm} are older than its disks, or missing"
+    return f"the definition and TPM state of {vm} are missing, or not of its disks' instant"
 
 
 def going_back(point: Point, newest: float) -> str:

@@ -166,7 +166,7 @@ async def schedule_promote(arguments: Namespace) -> int:
     if done.target_error:
         say(f"newer backups may exist, but the target cannot be read: {done.target_error}")
     for disk, why in done.behind.items():
-        complain(f"{disk} lacks its newest backup: {why}")
+        complain(f"{disk} lacks all or part of its newest backup: {why}")
     for disk, why in done.errors.items():
         complain(f"{disk} has an unfinished update: {why}")
     facts = {
