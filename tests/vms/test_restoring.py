@@ -12,7 +12,7 @@ from e2e.soak import in_soak, slow
 from fakes.memory_console import memory_console
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
-from sheepfs.api import console_users, vdis
+from sheepfs.api import console_users, snapshots, vdis
 from sheepfs.api.backups import restoring as single
 from sheepfs.api.backups import sending, targets
 from sheepfs.api.backups.points import listed_times
@@ -383,7 +383,8 @@ async def test_a_standby_drops_a_deleted_vms_disk_whose_name_is_used_again(tmp_p
         for name in DISKS:
             await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
         await site.create("db.raw", 4096, 1)
-        await sending.back_up(site.client, repository, "db.raw")
+        taken = await snapshots.create(site.client, "db.raw", "new")
+        await sending.back_up(site.client, repository, taken.id)
         await offsite.finish_run(site.client, repository)
         await running.run_now(standby.client, "s")
         assert not (await manage.promote(standby.client, "s")).errors
