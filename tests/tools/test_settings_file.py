@@ -61,6 +61,7 @@ def test_the_manual_and_the_units_agree_with_the_table():
     units = [path.read_text() for path in REPOSITORY.glob("systemd/*.service")]
     assert all("\nEnvironment=SHEEPFS_UNIT=%n\n" in unit for unit in units)
     used = set(re.findall(r"\$\{?([A-Z_]+)", "".join(units)))
+    used.remove("STATE_DIRECTORY")  # systemd sets it.
     assert used == {name for name, setting in SETTINGS.items() if setting.command}
 
 
