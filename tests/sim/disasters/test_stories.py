@@ -34,7 +34,9 @@ def problem_of(story, copies, bug=""):
 
 async def go_on_alone(drill, host):
     """Follow the runbook for dead hosts, once this host has an etcd."""
-    await drill.admin.run(host, "resume")
+    with trio.fail_after(VOTE_S):
+        while not await drill.admin.run(host, "resume"):  # Refused until a node has started.
+            await trio.sleep(1)
     await trio.sleep(VOTE_S)
     for step in ("accept_loss", "remove_nodes", "adopt"):
         await drill.admin.run(host, step)
