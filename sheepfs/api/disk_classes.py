@@ -18,7 +18,6 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.device_classes import candidates, check_class, class_shortfall
 from sheepfs.core.errors import NotAFolderError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
-from sheepfs.core.geometry import copies_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
 from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, describe_pool, make_pool
 from sheepfs.core.quoting import command, excerpt
@@ -194,19 +193,8 @@ async def note_other_default(client: Client, clone: VdiInfo) -> None:
         note(f"a clone has the class of its source, not of its folder. To move it: {move}")
 
 
-def lacks_copies(record: VdiRecord) -> bool:
-    """Return whether raising a disk's copies has not finished. Its map is the last to get them."""
-    return copies_of(record.map) < record.copies
-
-
 def say_move(name: str, record: VdiRecord) -> str:
     """Describe a move that has not finished, and how to finish it."""
-    if lacks_copies(record) and not record.is_moving:
-        return (
-            f"some data of {name} has only {copies_of(record.map)} of its {record.copies} copies."
-            " If that change was interrupted, run: "
-            + command("sheepctl vdi copies", name, record.copies)
-        )
     target = record.device_class or ANY
     again = command("sheepctl vdi class", name, target)
     return f"{name} has not finished its move to {target}. If that was interrupted, run: {again}"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from sheepfs.api import quotas
 from sheepfs.api.analysis.health import PoolHealth
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
+from sheepfs.api.analysis.missing_copies import survey_copies
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backup_state.status import BackupState, over_quota, read_state
@@ -22,7 +23,7 @@ from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
-from sheepfs.api.disk_classes import lacks_copies, say_move
+from sheepfs.api.disk_classes import say_move
 from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
@@ -31,7 +32,7 @@ from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
-from sheepfs.core.node_status import Statuses, reports_of
+from sheepfs.core.node_status import Statuses, answering, reports_of
 from sheepfs.core.quoting import cause
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -149,6 +150,7 @@ async def health_with(
         cold or await read_settings(session, cluster_map),
         drives or await drives_for_health(session, cluster_map, reports),
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
+        copies=await survey_copies(session, cluster_map, answering(reports)),
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
         backups=backups,
@@ -211,9 +213,7 @@ async def get_status(session: Session) -> ClusterStatus:
     health = await health_with(session, cluster_map, reports, drives=drives, backups=backups)
     named = await session.catalog.vdis.all()
     vdis = [record for _, record, _ in named]
-    moves = [
-        say_move(name, disk) for name, disk, _ in named if disk.is_moving or lacks_copies(disk)
-    ]
+    moves = [say_move(name, disk) for name, disk, _ in named if disk.is_moving]
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,

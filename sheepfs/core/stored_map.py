@@ -83,6 +83,15 @@ async def stored_entries(
                 yield entry
 
 
+async def stored_layers(reader: Objects, map_layer: int, maps: int) -> set[int]:
+    """Return the layers that a map names."""
+    layers: set[int] = set()
+    for number in set_bits(maps):
+        for first, count in await page_runs(reader, map_layer, number):
+            layers.update(parse_pages(await read_pages(reader, map_layer, first, count)))
+    return layers - {0}
+
+
 def entry_holder(layer: int, maps: int, oid: int) -> int | None:
     """Return the map object that `is_named` reads; None if it needs none."""
     number = index_of(oid) // MAP_ENTRIES_PER_OBJECT

@@ -11,6 +11,7 @@ from sheepfs.core.names import HANDOVER, INTERNAL, check_attributes, is_internal
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
 from sheepfs.metadata.activity import ActivityRecords
 from sheepfs.metadata.claims import Claims
+from sheepfs.metadata.copy_counts import CopyCounts
 from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.holders import Holders
@@ -77,6 +78,7 @@ class Catalog:
         self.trash = TrashRecords(self.records, self.names)
         self.vdis = VdiRecords(self.records, self.names, self.claims, self.layers, self.trash)
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
+        self.copy_counts = CopyCounts(self.records, self.vdis)
         self.roots = RootReader(store, keys)
         self.reclaim = ReclaimRequests(self.records)
         self.secrets = Secrets(store, keys, self.records)

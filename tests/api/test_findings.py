@@ -14,6 +14,7 @@ from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.alerts.messages import compose
 from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.api.analysis.missing_copies import CopiesSurvey, Shortfall
 from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backup_state.records import FrozenRecord, LastBackup, RunRecord, ScheduleRecord
 from sheepfs.api.backup_state.status import BackupState, Status
@@ -85,6 +86,8 @@ CASES = {
     "no-node-answers": facts(silent=[1, 2, 3]),
     "restore-waits": facts(cluster(restore=RESTORE._replace(open_in=7))),
     "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
+    "copies-missing": facts(copies=CopiesSurvey([Shortfall("vm1.raw", 3, 1)])),
+    "copies-uncounted": facts(copies=CopiesSurvey(unchecked=2)),
     "disk-doubtful": facts(cluster(), doubts={"vm1.raw": "it may have been rolled back"}),
     "restore-unfinished": facts(cluster(restore=RESTORE)),
     "other-timeline": facts(ONE_DOWN, diverged=[DivergedRecord(3, "ab12", 9, "host3")]),

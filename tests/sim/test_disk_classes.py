@@ -62,14 +62,27 @@ async def test_an_interrupted_move_shows_and_goes_on_or_back(site, client):
 
 
 @on_site
-async def test_the_status_names_a_disk_until_it_has_all_its_copies(site, client):
-    disk = await site.disk("v.raw", "ssd", objects=12)
-    await vdis.set_copies(client, disk.id, 1)
-    with trio.CancelScope() as scope:
-        await vdis.set_copies(client, disk.id, 2, lambda *_: scope.cancel())
-    assert "vdi copies v.raw 2" in str((await health.get_status(client)).health.activity)
+async def test_health_names_all_that_lacks_copies_by_its_map(site, client):
+    async def lacking():
+        found = (await health.get_health(client)).findings
+        return {
+            each.subject for each in found if each.code in ("copies-missing", "copies-uncounted")
+        }
+
+    disk = await site.disk("v.raw", "ssd", objects=20)
+    await snapshots.create(client, disk.id, "whole")
+    for copies, last in (1, 16), (2, 8):
+        with trio.CancelScope() as scope:
+            await vdis.set_copies(
+                client, disk.id, copies, lambda done, _, last=last: done == last and scope.cancel()
+            )
+    await snapshots.create(client, disk.id, "half")
+    await snapshots.clone(client, disk.id, "clone.raw")
+    assert await lacking() == {"v.raw", "v@half.raw", "clone.raw"}
+    assert not (await vdis.check(client, disk.id)).agree
     await vdis.set_copies(client, disk.id, 2)
-    assert "v.raw" not in str((await health.get_status(client)).health.activity)
+    assert await lacking() == {"v@half.raw", "clone.raw"}
+    assert (await vdis.check(client, disk.id)).agree
 
 
 @on_site

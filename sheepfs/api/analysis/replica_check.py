@@ -38,6 +38,7 @@ from sheepfs.core.geometry import (
     pool_of,
     pool_of_layer,
 )
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import stored_entries
@@ -87,11 +88,13 @@ class Report:
     """Nodes that could not be asked, and why."""
     shards: dict[str, list[str]] = field(default_factory=dict)
     """Packs that lack good shards, and which."""
+    lacking_copies: int = 0
+    """Objects that have fewer copies than the VDI shows."""
 
     @property
     def agree(self) -> bool:
-        """True when every sync member was asked, all answers match, and no shard lacks."""
-        return not (self.differences or self.unanswered or self.shards)
+        """True when every sync member was asked, all answers match, and no copy or shard lacks."""
+        return not (self.differences or self.unanswered or self.shards or self.lacking_copies)
 
 
 class Checker:
@@ -135,6 +138,8 @@ class Checker:
         self.report.joining_groups = sum(
             bool(group.joining) for pool in pools for group in self._map.pools[pool]
         )
+        shown = self._record.copies
+        self.report.lacking_copies = sum(copies_in(pool_of(oid)) < shown for oid in named)
         self.report.objects = len(named | present)
         workers = DEEP_WORKERS if self._deep else WORKERS
         await for_each(partial(self._compare, named), sorted(named | present), workers)

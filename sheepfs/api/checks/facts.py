@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sheepfs.api.analysis.drives import Drive
 from sheepfs.api.analysis.health import PoolHealth, pool_health
 from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.api.analysis.missing_copies import CopiesSurvey
 from sheepfs.api.analysis.quotas import Quota
 from sheepfs.api.backup_state.status import BackupState
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -77,6 +78,7 @@ class Facts:
     awaits_adoption: bool = False
     backups: BackupState = field(default_factory=BackupState)
     exceeded_quotas: Sequence[Quota] = ()
+    copies: CopiesSurvey = field(default_factory=CopiesSurvey)
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:

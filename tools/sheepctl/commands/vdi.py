@@ -331,6 +331,12 @@ async def vdi_check(arguments: Namespace) -> int:
     if report.joining_groups:
         lines.append(f"{report.joining_groups} groups have members that resync: not compared")
     verdict = "all agree" if report.agree else "NOT PROVEN EQUAL"
+    if report.lacking_copies:
+        lines.append(
+            f"{report.lacking_copies} objects have fewer than {vdi.copies} copies:"
+            " see sheepctl cluster status"
+        )
+        verdict = "COPIES ARE MISSING"
     lines.append(
         f"{name}: {report.objects} objects, {report.replicas} replicas compared: {verdict}"
     )

@@ -1,0 +1,87 @@
+"""Which disks and snapshots may have data with fewer copies than their records show.
+
+A map names only layers of its own family, and a layer's id tells its copies. So the records rule
+out nearly every map, and only those of the remaining *suspects* have to be read.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.geometry import copies_of
+from sheepfs.core.kv import KeyValue
+from sheepfs.metadata.followed import Followed
+from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.vdi_records import VdiRecords
+
+
+class Suspect(NamedTuple):
+    """A disk or a snapshot, as of one revision of its record.
+
+    Attributes:
+        tag: empty for a disk.
+        copies: as the record shows them.
+        open_layers: of a disk. Its map can come to name these without a change of the record.
+    """
+
+    tag: str
+    revision: int
+    vdi: int
+    family: int
+    copies: int
+    map: int
+    maps: int
+    open_layers: tuple[int, ...] = ()
+
+
+class CopyCounts:
+    """Finds the suspects. A program that asks often fetches only the records that have changed.
+
+    Attributes:
+        fewest: a cache for the caller: the fewest copies that it has found in a suspect's map.
+    """
+
+    def __init__(self, records: Records, vdis: VdiRecords) -> None:
+        self.fewest: dict[Suspect, int] = {}
+        self._vdis = vdis
+        self._layers = Followed(records, records.keys.layers, _family_and_copies)
+        self._snapshots = Followed(records, records.keys.snapshots, _snapshot)
+
+    async def suspects(self) -> list[Suspect]:
+        """Return all whose family has a layer with fewer copies than they show; disks first."""
+        disks = [
+            Suspect("", revision, r.id, r.family, r.copies, r.map, r.maps, (r.layer, r.next))
+            for _, r, revision in await self._vdis.all()
+        ]
+        snapshots = await self._snapshots.all()
+        least: dict[int, int] = {}
+        for family, copies in set(await self._layers.all()):
+            least[family] = min(copies, least.get(family, copies))
+        found = [
+            each
+            for each in (*disks, *snapshots)
+            if each.maps and least.get(each.family, each.copies) < each.copies
+        ]
+        self.fewest = {each: self.fewest[each] for each in found if each in self.fewest}
+        return found
+
+
+def _family_and_copies(kv: KeyValue) -> tuple[int, int]:
+    (family,) = _numbers(kv, "family")
+    return family, copies_of(int(kv.key.rpartition("/")[2]))
+
+
+def _snapshot(kv: KeyValue) -> Suspect:
+    vdi, family, copies, layer, maps = _numbers(kv, "vdi", "family", "copies", "map", "maps")
+    return Suspect(kv.key.rpartition("/")[2], kv.mod_revision, vdi, family, copies, layer, maps)
+
+
+def _numbers(kv: KeyValue, *names: str) -> list[int]:
+    """Return some fields of a record, which is much cheaper than `Record.decode`."""
+    try:
+        fields = json.loads(kv.value)
+        return [int(fields[name]) for name in names]
+    except MALFORMED as error:
+        raise ProtocolError(f"a bad record: {error!r}") from error
