@@ -56,6 +56,7 @@ def _names(text: str) -> tuple[str, ...]:
 
 def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
+    size = replace(size, watches_health=True)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
     if kind == "s":

@@ -50,6 +50,7 @@ BACKING = (100, 201, 203)
 """... and of one that it reads, and that nobody else may write."""
 BUSY_S = 20e-6
 """So long a process with `has_bursts` may leave requests in the kernel's queue."""
+_OF_GUESTS = frozenset({Op.READ, Op.WRITE, Op.FSYNC, Op.FALLOCATE, Op.LSEEK})
 _PID = 1
 """Also the owner of POSIX locks, of which there are none: each file owns its locks (OFD)."""
 
@@ -69,6 +70,7 @@ class _Request:
     answered: trio.Event = field(default_factory=trio.Event)
     code: int = 0
     result: Any = None
+    sent: float = field(default_factory=lambda: trio.current_time())
 
     def message(self) -> bytes:
         """Return the request as /dev/fuse gives it."""
@@ -229,6 +231,7 @@ class SimMount:
         self._is_leaving = False
         self._ending, self._ended = trio.Event(), trio.Event()
         self._ended.set()
+        world.mounts.append(self)
 
     def __del__(self) -> None:
         os.close(self.journal.file)
@@ -277,6 +280,14 @@ class SimMount:
         if not self._is_busy:
             self._deliver()
         return request
+
+    def waiting_since(self) -> dict[int, float]:
+        """Return for each file when its guest sent the oldest request that has no reply yet."""
+        oldest: dict[int, float] = {}
+        for request in (*self._queue, *(self.process.taken.values() if self.process else ())):
+            if request.op in _OF_GUESTS:
+                oldest[request.node] = min(request.sent, oldest.get(request.node, inf))
+        return oldest
 
     async def _deliver_later(self) -> None:
         await trio.sleep(BUSY_S)

@@ -75,6 +75,8 @@ class SimNetwork:
         self._streams: dict[_Direction, None] = {}
         self.now = 0.0
         """The time of a SimClock."""
+        self.on_idle: Callable[[], None] = lambda: None
+        """Called by a SimClock before each jump, when no task can run."""
 
     def host(self, name: str) -> SimHost:
         """Return the host of a name, made on first use."""
@@ -229,6 +231,7 @@ class SimClock(trio.abc.Clock):
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """See trio.abc.Clock. Trio asks when no task can run: the moment to jump, not to sleep."""
+        self._network.on_idle()
         due = self._network.next_due
         first = min(deadline, due)
         if first == math.inf:

@@ -31,6 +31,7 @@ from sim.planted import planted
 from sim.registers import SECTOR
 from sim.registers import Volume as Model
 from sim.tolerated import Tolerated
+from sim.truth.watch import HealthWatch
 from sim.verdict import check
 from sim.vm import Visitor, Vm
 from sim.world import CLUSTER, HistoryLog, ScrubWatch, World, determined
@@ -108,6 +109,8 @@ class Size:
     """There are SSDs and hard disks, and the disks move between them (class_moves.py)."""
     watches_scrubs: bool = True
     """Whether it fails if scrubbing finds what it should not."""
+    watches_health: bool = False
+    """Whether it fails if health hides missing copies or a waiting guest (truth/)."""
     runs: int = 100
     """Of an ageing seed's hourly schedule."""
     peers: int = 0
@@ -163,7 +166,7 @@ def run(
     root.setLevel(logging.INFO)
     began = time.process_time()
     outcome = Outcome(seed, 0, 0, 0.0, 0.0, "", world.history.lines)
-    packing = Packing(world, seed)
+    packing, health = Packing(world, seed), HealthWatch(world, outcome.stores)
     if size.packs:
         scenario = partial(_beside_packing, scenario, packing)
 
@@ -184,6 +187,7 @@ def run(
             segment_stores.counting(outcome.stores),
             lanes.installed(world, outcome.stores) if size.has_lanes else nullcontext(),
             packing.installed() if size.packs else nullcontext(),
+            health.installed() if size.watches_health else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))
     except BaseException as error:

@@ -145,6 +145,7 @@ class SimNode:
     def __init__(self, world: World, number: int) -> None:
         self.world = world
         self.name = f"n{number}"
+        self.address = f"{self.name}:{PORT}"
         self.host = world.network.host(self.name)
         self.disk = FaultyDisk()
         self.queue = world.threads.queues[self.name] = DriveQueue()
@@ -157,7 +158,7 @@ class SimNode:
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
         self._options = Options(
-            Path("/sim"), "etcd", CLUSTER, f"{self.name}:{PORT}", f"{self.name}:{PORT}",
+            Path("/sim"), "etcd", CLUSTER, self.address, self.address,
             self.name, 1.0, world.pg_count, device_class=world.classes.get(self.name),
         )  # fmt: skip
 
@@ -311,6 +312,8 @@ class World:
         self._etcd_rng = random.Random(rng.random())
         self._node_count = nodes
         self.nodes: list[SimNode] = []
+        self.mounts: list[Any] = []
+        """Each `SimMount` adds itself."""
         self.clients: dict[str, SimEtcd] = {}
         self.nursery: trio.Nursery
         self.problem: AssertionError | None = None
@@ -318,6 +321,8 @@ class World:
         """Told when a node has lost what was not synced, and lives."""
         self.died: Callable[[SimNode], None] = lambda node: None
         """Told of a node that ends without having flushed."""
+        self.on_end: Callable[[], None] = lambda: None
+        """Told before the nodes are ended for good."""
         self.packing: Any = None
         """The cold pools, if there are any (packing.py)."""
         self.classes: dict[str, str] = {}
@@ -373,6 +378,11 @@ class World:
         self.clients[host.name] = client
         return client
 
+    def serving_etcds(self, host: SimHost | None = None) -> list[SimEtcdServer]:
+        """Return the etcds that answer a program, or else those that answer any."""
+        client = self.clients.get(host.name) if host else None
+        return [] if self.etcd.is_down or (client and client._is_partitioned) else [self.etcd]
+
     def make_nodes(self) -> list[SimNode]:
         """Return the nodes to begin with, each on a host of its own."""
         return [SimNode(self, i + 1) for i in range(self._node_count)]
@@ -402,6 +412,7 @@ class World:
                 node.start()
                 nursery.start_soon(node.supervise)
             yield
+            self.on_end()
             for node in self.nodes:
                 if node.process is not None:
                     node.process.alive = False
@@ -494,6 +505,7 @@ class World:
 
         What no map names is a leftover, which reclaim may be about to remove.
         """
+        self.on_end()
         if self.packing:
             await self.packing.check()
         found = self.map()

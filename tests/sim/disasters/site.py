@@ -114,6 +114,10 @@ class DisasterSite(Site):
         """Return the etcds that answer a host."""
         return [e for e in self.etcds if e.quorum and not self._are_apart(e.quorum[0], host_name)]
 
+    def serving_etcds(self, host: Program | None = None) -> list[EtcdCluster]:
+        """See World."""
+        return self.etcds_at(host.host_name) if host else [e for e in self.etcds if e.quorum]
+
     def etcd_client(self, host: Program) -> RoamingClient:
         """See World."""
         client = RoamingClient(partial(self.etcds_at, host.host_name), host, self._etcd_rng)

@@ -1,0 +1,1 @@
+"""Compares the product's health with what the simulation knows (I20)."""
