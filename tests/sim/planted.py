@@ -20,6 +20,7 @@ from sheepfs.net import epoch_proofs, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim.planted_damage import IN_ENUMERATION
+from sim.planted_health import IN_HEALTH
 from sim.planted_lanes import (
     IN_LANES,
     drop_adopted_reads_with_their_link,
@@ -260,7 +261,7 @@ IN_AGEING = {
 }  # fmt: skip
 """What costs space or requests, and no byte of data."""
 
-ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
+ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS, **IN_HEALTH}
 ALL |= IN_ENUMERATION | IN_SEGMENTS | IN_SPLITS | IN_OUTAGES | IN_LANES | IN_RECOVERIES
 
 

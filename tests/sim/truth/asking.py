@@ -7,25 +7,30 @@ message, and draws no random number.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context
+from functools import cache
 from random import Random
 from typing import NamedTuple
 from unittest.mock import patch
 
 import trio
+from trio.testing import MockClock
 
+from fakes.drive import answer
 from fakes.memory_etcd import FakeEtcd
 from sheepfs.api.health import Health, get_health
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.node_status import NO_ANSWER
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sim.machine import HOST, SimEtcdServer
 from sim.network import SimHost
+from sim.truth.copies import Daemons, view_of
 from sim.world import SimNode, World
 from storaged.wiring import Services
 
@@ -45,7 +50,8 @@ class _Etcd(FakeEtcd):
 class _Link:
     """A daemon that answers. Make it in the world's thread, to which the store belongs."""
 
-    def __init__(self, node: SimNode, services: Services) -> None:
+    def __init__(self, node: SimNode, services: Services, views: ExitStack) -> None:
+        self._view = cache(lambda: views.enter_context(view_of(node)))
         self._services = services
         HOST.set(node.host)
         # A status must not use up a planned fault, or refresh what the store knows of its space.
@@ -59,15 +65,30 @@ class _Link:
         assert op is Op.STATUS, f"health asks for {op!r}, which this stand-in must learn"
         return self._services._answer(question) if question else json.loads(self._status)
 
+    async def call(self, op: Op, payload: bytes, *, oid: int, offset: int, span: int, **_):
+        """Serve a disk's map from the drive."""
+        try:
+            view = self._view()
+        except OSError as error:
+            raise UnreachableError(str(error)) from error
+        if op is Op.EXTENTS:
+            filled = sum(1 << block for block in view.places(oid))
+            return None, filled.to_bytes(BLOCKS_PER_OBJECT // 8, "little")
+        assert op is Op.READ, f"health asks for {op!r}, which this stand-in must learn"
+        (data,) = answer(view.read, [(oid, offset, span)])
+        if isinstance(data, SheepError):
+            raise data
+        return None, data
+
 
 def ask_health(
-    world: World, daemons: Mapping[SimNode, Services], viewpoint: Viewpoint, asker: SimHost
+    world: World, daemons: Daemons, viewpoint: Viewpoint, asker: SimHost
 ) -> Health | None:
     """Return the health as `asker` gets it; None if it gets an error."""
-    links = {}
+    links, views = {}, ExitStack()
     for node, services in daemons.items():
         try:
-            links[node.address] = Context().run(_Link, node, services)
+            links[node.address] = Context().run(_Link, node, services, views)
         except SheepError:
             continue  # Its drive has just failed.
 
@@ -84,7 +105,8 @@ def ask_health(
         catalog = Catalog(store := _Etcd(viewpoint.etcd), world.keys)
         try:
             config = await catalog.config()
-            return await get_health(Session(store, world.keys, catalog, config, connect))
+            with views:
+                return await get_health(Session(store, world.keys, catalog, config, connect))
         except SheepError:
             return None
 
@@ -98,4 +120,4 @@ def _run_apart(work: Callable[[], Awaitable[Health | None]]) -> Health | None:
         patch.object(trio, "sleep", lambda seconds: trio.lowlevel.checkpoint()),
         ThreadPoolExecutor(1) as thread,
     ):
-        return thread.submit(trio.run, work).result()
+        return thread.submit(trio.run, work, clock=MockClock(autojump_threshold=0)).result()

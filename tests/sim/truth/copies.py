@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from itertools import count
 
 from fakes.changing_maps import map_in
-from fakes.drive import Drive
+from fakes.drive import Drive, SegmentView
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import (
@@ -40,6 +40,13 @@ def listed(etcd: SimEtcdServer, keys: Keys) -> dict[str, VdiRecord | SnapshotRec
         for key, kv in etcd.keys.items()
         if key.startswith(prefix)
     }
+
+
+def view_of(node: SimNode) -> AbstractContextManager[SegmentView]:
+    """Open a node's drive, without taking descriptors that its daemon would get otherwise."""
+    disk = copy.copy(node.disk)
+    disk._fds, disk._next_fd = {}, count(1000)
+    return Drive(disk).view()
 
 
 class CopyCount:
@@ -89,16 +96,14 @@ class CopyCount:
 
     def _read_drive(self, node: SimNode, unread: list[tuple[int, int]]) -> None:
         """Skip a map that is damaged here or not yet logged: another drive or look will read it."""
-        disk = copy.copy(node.disk)
-        disk._fds, disk._next_fd = {}, count(1000)
-        with suppress(SheepError, OSError), Drive(disk).view() as view:
+        with suppress(SheepError, OSError), view_of(node) as view:
             for oid, version in unread:
                 with suppress(SheepError):
                     if view.version(oid) == version:
                         self._named[oid, version] = list(_named_by(view, oid))
 
 
-def _named_by(view, oid: int) -> Iterator[int]:
+def _named_by(view: SegmentView, oid: int) -> Iterator[int]:
     numbers = list(view.places(oid))
     for number, page in zip(numbers, view.blocks(oid, numbers), strict=True):
         if isinstance(page, SheepError):

@@ -1,0 +1,17 @@
+"""Planted bugs that make health lie, and that `truth/watch.py` finds."""
+
+from sheepfs.api.checks import copies, verdict
+
+
+def overlook_missing_copies(put):
+    """Health is `ok` while all groups are whole, whatever copies a disk lists."""
+    put(verdict, "CHECKS", [each for each in verdict.CHECKS if each is not copies.check_copies])
+
+
+def call_degraded_ok(put):
+    """Health is `ok` while no request waits."""
+    real = verdict.verdict_of
+    put(verdict, "verdict_of", lambda findings: real(findings).replace("degraded", "ok"))
+
+
+IN_HEALTH = {plant.__name__: plant for plant in (overlook_missing_copies, call_degraded_ok)}
