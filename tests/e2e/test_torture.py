@@ -70,6 +70,7 @@ def test_vms_work_without_any_one_host(tmp_path, site):
     report = json.loads(output)
     assert (report["site"], report["faults"].keys()) == (site, set(faults))
     assert report["operations"]["progress checks"] == len(faults)
+    assert report["operations"]["local reads in the C lane"]
     assert not list(tmp_path.iterdir())
 
 

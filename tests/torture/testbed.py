@@ -64,6 +64,10 @@ class Testbed:
         """Encrypt all traffic between the hosts. Call it before `build`."""
         self._cluster.secure = True
 
+    def set_variables(self, variables: dict[str, str]) -> None:
+        """Add to the environment of nodes and mounts. Call it before `build`."""
+        self._cluster.env.update(variables)
+
     def build(self, filesystem: str, light: bool, groups: int = 0) -> None:
         """Make the drives, and start everything."""
         cluster, layout = self._cluster, self._layout

@@ -15,6 +15,7 @@ from torture.direct_file import COLD_REGIONS, SCRATCH
 from torture.disk_model import SECTOR, Violation
 from torture.family import Family
 from torture.layout import Layout
+from torture.local_lane import check_local_lane, probe_variables
 from torture.moving_vm import MovingVm
 from torture.packing import Packing
 from torture.progress import BulkDisk, fill
@@ -47,6 +48,8 @@ class Trial:
         self.vms: list[MovingVm] = []
         self.guests: list[QemuGuest] = []
         self.mounts = [directory / name for name in layout.mounts]
+        self._directory = directory
+        self._checks_lane = layout.is_site and os.environ.get("SHEEPFS_KERNELS") != "0"
         self._filling: BulkDisk | None = None
         self.recorder = recorder
         self._packing: Packing | None = None
@@ -66,6 +69,8 @@ class Trial:
         """Start the cluster, and VMs with these names."""
         self.recorder.step(f"starting {self.layout} on {filesystem}")
         self._groups = FIRST_GROUPS * splitting
+        if self._checks_lane:
+            self.do(Testbed.set_variables, probe_variables(self._directory))
         self.do(Testbed.build, filesystem, light, self._groups)
         self._light = light
         think_s = LIGHT_THINK_S if light else THINK_S
@@ -198,6 +203,9 @@ class Trial:
         for vm in self.vms:
             with vm.pinned:
                 vm.verify()
+                if self._checks_lane:
+                    host = self.layout.host_of(self.mount_of(vm)).name
+                    check_local_lane(vm, self._directory, host, recorder, self.rng)
         self.family.verify()
         if self._filling:
             self._filling.verify(self.rng.choice(self.mounts), self.rng)
