@@ -22,7 +22,6 @@ from sheepfs.core.wire import Buffer
 if TYPE_CHECKING:
     from sheepfs.identity.credentials import Identity
 
-_SOCKET_BUFFER = 2 << 20
 _BACKLOG = 128
 """Listen backlog. A client queued behind thousands would time out anyway."""
 
@@ -137,8 +136,7 @@ class TcpTransport:
         sock.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
         for option, value in _KEEP_ALIVE.items():
             sock.setsockopt(stdlib_socket.IPPROTO_TCP, option, value)
-        for option in (stdlib_socket.SO_SNDBUF, stdlib_socket.SO_RCVBUF):
-            sock.setsockopt(stdlib_socket.SOL_SOCKET, option, _SOCKET_BUFFER)
+        # Set no buffer size: Linux would cut it to 208 KiB by default, and stop growing it.
         self.peer = "{}:{}".format(*sock.getpeername()[:2])
         self.is_local = sock.getpeername()[0] == sock.getsockname()[0]
         self._fd = self.fd = sock.detach()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -216,3 +217,12 @@ async def test_a_killed_program_resets_and_a_host_without_power_says_nothing(
     await near.wait_readable()
     with pytest.raises(ConnectionResetError):
         near.read(memoryview(bytearray(1)))
+
+
+async def test_tcp_leaves_the_size_of_its_buffers_to_the_kernel(nursery):
+    so_buf_lock = 72  # Has a bit for each buffer whose size a program has fixed.
+    *ends, _ = await Pair(TCP, TCP, "127.0.0.1").connected(nursery)
+    for end in ends:
+        with socket.fromfd(end.fd, socket.AF_INET, socket.SOCK_STREAM) as same:
+            assert not same.getsockopt(socket.SOL_SOCKET, so_buf_lock)
+        end.close()
