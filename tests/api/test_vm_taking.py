@@ -88,8 +88,8 @@ def fail_snapshots_of(patch, vdi):
 async def test_a_vm_is_one_set_with_a_state_disk_that_is_always_whole(client, two):
     fill = state_disks._fill
 
-    async def half(client, name, data):
-        await fill(client, name, data[:60])
+    async def half(access, draft, data):
+        await fill(access, draft, data[:60])
         raise SheepError("cut off")
 
     async with host(client, ["v1", "data"]) as here:
@@ -194,6 +194,17 @@ async def test_a_frozen_guest_is_taken_with_its_free_disks(client, two):
         await until(lambda: freezers(client))
         run = await run_now(client, "s")
         assert (run.warnings, await complete(client, run.tag)) == ({}, [WHOLE])
+
+
+@simulated
+async def test_a_first_state_that_is_cut_off_leaves_no_disk(client, two):
+    async def failing(*_):
+        raise SheepError("cut off")
+
+    async with host(client) as here:
+        here.patch.setattr(state_disks, "_fill", failing)
+        assert (await run_now(client, "s")).warnings[STATE].endswith("only its disks: cut off")
+        assert not [disk for disk in await vdis.list_all(client) if ".vms" in disk.name]
 
 
 @simulated

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from contextlib import asynccontextmanager
+from socket import gethostname
 
 import pytest
 from api.scheduling import add
@@ -12,12 +13,14 @@ from api.scheduling import add
 from backups.in_memory import BLOCK, restored
 from backups.sites import VM, sites
 from e2e.soak import slow
+from fakes.one_node import one_node
 from sheepfs.api.backups import repository as repositories
 from sheepfs.api.backups import sending, targets
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.verifying import verify
-from sheepfs.api.schedules import running, upkeep
+from sheepfs.api.hypervisor import local_vms
+from sheepfs.api.schedules import host_requests, running, state_disks, upkeep
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from storaged.replica.batched_reads import BatchedReads
@@ -64,6 +67,22 @@ async def run(site):
     ended = await running.run_now(site.client, "s")
     assert not ended.errors
     return ended
+
+
+async def test_a_new_state_disk_takes_few_requests_to_etcd(monkeypatch):
+    vms = [host_requests.Saving(key, key, 1) for key in "12345678"]
+
+    async def survey(*_):
+        return local_vms.Survey([], "", {vm.local_id: lambda _: b"archive" for vm in vms})
+
+    monkeypatch.setattr(local_vms, "survey", survey)
+    async with one_node() as site:
+        client, etcd = site.client, site.client.session.store
+        assert not await host_requests.save_states(client, gethostname(), vms[:1])
+        before = etcd.calls
+        assert not await host_requests.save_states(client, gethostname(), vms[1:])
+        await state_disks.delete_unused(client, [vm.vm_key for vm in vms])
+        assert etcd.calls - before < 46 * len(vms[1:])
 
 
 async def test_an_idle_run_costs_the_same_however_many_points_are_kept(tmp_path_factory, asked):

@@ -140,7 +140,10 @@ class Source:
             self._tables = new = await digests.tables_of(self._image, page, mask)
             self.digests[page] = before ^ digests.of_tables(new)
             for number, table in new.items():
-                now, then = array("Q", table), array("Q", old.pop(number, EMPTY_TABLE))
+                old_table = old.pop(number, EMPTY_TABLE)
+                if table == old_table and number not in lost:
+                    continue  # Most of a small or sparse disk's page is holes.
+                now, then = array("Q", table), array("Q", old_table)
                 for first, stop in index.runs_of(lost.get(number, b"")):
                     then[first:stop] = array("Q", (each ^ 1 for each in now[first:stop]))
                 for change in self._image.changes_in(number, now, then):

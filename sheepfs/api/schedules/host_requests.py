@@ -152,6 +152,7 @@ class VmServer:
         found = await local_vms.survey(self._hypervisor, await vdis.list_all(client), wanted)
         cluster = client.session.config.cluster
         errors = {vm.vm_key: f"no answer within {SAVE_S:g} s" for vm in vms}
+        creating = trio.Lock()
 
         async def save(vm: Saving) -> None:
             pack = found.packers.get(vm.local_id, lambda _: None)
@@ -162,7 +163,12 @@ class VmServer:
                         if archive is None:
                             raise SheepError(found.error or "its host no longer finds it")
                         await state_disks.write(
-                            client, vm.vm_key, archive, vm.copies, is_of_host=True
+                            client,
+                            vm.vm_key,
+                            archive,
+                            vm.copies,
+                            is_of_host=True,
+                            creating=creating,
                         )
                     errors.pop(vm.vm_key, None)
             except SheepError as error:

@@ -225,9 +225,7 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     if outcome.may_start(_EXPIRING):
         with outcome.reserve(_EXPIRING):
             if schedule.backup:
-                await state_disks.delete_unused(
-                    client, {vm.state.id for vm in found.vms if vm.state}
-                )
+                await state_disks.delete_unused(client, [vm.key for vm in found.vms])
             await expiry.expire(client, name, schedule, outcome, held.run.tag)
 
 

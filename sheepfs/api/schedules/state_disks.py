@@ -19,10 +19,17 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, MAX_BYTES, Archive, parse_domain, state_paths
 from sheepfs.api.names import is_temporary
-from sheepfs.api.open_vdi import open_vdi
+from sheepfs.api.open_vdi import OpenVdi
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.text import command
-from sheepfs.api.transfer.access import Access, as_temporary, free_name, image_info, incoming_name
+from sheepfs.api.transfer.access import (
+    Access,
+    ImageInfo,
+    as_temporary,
+    free_name,
+    image_info,
+    incoming_name,
+)
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import OWN_TAG
@@ -82,13 +89,20 @@ async def read(client: Client, disk: VdiInfo) -> Archive:
 
 
 async def write(
-    client: Client, vm_key: str, archive: bytes, copies: int, *, is_of_host: bool = False
+    client: Client,
+    vm_key: str,
+    archive: bytes,
+    copies: int,
+    *,
+    is_of_host: bool = False,
+    creating: trio.Lock | None = None,
 ) -> None:
     """Store a VM's archive, unless its state disk has it already. Call `prepare_folder` first.
 
     Args:
         copies: for a new state disk.
         is_of_host: refuse it if the host has lost a file that the former archive has.
+        creating: shared by concurrent calls, whose new disks would otherwise race for the next id.
 
     Raises:
         SheepError: the state disk has the former archive, or the new one.
@@ -101,30 +115,55 @@ async def write(
     if old and not _is_private(old):
         raise UsageError(f"{name} in the mount is not a file that only root can use: delete it")
     async with client.connect() as cluster:
-        access, draft = Access(cluster, exact_names=True), incoming_name(_DRAFT)
+        access = Access(cluster, exact_names=True)
+        if not old:
+            await _create(access, name, archive, copies, creating or trio.Lock())
+            return
         former = None
         with suppress(SheepError):  # A damaged archive is replaced.
-            stored = await _contents(access, old) if old else b""
+            stored = await _contents(access, old)
             if stored.startswith(archive):
                 return
             former = Archive.decode(stored)
         if former and is_of_host:
             _check_nothing_lost(former, Archive.decode(archive))
-        try:
-            if old:
-                await access.create_relative(image_info(old), draft, as_temporary(draft))
-                await _fill(client, draft, archive)
-                await access.snapshot(draft, "new", {OWN_TAG: "new"})
-                await access.roll_to(image_info(old), draft, "new")
-            else:
-                await access.create(draft, 0, copies, as_temporary(draft))
-                await client.catalog.vdis.update(draft, lambda new: replace(new, uid=0, gid=0))
-                await _fill(client, draft, archive)
-                await free_name(access, name)
-                await access.rename(draft, name)
-        finally:
-            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
-                await access.delete(draft)
+        await _renew(access, old, archive)
+
+
+async def _create(
+    access: Access, name: str, archive: bytes, copies: int, creating: trio.Lock
+) -> None:
+    """A first run does this for every VM, so it avoids the steps of `Access` that look up names."""
+    client, draft = Client.over(access.connection), incoming_name(_DRAFT)
+    try:
+        async with creating:
+            new = await vdis.create(client, draft, 0, copies=copies, birth=as_temporary(draft))
+        if new.uid or new.gid:
+            await client.catalog.vdis.update(draft, lambda record: replace(record, uid=0, gid=0))
+        await _fill(access, image_info(new), archive)
+        await free_name(access, name)
+        # The mark of a temporary disk stays, but has no effect under another name.
+        await client.catalog.vdis.rename(draft, name, vdi=new.id)
+        client.on_change()
+    except BaseException:
+        await _discard(access, draft)
+        raise
+
+
+async def _renew(access: Access, old: VdiInfo, archive: bytes) -> None:
+    draft = incoming_name(_DRAFT)
+    try:
+        await access.create_relative(image_info(old), draft, as_temporary(draft))
+        await _fill(access, await access.find(draft), archive)
+        await access.snapshot(draft, "new", {OWN_TAG: "new"})
+        await access.roll_to(image_info(old), draft, "new")
+    finally:
+        await _discard(access, draft)
+
+
+async def _discard(access: Access, draft: str) -> None:
+    with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+        await access.delete(draft)
 
 
 def _check_nothing_lost(former: Archive, new: Archive) -> None:
@@ -136,16 +175,21 @@ def _check_nothing_lost(former: Archive, new: Archive) -> None:
             raise SheepError(f"its host lacks {path}, which is saved. To put it back: {remedy}")
 
 
-async def _fill(client: Client, name: str, archive: bytes) -> None:
-    async with open_vdi(client, name, writable=True) as opened:
+async def _fill(access: Access, draft: ImageInfo, archive: bytes) -> None:
+    """Nobody else uses a draft, so this does not announce the writer as `open_vdi` would."""
+    access.connection.catalog.vdis.remember(draft.vdi, draft.name)
+    async with access.connection.opened(draft.vdi) as volume:
+        await volume.attach()
+        opened = OpenVdi(volume, writable=True)
         await opened.write(0, archive + bytes(-len(archive) % BLOCK_SIZE))
+        await opened.flush()
 
 
-async def delete_unused(client: Client, used: Collection[int]) -> None:
+async def delete_unused(client: Client, vm_keys: Collection[str]) -> None:
     """Delete the state disks of VMs whose disks are all gone, and the drafts of dead writers.
 
     Args:
-        used: the ids of state disks that are known to be needed.
+        vm_keys: those of the VMs that are known to exist.
     """
     disks = await vdis.list_all(client)
     ids, names = {disk.id for disk in disks}, {disk.name for disk in disks}
@@ -155,8 +199,9 @@ async def delete_unused(client: Client, used: Collection[int]) -> None:
         if is_draft and is_old and is_temporary(disk.name, disk.record):
             with suppress(SheepError):
                 await vdis.delete(client, disk.id, keep_s=0, with_snapshots=True)
+    used = set(map(name_of, vm_keys))
     for disk in (await among(client, disks)).values():
-        if disk.id in used:
+        if disk.name in used:
             continue
         taken = sorted(await snapshots.list_all(client, disk.id), key=lambda each: each.id)
         # A restore's snapshot records no set, and the VM's disks may still be on their way.
