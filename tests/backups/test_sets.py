@@ -18,6 +18,8 @@ from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.writing import write_point
+from sheepfs.api.hypervisor import local_vms
+from sheepfs.api.hypervisor.local_vms import DOMAIN, Sighting, Survey
 from sheepfs.api.schedules import grouping, manage, offsite, running, taking
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.vms import listing, saved
@@ -226,6 +228,40 @@ async def test_a_standby_keeps_a_replaced_disk_until_the_new_set_is_there(monkey
             done, disks = await manage.promote(second.client, "dr"), await disks_of(second)
             assert (done.behind, done.errors, done.disks.keys()) == ({}, {}, disks.keys())
             assert disks[A] == disks[B] == b"1" * BLOCK
+        target.requests_left = float("inf")
+        await manage.resume(second.client, "dr")
+        await run(second, "dr")
+        assert await disks_of(second) == await disks_of(first)
+
+
+@in_soak
+@pytest.mark.parametrize("is_folder_new", [True, False])
+async def test_a_standby_gives_back_a_name_that_was_in_a_folders_way(monkeypatch, is_folder_new):
+    one, inside = ["x.raw"], ["x.raw/b.raw", "x.raw/c.raw"]
+    old, new = (one, inside) if is_folder_new else (inside, one)
+
+    async def survey(_, disks, only=None):
+        return Survey([Sighting(DOMAIN, "db", written=[disk.id for disk in disks])])
+
+    monkeypatch.setattr(local_vms, "survey", survey)
+    async with two_sites() as (first, second, target):
+        for name in "a.raw", *old:
+            await make(first, name, b"1" * BLOCK)
+        await run(first, "out")
+        await run(second, "dr")
+        for name in old:
+            await vdis.delete(first.client, name, keep_s=0, with_snapshots=True)
+        if not is_folder_new:
+            await first.client.catalog.entries.delete("x.raw")
+        for name in new:
+            await make(first, name, b"2" * BLOCK)
+        await run(first, "out")
+        await fetch_all_but(second, monkeypatch, "a.raw")
+        target.requests_left = 0
+        for _ in range(2):
+            done, disks = await manage.promote(second.client, "dr"), await disks_of(second)
+            assert (done.behind, done.errors) == ({}, {})
+            assert {disks[name] for name in old} == {b"1" * BLOCK}
         target.requests_left = float("inf")
         await manage.resume(second.client, "dr")
         await run(second, "dr")

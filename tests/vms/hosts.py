@@ -99,11 +99,11 @@ async def save(site, archive):
     await state_disks.write(site.client, archive.uuid or archive.name, archive.encode(), 1)
 
 
-async def back_up(site, repository, tag, names, lost=(), vm="db", uuid=UUID, left_out=()):
+async def back_up(site, repository, tag, names, lost=(), vm="db", uuid=UUID, left_out=(), **facts):
     """Snapshot a set, and back up all of its members but `lost`."""
     names = [*names, state_disks.name_of(uuid or vm)]
     ids = tuple([(await site.find(name)).vdi for name in names])
-    vm_set = VmSet(ids, vm, uuid, "host1", ids[-1], left_out)
+    vm_set = VmSet(ids, vm, uuid, "host1", ids[-1], left_out, **facts)
     for name in names:
         await site.snapshot(name, tag, {VM_SET: vm_set.encode()})
         if name not in lost:

@@ -374,18 +374,83 @@ async def test_a_state_disk_that_reaches_the_standby_late_is_not_missed(tmp_path
         assert not (await manage.promote(standby.client, "s")).behind
 
 
-@in_soak
-async def test_a_standby_drops_a_deleted_vms_disk_whose_name_is_used_again(tmp_path):
+@asynccontextmanager
+async def with_standby(tmp_path):
     async with two_nights(tmp_path, ()) as (site, repository), one_node() as standby:
         await targets.add(standby.client, "nas", f"{tmp_path}/nas", f"{tmp_path}/key")
         await add(standby.client, standby="nas")
         await running.run_now(standby.client, "s")
-        for name in DISKS:
-            await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
+        yield site, repository, standby
+
+
+async def delete_disks(site):
+    for name in DISKS:
+        await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
+
+
+async def back_up_namesake(site, repository, names, lost=()):
+    """Create another VM that is also called `db`, and back it up."""
+    for name in names:
+        await site.create(name, 4096, 1)
+    await save(site, Archive(LIBVIRT, "db", domain(uuid=OTHER_UUID), STATE, {}, site.cluster))
+    await back_up(site, repository, "night-3", names, lost, uuid=OTHER_UUID)
+    await offsite.finish_run(site.client, repository)
+
+
+@in_soak
+@pytest.mark.parametrize("new", ["db.raw", "db.raw/system.raw"])
+async def test_a_standby_drops_a_deleted_vms_disk_whose_name_is_used_again(tmp_path, new):
+    async with with_standby(tmp_path) as (site, repository, standby):
+        await delete_disks(site)
+        await back_up_namesake(site, repository, [new])
+        await running.run_now(standby.client, "s")
+        done = await manage.promote(standby.client, "s")
+        assert (done.errors, done.behind) == ({}, {})
+        assert [name for name in standby.names if not name.startswith(".vms/")] == [new]
+
+
+@in_soak
+async def test_a_standby_keeps_a_disk_whose_successor_may_be_of_the_same_vm(tmp_path):
+    async with with_standby(tmp_path) as (site, repository, standby):
+        await delete_disks(site)
         await site.create("db.raw", 4096, 1)
         taken = await snapshots.create(site.client, "db.raw", "new")
         await sending.back_up(site.client, repository, taken.id)
         await offsite.finish_run(site.client, repository)
-        await running.run_now(standby.client, "s")
+        ((kept, why),) = (await manage.promote(standby.client, "s")).errors.items()
+        assert "its VM knows it as db.raw" in why
+        assert await nights(standby, ["data.raw", kept]) == b"22"
+
+
+@in_soak
+async def test_a_standby_keeps_a_vm_until_its_rebuilt_successor_is_whole(tmp_path):
+    async with with_standby(tmp_path) as (site, repository, standby):
+        await delete_disks(site)
+        await back_up_namesake(site, repository, DISKS, lost=["data.raw"])
         assert not (await manage.promote(standby.client, "s")).errors
-        assert not [name for name in standby.names if "replaced" in name]
+        assert await nights(standby) == b"22"
+
+
+@in_soak
+@pytest.mark.parametrize(
+    ("lost", "warning"),
+    [("b.raw", "all disks of VM db"), (state_disks.name_of(OTHER_UUID), "TPM state of db")],
+    ids=["disk", "state"],
+)
+async def test_a_whole_vm_does_not_hide_what_its_standby_namesake_lacks(tmp_path, lost, warning):
+    async with with_standby(tmp_path) as (site, repository, standby):
+        await back_up_namesake(site, repository, ["a.raw", "b.raw"], [lost])
+        await running.run_now(standby.client, "s")
+        await back_up(site, repository, "night-3", DISKS)
+        behind = (await manage.promote(standby.client, "s")).behind
+        assert warning in behind["a.raw"]
+        assert behind.keys().isdisjoint(DISKS)
+
+
+@in_soak
+async def test_a_standby_and_the_list_know_of_a_state_that_was_not_renewed(tmp_path):
+    async with with_standby(tmp_path) as (site, repository, standby):
+        assert (await saved.list_all(repository))[0].has_current_state
+        await back_up(site, repository, "night-3", DISKS, has_old_state=True)
+        assert not (await saved.list_all(repository))[0].has_current_state
+        assert "TPM state of db" in (await manage.promote(standby.client, "s")).behind["db.raw"]

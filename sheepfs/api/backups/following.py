@@ -13,7 +13,7 @@ Source: docs/internals/backup-targets.md.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Protocol
@@ -35,7 +35,7 @@ from sheepfs.feedback import note
 
 DELETED_KEEP_S = 7 * 86400
 _FORMER_NAME = INTERNAL + "replaced-name"
-"""Attribute of a disk that a standby has renamed to make way for a namesake."""
+"""Attribute of a disk that a standby has renamed to make way for a namesake or a folder."""
 
 
 class Steps(Protocol):
@@ -59,9 +59,36 @@ def name_aside(name: str, vdi: int) -> str:
 
 
 def former_name(disk: ImageInfo) -> str:
-    """Return the name that a disk has given up for a namesake; empty if it has not."""
+    """Return the name that a disk has given up to make way; empty if it has not."""
     name = disk.attributes.get(_FORMER_NAME, "")
-    return name if disk.name == name_aside(name, disk.vdi) else ""
+    is_aside = any(disk.name == name_aside(path, disk.vdi) for path in _with_folders(name))
+    return name if is_aside else ""
+
+
+def clashes(name: str, other: str) -> bool:
+    """Return whether two disks' names are equal, or one is a folder of the other."""
+    return name == other or name.startswith(f"{other}/") or other.startswith(f"{name}/")
+
+
+def _with_folders(name: str) -> Iterator[str]:
+    while name:
+        yield name
+        name = folder_of(name)
+
+
+async def free_path(access: Access, name: str) -> None:
+    """Clear a name of what deleted disks have left: their snapshots, and empty folders."""
+    for path in _with_folders(name):
+        await free_name(access, path)
+    await _delete_empty_folder(access, name)
+
+
+async def _delete_empty_folder(access: Access, name: str) -> None:
+    entries = access.connection.catalog.entries
+    folders = [path for path, entry in await entries.all() if not entry.target]
+    for folder in sorted(folders, reverse=True):
+        if f"{folder}/".startswith(f"{name}/"):
+            await entries.delete(folder)
 
 
 class Follower:
@@ -89,6 +116,8 @@ class Follower:
         """The points that each VM is to get."""
         self._kept: dict[int, tuple[ImageInfo, Point]] = {}
         """By id, the deleted disks that their VMs may still need, with their last points."""
+        self._wanted: dict[str, Point] = {}
+        self._deleted: list[Point] = []
 
     async def arrange(self, found: Catalogue, members: Collection[int]) -> dict[str, Point]:
         """Delete and rename disks. Return the points that can now be applied, by name.
@@ -105,6 +134,7 @@ class Follower:
             for name, point in found.current.items()
             if point.cluster != self._access.cluster
         }
+        self._wanted, self._deleted = dict(wanted), [disk.point for disk in found.deleted]
         for name, point in wanted.items():
             if vm_of(point) and self._matches(name):
                 self._of_vm[vm_of(point)].append(point)
@@ -125,21 +155,43 @@ class Follower:
                 wanted.pop(name, None)
         return {name: point for name, point in wanted.items() if self._matches(name)}
 
-    async def delete_replaced(self, applied: Collection[str]) -> None:
-        """After the updates, delete the disks whose VMs are now whole without them.
+    async def delete_replaced(self, applied: Collection[str]) -> list[str]:
+        """After the updates, delete the disks whose VMs are whole without them, or have ended.
 
         Args:
             applied: the names of the disks that are up to date.
+
+        Returns:
+            The names of the state disks of the VMs that have ended.
         """
+        ended = {vm for vm, points in self._of_vm.items() if self._has_ended(points, applied)}
         for disk, last in self._kept.values():
             points = self._of_vm[vm_of(last)]
             data = [point for point in points if not is_state(point)]
             # If only its state disk is left, the VM's new disks may not be in the target yet.
             is_whole = all(p.name in applied and not _needs(p, last) for p in data or points)
-            is_taken_by_other_vm = not data and last.name in applied
-            if is_whole or is_taken_by_other_vm:
+            if is_whole or vm_of(last) in ended:
                 with suppress(VdiNotFoundError):
                     await self._delete(await self._access.find_again(disk), last)
+        return [state.name for vm in ended for state in self._of_vm[vm]]
+
+    def _has_ended(self, points: Sequence[Point], applied: Collection[str]) -> bool:
+        """Return whether a VM has lost all its disks, and the name of one to another whole set.
+
+        A point that records no set proves nothing: it may be of a new disk of the same VM.
+        """
+        if not all(map(is_state, points)):
+            return False
+        lost = [last.name for last in self._deleted if _needs(points[0], last)]
+        wanted = self._wanted.values()
+        ready = {
+            (p.cluster, p.vdi) for p in wanted if p.name in applied or not self._matches(p.name)
+        }
+        return any(
+            all((heir.cluster, vdi) in ready for vdi in heir.vm_set.data_disks)
+            for heir in wanted
+            if heir.vm_set and any(clashes(heir.name, name) for name in lost)
+        )
 
     async def _load(self, members: Collection[int]) -> None:
         access = self._access
@@ -253,11 +305,8 @@ class Follower:
             return
         for disk in list(self._named.values()):
             if disk.name.startswith(f"{name}/") and disk.vdi in moving:
-                await self._rename(disk, name_aside(name, disk.vdi))
-        folders = [path for path, entry in await entries.all() if not entry.target]
-        for folder in sorted(folders, reverse=True):
-            if f"{folder}/".startswith(f"{name}/"):
-                await entries.delete(folder)
+                await self._move_aside(disk, out_of=name)
+        await _delete_empty_folder(self._access, name)
 
     def _is_displaced(self, disk: ImageInfo, point: Point) -> bool:
         """Return whether a disk is a copy of another disk of the point's cluster, of unknown fate.
@@ -271,12 +320,12 @@ class Follower:
         is_of_cluster = original.startswith(f"{point.cluster}/")
         return is_of_cluster and not is_ancestor and disk.vdi not in self._paired
 
-    async def _move_aside(self, disk: ImageInfo) -> None:
-        mark = {_FORMER_NAME: disk.name}
+    async def _move_aside(self, disk: ImageInfo, out_of: str = "") -> None:
+        mark = {_FORMER_NAME: former_name(disk) or disk.name}
         await self._client.catalog.vdis.update(
             disk.vdi, lambda old: replace(old, attributes=old.attributes | mark)
         )
-        await self._rename(disk, name_aside(disk.name, disk.vdi))
+        await self._rename(disk, name_aside(out_of or disk.name, disk.vdi))
 
     async def _rename(self, disk: ImageInfo, name: str) -> None:
         await free_name(self._access, name)

@@ -9,19 +9,27 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups.following import DELETED_KEEP_S, Steps, former_name, name_aside
+from sheepfs.api.backups.following import (
+    DELETED_KEEP_S,
+    Steps,
+    clashes,
+    former_name,
+    free_path,
+    name_aside,
+)
 from sheepfs.api.backups.points import Point, includes, versions_of
 from sheepfs.api.backups.sets import Sets, is_state
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
-from sheepfs.api.transfer.access import Access, ImageInfo, free_name, image_info
+from sheepfs.api.transfer.access import Access, ImageInfo, image_info
 from sheepfs.api.transfer.switching import UPDATED, is_same
-from sheepfs.core.errors import ConflictError
+from sheepfs.core.errors import ConflictError, SnapshotNotFoundError
 from sheepfs.core.names import INTERNAL
-from sheepfs.core.record_format import Record
+from sheepfs.core.record_format import LATER, Record
 from sheepfs.feedback import note
 from sheepfs.metadata.vm_sets import is_state_disk
 
@@ -41,6 +49,14 @@ class ReceivedSet(Record):
     """Each as `vdi/snapshot` in that cluster, separated by spaces."""
     has_state: bool = False
     """The set has a state disk. That is not among `snapshots`, so no disk goes back for it."""
+    has_old_state: bool = field(default=False, metadata=LATER)
+    """That state disk could not be renewed for this set."""
+    uuid: str = field(default="", metadata=LATER)
+
+    @property
+    def vm_key(self) -> str:
+        """See `VmSet.vm_key`. VMs of different hosts may have the same name."""
+        return self.uuid or self.vm
 
     def identities(self) -> list[str]:
         """Return those of its snapshots, as `Access.identity` gives them."""
@@ -53,14 +69,16 @@ def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
     Args:
         covered: the ids of all points that the standby should have.
     """
-    if not point.vm_set:
+    if not (own := point.vm_set):
         return ""
     members = (each for each in sets.members(point) if each.id in covered and not is_state(each))
     ids = sorted(f"{each.vdi}/{each.snapshot}" for each in members)
     if not sets.fits(point):
         ids.append(_MISSING)
-    received = ReceivedSet(point.vm_set.vm, point.cluster, " ".join(ids), bool(point.vm_set.state))
-    return received.encode().decode() if point.vm_set.vm or ids[1:] else ""
+    received = ReceivedSet(
+        own.vm, point.cluster, " ".join(ids), bool(own.state), bool(own.has_old_state), own.uuid
+    )
+    return received.encode().decode() if own.vm or ids[1:] else ""
 
 
 class Received:
@@ -103,6 +121,14 @@ class Received:
                 if not (each is agreed or name in busy or each.attributes.get(RECEIVED) in busy):
                     await self._access.delete_snapshot(each)
 
+    async def forget_sets(self, names: Collection[str]) -> None:
+        """Take disks out of their sets, so that no promotion misses their former siblings."""
+        for name in names:
+            for each in self._updates.get(name, ()):
+                if each.attributes.get(RECEIVED):
+                    with suppress(SnapshotNotFoundError):
+                        await self._access.annotate(each, {RECEIVED: ""})
+
     async def make_whole(self, steps: Steps) -> None:
         """Roll back the disks that are ahead of their siblings. It can be repeated after a kill."""
         await self.delete_outdated(())
@@ -119,45 +145,51 @@ class Received:
         """Return the snapshots of each VM's last set that has arrived whole."""
         agreed = sorted(map(self._agreed, self._updates.values()), key=lambda each: each.snapshot)
         sets = [(each, _set_of(each.attributes)) for each in agreed if self._is_whole(each)]
-        last = {own.vm: own for each, own in sets if own.vm and not is_state_disk(each.name)}
+        last = {own.vm_key: own for each, own in sets if own.vm and not is_state_disk(each.name)}
         identities = {one for own in last.values() for one in own.identities()}
         return [each for each, own in sets if identities.intersection(own.identities())]
 
     async def _give_name_back(self, disk: ImageInfo) -> None:
-        """Undo that a disk has made way for a namesake whose set has not arrived."""
+        """Undo that a disk has made way for disks whose set has not arrived."""
         if not (name := former_name(disk)):
             return
         client = Client.over(self._access.connection)
-        if updates := self._updates.get(name):
-            if self._is_whole(namesake := self._agreed(updates)):
-                raise ConflictError(f"its VM knows it as {name}, which is now another disk")
-            await client.catalog.claims.check_not_open(name, namesake.vdi)
-            await vdis.rename(client, namesake.vdi, aside := name_aside(name, namesake.vdi))
-            note(f"the newer {name} is now {aside}")
-        await free_name(self._access, name)
+        rivals = [self._agreed(own) for other, own in self._updates.items() if clashes(name, other)]
+        for rival in rivals:
+            if self._is_whole(rival):
+                raise ConflictError(f"its VM knows it as {name}, but {rival.name} is another disk")
+            await client.catalog.claims.check_not_open(rival.name, rival.vdi)
+        for rival in rivals:
+            # The shorter name is that of the folder, which a disk inside it has to leave.
+            aside = name_aside(min(name, rival.name, key=len), rival.vdi)
+            await vdis.rename(client, rival.vdi, aside)
+            note(f"the newer {rival.name} is now {aside}")
+        await free_path(self._access, name)
         await vdis.rename(client, disk.vdi, name)
         note(f"{disk.name} is {name} again, because its VM's next backup has not fully arrived")
 
     def broken(self) -> dict[str, str]:
         """Return the disks that are ahead of a sibling and cannot go back, each with its VM."""
         agreed = [self._agreed(updates) for updates in self._updates.values()]
-        vms = {each.name: _set_of(each.attributes).vm for each in agreed}
+        sets = {each.name: _set_of(each.attributes) for each in agreed}
         data = (each for each in agreed if not is_state_disk(each.name))
-        whole = {vms[each.name] for each in data if self._is_whole(each)} - {""}
+        whole = {sets[each.name].vm_key for each in data if self._is_whole(each)} - {""}
         reached = versions_of(self._present, {})
         return {
-            each.name: vms[each.name]
+            each.name: sets[each.name].vm
             for each in agreed
-            if vms[each.name] not in whole
-            and not all(includes(reached, one) for one in _set_of(each.attributes).identities())
+            if sets[each.name].vm_key not in whole
+            and not all(includes(reached, one) for one in sets[each.name].identities())
         }
 
     def without_state(self) -> dict[str, str]:
-        """Return the disks whose set has arrived without its state disk, each with its VM."""
+        """Return the disks whose set has arrived without a current state, each with its VM."""
         sets = {each.name: _set_of(each.attributes) for each in self._last_whole()}
-        with_state = {own.vm for name, own in sets.items() if is_state_disk(name)}
+        with_state = {own.vm_key for name, own in sets.items() if is_state_disk(name)}
         return {
-            name: own.vm for name, own in sets.items() if own.has_state and own.vm not in with_state
+            name: own.vm
+            for name, own in sets.items()
+            if own.has_old_state or (own.has_state and own.vm_key not in with_state)
         }
 
     async def _roll_back(self, agreed: ImageInfo, later: Sequence[ImageInfo]) -> None:

@@ -224,13 +224,13 @@ async def apply(
             disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
         }
         await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
-        if follower:
-            await follower.delete_replaced(current)
+        ended = await follower.delete_replaced(current) if follower else []
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
     if any(marks.values()):
         async with _received(client, name) as received:
             await received.delete_outdated(outcome.busy)
+            await received.forget_sets(ended)
     _summarize(outcome, target, current, has_matches=bool(points))
 
 

@@ -41,6 +41,8 @@ class VmBackup:
     """The id of the point with the definition; empty if none was saved."""
     uncovered: tuple[str, ...]
     """What the VM had, but this backup lacks."""
+    has_current_state: bool = True
+    """False if it has an earlier run's definition, or none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ class SavedVm:
     @property
     def has_current_state(self) -> bool:
         """False if a restore would bring an earlier run's definition, or none."""
-        return {_NO_STATE, _OLD_STATE}.isdisjoint(self.uncovered)
+        return not self.backups or self.backups[-1].has_current_state
 
 
 async def list_all(repository: Repository) -> list[SavedVm]:
@@ -137,9 +139,8 @@ def _describe(members: Sequence[Point], names: dict[str, str], earlier_state: st
     disks = sorted((each for each in members if each.vdi != vm_set.state), key=lambda p: p.name)
     own_state = next((point.id for point in members if point.vdi == vm_set.state), "")
     state = (own_state or earlier_state) if vm_set.state else ""
-    uncovered = [] if state else [_NO_STATE]
-    if state and (vm_set.has_old_state or not own_state):
-        uncovered.append(_OLD_STATE)
+    has_current_state = bool(own_state) and not vm_set.has_old_state
+    uncovered = [] if has_current_state else [_OLD_STATE if state else _NO_STATE]
     for vdi in vm_set.left_out:
         if name := names.get(f"{first.cluster}/{vdi}"):
             uncovered.append(f"{name} is backed up separately, for sheepctl backup restore")
@@ -156,6 +157,7 @@ def _describe(members: Sequence[Point], names: dict[str, str], earlier_state: st
         size=sum(point.size for point in disks),
         state=state,
         uncovered=tuple(uncovered),
+        has_current_state=has_current_state,
     )
 
 
