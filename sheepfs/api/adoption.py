@@ -180,6 +180,7 @@ async def swap_contents(cluster: Cluster, first: str, second: str) -> str:
                 disk, map=source.map, maps=source.maps, family=source.family,
                 size=max(disk.size, source.size), allocated=source.allocated,
                 generation=max(disk.generation, source.last_generation), is_moving=source.is_moving,
+                postponed_pool=0, move_problem="",
             )  # fmt: skip
             changed = await _reopened(cluster, changed, layers[disk.id], draft)
             # If both are doubtful, nobody has said that the second is right by now.

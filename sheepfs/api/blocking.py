@@ -459,6 +459,10 @@ class Vdi(VdiInfo):
         """Make a clone independent of its origin."""
         return self._changed(vdis.flatten)
 
+    def cancel_move(self) -> Vdi:
+        """Stop flattening it, and take back an unfinished change of its copies or class."""
+        return self._changed(vdis.cancel_move)
+
     def rollback(self, snapshot: Ref, *, now: bool = False) -> Vdi:
         """Roll it back to a snapshot, given by its tag, name or id; `now` skips the trash."""
         return self._changed(snapshots.rollback, snapshot, keep_s=0 if now else TRASH_KEEP_S)

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import trio
 
+from sheepfs.api.analysis.moves import describe_move
 from sheepfs.api.client import Client
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
@@ -19,7 +20,14 @@ from sheepfs.core.device_classes import candidates, check_class, class_shortfall
 from sheepfs.core.errors import NotAFolderError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES, REQUIRED_BY_CLASSES, level_of
 from sheepfs.core.names import check_size_in, check_vdi_name, folder_of
-from sheepfs.core.pools import ANY, DEVICE_CLASSES, class_of_pool, describe_pool, make_pool
+from sheepfs.core.pools import (
+    ANY,
+    DEVICE_CLASSES,
+    changed_pool,
+    class_of_pool,
+    describe_pool,
+    make_pool,
+)
 from sheepfs.core.quoting import command, excerpt
 from sheepfs.core.records import EntryRecord, NodeWish, SnapshotRecord, VdiRecord
 from sheepfs.feedback import note
@@ -125,17 +133,23 @@ async def prepare_move(client: Client, record: VdiRecord | SnapshotRecord, chose
         NoSpaceError: the data does not fit.
         TerminalError: too many drives of the class are down.
     """
-    pool = make_pool(record.copies, chosen)
+    before = record.target_pool if isinstance(record, VdiRecord) else record.pool
+    pool = changed_pool(before, device_class=chosen)
     found = await _map_with_classes(client.session)
     check_class(found, pool)
+    check_takes_writes(found, pool)
+    await prepare(client, pool, record.size)
+    await check_room(client, record, pool)
+
+
+def check_takes_writes(found: ClusterMap, pool: int) -> None:
+    """Raise TerminalError if too many drives are down for a move to a pool."""
     # A move redirects the VM's writes at once, and cannot be taken back while they wait.
     if not _takes_writes(found, pool):
         raise TerminalError(
             f"the pool of {describe_pool(pool)} takes no writes now, so the disk would stall"
             " there: too few of its drives are up. See sheepctl cluster status"
         )
-    await prepare(client, pool, record.size)
-    await check_room(client, record, pool)
 
 
 async def check_room(client: Client, record: VdiRecord | SnapshotRecord, pool: int) -> None:
@@ -194,7 +208,5 @@ async def note_other_default(client: Client, clone: VdiInfo) -> None:
 
 
 def say_move(name: str, record: VdiRecord) -> str:
-    """Describe a move that has not finished, and how to finish it."""
-    target = record.device_class or ANY
-    again = command("sheepctl vdi class", name, target)
-    return f"{name} has not finished its move to {target}. If that was interrupted, run: {again}"
+    """Describe a move that has not finished."""
+    return f"{name} is {describe_move(record)}"

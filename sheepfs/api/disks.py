@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from sheepfs.api.analysis.moves import describe_move
 from sheepfs.api.records import VdiColdPolicy
 from sheepfs.api.session import Session
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
@@ -51,6 +52,8 @@ def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
     of_adoption = ("doubt_maps", "decided_in", "found_in")
     for internal in ("generation", "maps", "touched_after", "reserved_size", *of_adoption):
         del facts[internal]
+    del facts["postponed_pool"]
+    facts["is_moving"], facts["move"] = record.changes_pool, describe_move(record)
     facts["attributes"] = {key: text for key, text in record.attributes.items() if key != ORIGIN}
     facts["device_class"] = record.device_class or ANY
     return {"name": name, **facts, "held_by": holder or None}

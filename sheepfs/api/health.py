@@ -23,7 +23,6 @@ from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
 from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
-from sheepfs.api.disk_classes import say_move
 from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
@@ -34,7 +33,7 @@ from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
 from sheepfs.core.node_status import Statuses, answering, reports_of
 from sheepfs.core.quoting import cause
-from sheepfs.core.records import RecoveryRecord
+from sheepfs.core.records import RecoveryRecord, VdiRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery import admission, hold, sources
@@ -136,11 +135,14 @@ async def health_with(
     drives: Mapping[int, Drive] | None = None,
     cold: ColdSettings | None = None,
     backups: BackupState | None = None,
+    disks: Sequence[tuple[str, VdiRecord, int]] | None = None,
 ) -> Health:
     """Like `get_health`, from what was already fetched. This alone gathers the other facts."""
     reports = reports_of(statuses)
     if members is None:
         members = await session.store.members()
+    if disks is None:
+        disks = await session.catalog.vdis.all()
     marked = await marked_disks(session.catalog) if cluster_map.restore else {}
     backups = backups or await _backup_state(session)
     facts = Facts(
@@ -150,7 +152,8 @@ async def health_with(
         cold or await read_settings(session, cluster_map),
         drives or await drives_for_health(session, cluster_map, reports),
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
-        copies=await survey_copies(session, cluster_map, answering(reports)),
+        copies=await survey_copies(session, cluster_map, answering(reports), disks),
+        moves={name: record for name, record, _ in disks if record.has_move},
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
         backups=backups,
@@ -210,14 +213,15 @@ async def get_status(session: Session) -> ClusterStatus:
     reports = await session.reports(cluster_map)
     drives = await drives_for_health(session, cluster_map, reports)
     backups = await _backup_state(session)
-    health = await health_with(session, cluster_map, reports, drives=drives, backups=backups)
-    named = await session.catalog.vdis.all()
-    vdis = [record for _, record, _ in named]
-    moves = [say_move(name, disk) for name, disk, _ in named if disk.is_moving]
+    disks = await session.catalog.vdis.all()
+    health = await health_with(
+        session, cluster_map, reports, drives=drives, backups=backups, disks=disks
+    )
+    vdis = [record for _, record, _ in disks]
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
-        replace(health, activity=(*health.activity, *moves)),
+        health,
         len(vdis),
         tuple(node_statuses(cluster_map, reports, drives)),
         provisioned_bytes=sum(vdi.size for vdi in vdis),

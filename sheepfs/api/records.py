@@ -48,8 +48,13 @@ class VdiInfo:
 
     @property
     def is_moving(self) -> bool:
-        """Whether a move to `device_class` is under way, or was interrupted."""
-        return self.record.is_moving
+        """Whether a change of its class or copies has not finished."""
+        return self.record.changes_pool
+
+    @property
+    def is_flattening(self) -> bool:
+        """Whether flattening has begun, and not finished."""
+        return self.record.is_flattening
 
     @classmethod
     def of(cls, name: str, record: VdiRecord, holder: str = "") -> Self:

@@ -11,6 +11,7 @@ from sheepfs.api.names import mount_name
 from sheepfs.api.records import Deleted, RolledBack, TrashItem, VdiInfo
 from sheepfs.api.text import printable
 from sheepfs.api.vdis import check_ref, check_text
+from sheepfs.cluster.holder_requests import ahead_of_move
 from sheepfs.core.errors import StillHeldError, UsageError, VdiNotFoundError
 from sheepfs.core.records import Purpose
 from sheepfs.feedback import note
@@ -127,10 +128,14 @@ async def undo_rollback(client: Client, item: TrashItem) -> RolledBack | None:
 async def _undo_with_resync(client: Client, item: TrashItem, vdi: VdiInfo) -> int:
     """Restore crashed contents as a disk, so that they cannot expire, and roll to its snapshot."""
     catalog = client.catalog
-    async with client.connect() as cluster:
-        # The rollback would refuse it too, but only after all the work.
+
+    async def check_free() -> None:
         lock = await catalog.store.get(catalog.keys.lock(vdi.id))
         await catalog.claims.check(vdi.name, vdi.record, lock, Purpose.WORK)
+
+    async with client.connect() as cluster:
+        # The rollback would refuse it too, but only after all the work.
+        await ahead_of_move(catalog, vdi.id, check_free)
         await catalog.claims.check_not_open(vdi.name, vdi.id)
         name = await catalog.trash.restore(item.id)
         cluster.names_changed()

@@ -7,11 +7,14 @@ etcd does not answer, and VdiNotFoundError when its disk is not there.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, TypeAlias
 
+import trio
+
 from sheepfs.api import audit, disk_classes, disks
+from sheepfs.api.analysis.moves import cancel_command, describe_move
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.names import find_vdi, vdi_only
@@ -36,9 +39,9 @@ from sheepfs.core.errors import (
     UsageError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.geometry import OBJECT_SIZE, pool_of_layer
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
-from sheepfs.core.pools import make_pool
+from sheepfs.core.pools import changed_pool, copies_in, make_pool
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.feedback import note, steps
 from sheepfs.metadata import audit_events
@@ -46,13 +49,16 @@ from sheepfs.metadata.activity import with_activity
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.metadata.snapshot_records import check_clocks, check_deletable
+from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
     from sheepfs.api.analysis.replica_check import Report
+    from sheepfs.cluster.cluster import Cluster
 
 Ref: TypeAlias = str | int
 """An exact name, or an id."""
+_LAST_LOOK_S = 2.0
 
 
 async def get(client: Client, vdi: Ref) -> VdiInfo:
@@ -480,24 +486,63 @@ async def check(client: Client, vdi: Ref, *, deep: bool = False) -> Report:
     return await Checker(client.session, (await get(client, vdi)).record, deep).run()
 
 
-@contextmanager
-def _rewriting(title: str) -> Iterator[OnProgress]:
-    """Show the progress of a rewrite. Its lack of room is a NoSpaceError on whichever host."""
+@asynccontextmanager
+async def _watching_move(
+    client: Client, disk: VdiInfo, title: str
+) -> AsyncIterator[tuple[Cluster, OnProgress]]:
+    """Connect, and show a move's progress. Its lack of room is a NoSpaceError on whichever host."""
     try:
-        with steps(title, OBJECT_SIZE) as shown:
-            yield shown
-    except RefusedByHolderError as error:
-        if error.code is ErrorCode.NO_SPACE:
+        async with client.connect() as cluster:
+            with steps(title, OBJECT_SIZE) as shown:
+                yield cluster, shown
+    except BaseException as error:
+        await _note_unfinished(client, disk)
+        if isinstance(error, RefusedByHolderError) and error.code is ErrorCode.NO_SPACE:
             raise NoSpaceError(str(error)) from error
         raise
 
 
+async def _note_unfinished(client: Client, disk: VdiInfo) -> None:
+    """Tell a user who no longer watches that the move goes on, if it does."""
+    state = f"if the move of {disk.name} has begun, it goes on"
+    with trio.move_on_after(_LAST_LOOK_S, shield=True), suppress(*NO_ANSWER):
+        try:
+            name, record = await get_record(client, disk.id)
+        except VdiNotFoundError:
+            return
+        if not record.has_move:
+            return
+        state = f"{name} is {describe_move(record)}. The move goes on"
+    note(f"{state} while any mount runs. To cancel it: {cancel_command(disk.name)}")
+
+
 async def flatten(client: Client, vdi: Ref, on_progress: OnProgress | None = None) -> VdiInfo:
-    """Make a clone independent of its origin. Progress goes to `feedback` by default."""
+    """Make a clone independent of its origin. Progress goes to `feedback` by default.
+
+    If the call is interrupted, the mounts finish the work; `cancel_move` stops it.
+    """
     found = await get(client, vdi)
-    async with client.connect() as cluster:
-        with _rewriting(f"flattening {found.name}") as shown:
-            await cluster.flatten(found.id, on_progress or shown)
+    async with _watching_move(client, found, f"flattening {found.name}") as (cluster, shown):
+        await cluster.flatten(found.id, on_progress or shown)
+    return await get(client, found.id)
+
+
+async def cancel_move(client: Client, vdi: Ref, on_progress: OnProgress | None = None) -> VdiInfo:
+    """Stop flattening a disk, and take back an unfinished change of its copies or class.
+
+    Going back is a move too, and raises as `set_class` does. A disk without a move stays as it is.
+    """
+    from sheepfs.api import cold_policies
+
+    found = await get(client, vdi)
+    if not found.record.has_move:
+        return found
+    former = pool_of_layer(found.record.map)
+    if found.is_moving and former != found.record.pool:
+        await cold_policies.check_new_copies(client, found, copies_in(former))
+        disk_classes.check_takes_writes(await client.session.cluster_map(), former)
+    async with _watching_move(client, found, f"moving {found.name} back") as (cluster, shown):
+        await cluster.cancel_move(found.id, on_progress or shown)
     return await get(client, found.id)
 
 
@@ -511,12 +556,12 @@ async def set_copies(
     check_copies(copies)
     found = await get(client, vdi)
     await cold_policies.check_new_copies(client, found, copies)
-    pool = make_pool(copies, found.record.device_class)
+    pool = changed_pool(found.record.target_pool, copies)
     await disk_classes.prepare(client, pool, found.size)
     await disk_classes.check_room(client, found.record, pool)
-    async with client.connect() as cluster:
-        with _rewriting(f"copying {found.name}") as shown:
-            await cluster.change_copies(found.id, copies, on_progress or shown)
+    title = f"copying {found.name}"
+    async with _watching_move(client, found, title) as (cluster, shown):
+        await cluster.change_copies(found.id, copies, on_progress or shown)
     return await get(client, found.id)
 
 
@@ -525,8 +570,7 @@ async def set_class(
 ) -> VdiInfo:
     """Move a disk to `ssd` or `hdd` drives, or to `any`, also while it is in use.
 
-    Its snapshots and clones stay where they are. After an interruption, the next call copies
-    what is left. Progress goes to `feedback` by default.
+    Its snapshots and clones stay where they are. For progress and interruptions, see `flatten`.
 
     Raises:
         UsageError: the class has too few hosts for the disk's copies.
@@ -537,9 +581,9 @@ async def set_class(
     if found.device_class == device_class and not found.is_moving:
         return found
     await disk_classes.prepare_move(client, found.record, chosen)
-    async with client.connect() as cluster:
-        with _rewriting(f"moving {found.name} to {device_class}") as shown:
-            await cluster.change_class(found.id, chosen, on_progress or shown)
+    title = f"moving {found.name} to {device_class}"
+    async with _watching_move(client, found, title) as (cluster, shown):
+        await cluster.change_class(found.id, chosen, on_progress or shown)
     snapshots = await client.catalog.snapshots.of(found.id)
     if left := sum(each.record.device_class != chosen for each in snapshots):
         note(f"snapshots do not move: {found.name} has {left}, whose space stays in use")

@@ -1,6 +1,7 @@
 """Background resync, by any mount, of VDIs whose holder died.
 
-A VDI that was deleted while in use then moves to the trash.
+A VDI that was deleted while in use then moves to the trash. The same scan finds the
+unfinished moves (background_moves.py).
 
 Always holds:
 - The resync yields at once to anybody who wants the VDI (`Volume.resync`).
@@ -12,12 +13,15 @@ from __future__ import annotations
 
 import logging
 import random
+from collections.abc import Collection, Iterable
 
 import trio
 
+from sheepfs.cluster.background_moves import background_moves
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import CorruptError, HeldElsewhereError, SheepError, VdiNotFoundError
 from sheepfs.core.names import DELETED
+from sheepfs.core.records import VdiRecord
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
@@ -55,22 +59,24 @@ async def resync_abandoned(cluster: Cluster) -> None:
 
     async with (
         trio.open_nursery() as nursery,
+        background_moves(cluster) as moves,
         cluster.store.watch(cluster.keys.locks, poll_s=POLL_S) as hints,
     ):
         async for _ in hints:
             await trio.sleep(PAUSE_S)
             try:
-                found, scanned = await _scan(cluster)
+                vdis, locks = await _scan(cluster)
             except SheepError as error:
                 log.debug("disks cannot be listed: %s", error)
                 continue
+            moves.review(vdis, locks)
             now = trio.current_time()
             not_before = {vdi: when for vdi, when in not_before.items() if when > now}
-            for vdi in found:
+            for vdi in _abandoned(cluster, vdis, locks):
                 if vdi not in busy and vdi not in not_before:
                     busy.add(vdi)
                     nursery.start_soon(work, vdi)
-            if (rest_s := scanned / SCANNED_PER_S - PAUSE_S) > 0:
+            if (rest_s := len(vdis) / SCANNED_PER_S - PAUSE_S) > 0:
                 await trio.sleep(random.uniform(0, 2 * rest_s))
 
 
@@ -79,21 +85,24 @@ async def abandoned(cluster: Cluster) -> list[int]:
 
     Raises: SheepError.
     """
-    return (await _scan(cluster))[0]
+    return _abandoned(cluster, *await _scan(cluster))
 
 
-async def _scan(cluster: Cluster) -> tuple[list[int], int]:
-    """Also return the number of all VDIs."""
+async def _scan(cluster: Cluster) -> tuple[list[tuple[str, VdiRecord, int]], set[str]]:
+    """Return all VDIs, and the keys of all locks."""
     held, _ = await cluster.store.list(cluster.keys.locks)
-    locks = {kv.key for kv in held}
-    vdis = await cluster.catalog.vdis.all_alive()
-    found = [
+    return await cluster.catalog.vdis.all_alive(), {kv.key for kv in held}
+
+
+def _abandoned(
+    cluster: Cluster, vdis: Iterable[tuple[str, VdiRecord, int]], locks: Collection[str]
+) -> list[int]:
+    return [
         record.id
         for name, record, _ in vdis
         if (not record.clean or name.startswith(DELETED))
         and cluster.keys.lock(record.id) not in locks
     ]
-    return found, len(vdis)
 
 
 async def resync(cluster: Cluster, vdi: int) -> None:

@@ -58,7 +58,7 @@ from sheepfs.core.names import (
     split_name,
     user_attributes,
 )
-from sheepfs.core.pools import DEVICE_CLASSES, make_pool
+from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, make_pool
 from sheepfs.core.records import LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
@@ -112,12 +112,13 @@ class Cluster:
         self._attributes = FileAttributes(catalog, router, self.volumes, self._remote)
         transactions = LayerTransactions(catalog, router)
         self._snapshots = Snapshots(catalog, router, transactions)
+        self.rewriting = Rewriting(catalog, transactions)
         self._operations = HolderOperations(
             catalog,
             self.attachments,
             self._snapshots,
             GroupSnapshots(catalog, self._snapshots, self._opened_vdi),
-            Rewriting(catalog, transactions),
+            self.rewriting,
             self.sharing,
         )
         self._default_copies = DEFAULT_COPIES
@@ -446,7 +447,7 @@ class Cluster:
 
     async def flatten(self, vdi: int, on_progress: OnProgress = ignore_progress) -> None:
         """Cut a clone loose from its origin."""
-        await self._at_holder(vdi, "flatten", {}, on_progress)
+        await self._move(vdi, "flatten", {}, on_progress)
 
     async def change_copies(
         self, vdi: int, copies: int, on_progress: OnProgress = ignore_progress
@@ -454,20 +455,43 @@ class Cluster:
         """Change a VDI's number of replicas."""
         check_copies(copies)
         _, record, _ = await self.catalog.vdis.find(vdi)
-        await self.prepare_pool(make_pool(copies, record.device_class))
-        await self._at_holder(vdi, "copies", {"copies": str(copies)}, on_progress)
+        await self.prepare_pool(changed_pool(record.target_pool, copies))
+        await self._move(vdi, "copies", {"copies": str(copies)}, on_progress)
 
     async def change_class(
         self, vdi: int, device_class: str, on_progress: OnProgress = ignore_progress
     ) -> None:
         """Move a VDI's data to the drives of a class; empty: of any."""
         _, record, _ = await self.catalog.vdis.find(vdi)
-        await self.prepare_pool(make_pool(record.copies, device_class))
+        await self.prepare_pool(changed_pool(record.target_pool, device_class=device_class))
+        await self._move(vdi, "class", {"class": device_class}, on_progress)
+
+    async def cancel_move(self, vdi: int, on_progress: OnProgress = ignore_progress) -> None:
+        """Stop flattening a VDI, and take back an unfinished change of its copies or class."""
+        await self._move(vdi, "cancel move", {}, on_progress)
+
+    async def _move(
+        self, vdi: int, what: str, arguments: dict[str, str], on_progress: OnProgress
+    ) -> None:
+        """Have a VDI's holder record a wish, and wait until it is fulfilled.
+
+        Cancellation: once the wish is recorded, mounts go on with it (background_moves.py).
+        """
         for _ in range(MOVE_TRIES):
             # A VM that starts meanwhile gets the VDI. Its mount is then asked to move the rest.
             with suppress(LetGoError):
-                return await self._at_holder(vdi, "class", {"class": device_class}, on_progress)
-        raise RetryableError("the disk keeps changing hands: repeat the command to move the rest")
+                return await self._at_holder(vdi, what, arguments, on_progress)
+        raise RetryableError("the disk keeps changing hands, so its move cannot be watched")
+
+    async def resume_move(self, vdi: int) -> None:
+        """Finish a VDI's move in this process. Raises as `Rewriting.finish`."""
+        async with self._opened_vdi(vdi) as volume:
+            try:
+                await self.rewriting.finish(volume)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await volume.give_back()
+        self._listing.forget()
 
     async def prepare_pool(self, pool: int) -> None:
         """Ask the leader for a pool, and wait until the map has it. Raises UnreachableError."""

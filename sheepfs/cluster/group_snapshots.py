@@ -16,6 +16,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.cluster.holder_requests import ahead_of_move
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
 from sheepfs.metadata.catalog import Catalog
@@ -124,7 +125,7 @@ class GroupSnapshots:
         async with self._opened(vdi) as volume:
             self._catalog.vdis.remember(vdi, volume.name)
             try:
-                await volume.borrow()
+                await ahead_of_move(self._catalog, vdi, volume.borrow)
             except HeldElsewhereError as error:
                 raise UsageError(
                     f"{first.name} and {volume.name} are not in use by the same host, so they"

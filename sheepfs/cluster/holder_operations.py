@@ -74,12 +74,13 @@ class HolderOperations:
             "clone with size and mode": clone,
             "freeze": lambda volume, words, _: snapshots.freeze(volume),
             "flatten": lambda volume, words, on_progress: rewriting.flatten(volume, on_progress),
-            "copies": lambda volume, words, on_progress: rewriting.change_copies(
-                volume, int(words["copies"]), on_progress
+            "copies": lambda volume, words, on_progress: rewriting.change_pool(
+                volume, on_progress, copies=int(words["copies"])
             ),
-            "class": lambda volume, words, on_progress: rewriting.change_class(
-                volume, words["class"], on_progress
+            "class": lambda volume, words, on_progress: rewriting.change_pool(
+                volume, on_progress, device_class=words["class"]
             ),
+            "cancel move": lambda volume, words, on_progress: rewriting.cancel(volume, on_progress),
             "resize": lambda volume, words, _: self._resize(volume, int(words["size"])),
             "grow": lambda volume, words, _: _grow(volume, int(words["size"])),
             "limit": lambda volume, words, _: _limit(volume, words),

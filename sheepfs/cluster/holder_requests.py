@@ -48,6 +48,8 @@ RELEASE_S = 2.0
 GIVE_WAY = "give way"
 HAND_OVER = "hand over"
 WAY_TIMEOUT_S = 5.0
+WAY_TRIES = 3
+"""Another mount may pick a move up just after its holder has yielded."""
 WAY_LEASE_S = 35
 """Longer than the requester waits for a reply."""
 PROGRESS_S = 1.0
@@ -180,6 +182,24 @@ async def make_way(catalog: Catalog, vdi: int) -> bool:
     return await ask_to_release(catalog, vdi, GIVE_WAY, WAY_TIMEOUT_S)
 
 
+async def ahead_of_move(catalog: Catalog, vdi: int, take: Callable[[], Awaitable[object]]) -> None:
+    """Call `take`, which needs a free VDI. A holder that only moves the VDI is asked to yield.
+
+    Raises: HeldElsewhereError, and whatever else `take` raises.
+    """
+    for _ in range(WAY_TRIES):
+        try:
+            await take()
+            return
+        except HeldElsewhereError as error:
+            if error.purpose != Purpose.WORK:
+                raise
+            _, record, _ = await catalog.vdis.find(vdi)
+            if not (record.has_move and await make_way(catalog, vdi)):
+                raise
+    await take()
+
+
 async def ask_to_release(catalog: Catalog, vdi: int, what: str, timeout_s: float) -> bool:
     """Send a VDI's holder a request that makes it let go; otherwise like `make_way`."""
 
@@ -213,20 +233,25 @@ async def delete_vdi(
     vdi: int = 0,
     with_snapshots: bool = False,
 ) -> None:
-    """Delete a VDI, also one that a mount is just resyncing.
+    """Delete a VDI, also one that a mount is just resyncing or moving.
 
     Args:
         vdi: the expected id; 0: any.
 
     Raises: HeldElsewhereError, VdiNotFoundError.
     """
-    try:
+
+    async def delete() -> None:
         await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi, with_snapshots=with_snapshots)
+
+    try:
+        await delete()
     except HeldElsewhereError as error:
         record, _ = await catalog.vdis.get(name)
-        if error.purpose != Purpose.RESYNC or not await make_way(catalog, record.id):
+        has_yielded = error.purpose == Purpose.RESYNC and await make_way(catalog, record.id)
+        if not (has_yielded or record.has_move):
             raise
-        await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi, with_snapshots=with_snapshots)
+        await ahead_of_move(catalog, record.id, delete)
 
 
 class RequestServer:

@@ -112,6 +112,7 @@ class LayerTransactions:
         copy_map: bool = True,
         copies: int = 0,
         together: Together = ALONE,
+        announce: VdiChange = lambda record: record,
     ) -> None:
         """Freeze the open layer of a VDI, and go on with a new one (see `capture`).
 
@@ -119,6 +120,7 @@ class LayerTransactions:
             publish: receives the frozen state and commits it.
             copies: the pool of the new layer; 0: that of the VDI.
             together: with other VDIs that are frozen as of the same moment.
+            announce: changes the record in the transaction that adds the new layer to it.
         """
         async with self.new_layers() as layers:
 
@@ -135,7 +137,7 @@ class LayerTransactions:
                         )
                 await self.commit(
                     volume,
-                    lambda r: dataclasses.replace(r, layer=open_layer, next=upcoming),
+                    lambda r: dataclasses.replace(announce(r), layer=open_layer, next=upcoming),
                     lambda draft: self._catalog.layers.finish(upcoming, draft),
                 )
                 return upcoming, target

@@ -31,7 +31,7 @@ from sheepfs.core.errors import (
     UsageError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE, capacity_of
+from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE, capacity_of, copies_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import leased
@@ -109,6 +109,9 @@ class RangeCopies:
             return 0
         async with self._taking_over(target) as finish:
             entries = await self._frozen_entries(source, first, last)
+            # Objects with fewer copies than the target shows have to be really copied.
+            layers, copies = set(entries.values()) - {0}, target.record.copies
+            entries = _before(entries, {each for each in layers if copies_of(each) < copies})
             if not entries:
                 return 0
             size = min(end, (first + len(entries)) * OBJECT_SIZE)
@@ -183,6 +186,7 @@ class RangeCopies:
                 return dataclasses.replace(
                     found, layer=layer, next=0, map=layer, maps=0, family=other.family,
                     copies=other.copies, allocated=0, parent=other.id, is_moving=other.is_moving,
+                    postponed_pool=0, move_problem="",
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, target, joined, more)

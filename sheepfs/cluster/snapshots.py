@@ -9,19 +9,21 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.cluster.holder_requests import ahead_of_move
 from sheepfs.cluster.layer_transactions import LayerTransactions, NewLayers, attachment_of
-from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.file_times import next_time
 from sheepfs.core.geometry import copies_of, pool_of_layer
 from sheepfs.core.names import OWN_TAG, check_tag, check_vdi_name
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.records import FencingRecord, SnapshotRecord, VdiRecord
+from sheepfs.core.stored_map import stored_layers
 from sheepfs.metadata.attach import RecordChange
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft, patiently
@@ -72,6 +74,7 @@ class Snapshots:
             async with together.turn:
                 ident = birth.reserved or await self._catalog.vdis.new_id()
             frozen = _frozen(volume.record, captured, ident, volume.record.mode & 0o444)
+            frozen = await _with_true_copies(volume, frozen)
             attributes = birth.attributes_after(frozen.attributes)
             record = dataclasses.replace(frozen, attributes=attributes)
 
@@ -154,7 +157,7 @@ class Snapshots:
         is_undo: bool = False,
     ) -> int:
         """Roll the VDI back to the snapshot, in one transaction; see `Cluster.rollback`."""
-        await volume.borrow()
+        await ahead_of_move(self._catalog, volume.record.id, volume.borrow)
         await self._transactions.check_may_rewrite(volume)
         catalog, vdi, old_family = self._catalog, volume.record.id, volume.record.family
         # A `cp` may have moved the VDI to another family while it was empty.
@@ -172,6 +175,8 @@ class Snapshots:
                 if keeps:
                     is_snapshot = bool(keep_as) or replicator.is_resynced
                     kept = await self._sealed(volume, held, is_snapshot)
+                    if keep_as and isinstance(kept, SnapshotRecord):
+                        kept = await _with_true_copies(volume, kept)
                 async with self._reading(snapshot):
                     await copy_maps(replicator, snapshot.map, target, snapshot.maps)
 
@@ -201,6 +206,7 @@ class Snapshots:
                     copies=snapshot.copies, allocated=snapshot.allocated, family=family,
                     parent=snapshot.parent if is_undo else snapshot.id, reserved_size=0,
                     modified=next_time(old.modified, time.time()), is_moving=snapshot.is_moving,
+                    postponed_pool=0, move_problem="",
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)
@@ -318,6 +324,7 @@ class Snapshots:
         async with self._transactions.new_layers() as layers:
             (target,) = await layers.make(vdi.id, vdi.family, vdi.pool, size=None)
             empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
+            empty = dataclasses.replace(empty, is_moving=False)
             record = await self._new_vdi(empty, vdi.parent, 0, layers, birth)
             decide = partial(self._add_vdi, name, record, birth)
             await patiently(lambda: self._catalog.records.commit(decide))
@@ -348,6 +355,16 @@ class Snapshots:
         await self._catalog.layers.finish(record.map, draft)
         await self._catalog.layers.finish(record.layer, draft)
         await self._catalog.vdis.add(name, record, draft)
+
+
+async def _with_true_copies(volume: Volume, snapshot: SnapshotRecord) -> SnapshotRecord:
+    """Give a snapshot of a moving VDI the fewest copies that its data has: it never gets more."""
+    if not volume.record.changes_pool or volume.attached is None:
+        return snapshot
+    layers = {snapshot.map}
+    with suppress(CorruptError, ObjectNotFoundError):  # A rollback keeps even a damaged map.
+        layers |= await stored_layers(volume.attached.objects, snapshot.map, snapshot.maps)
+    return dataclasses.replace(snapshot, copies=min(snapshot.copies, *map(copies_of, layers)))
 
 
 def _frozen(vdi: VdiRecord, captured: Captured, ident: int, mode: int) -> SnapshotRecord:

@@ -35,6 +35,12 @@ def class_of_pool(pool: int) -> str:
     return _CLASS_OF.get(pool, "")
 
 
+def changed_pool(pool: int, copies: int | None = None, device_class: str | None = None) -> int:
+    """Return the pool that has these copies and this class; None: as `pool` has."""
+    chosen = class_of_pool(pool) if device_class is None else device_class
+    return make_pool(copies or copies_in(pool), chosen)
+
+
 def describe_pool(pool: int) -> str:
     """Return a pool as people read it: `3 copies`, or `3 copies on ssd`."""
     device_class = class_of_pool(pool)

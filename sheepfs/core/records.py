@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.geometry import pool_of_layer
+from sheepfs.core.geometry import copies_of, pool_of_layer
 from sheepfs.core.names import DEFAULT_COPIES, STAND_IN
 from sheepfs.core.outliers import SLOW_S
 from sheepfs.core.pools import class_of_pool, make_pool
@@ -241,7 +241,7 @@ class VdiRecord(Record):
     reserved_generation: int = field(default=0, metadata=LATER)
     """A holder's versions may have carried into generations up to this one."""
     is_moving: bool = field(default=False, metadata=LATER)
-    """A move to `device_class` has begun and not finished, so some data may be elsewhere."""
+    """A move to `target_pool` has begun and not finished, so some data may be elsewhere."""
     touched_after: float = field(default=0.0, metadata=LATER)
     """A user has set `modified` after the holder's change of this time; later changes count."""
     reserved_size: int = field(default=0, metadata=LATER)
@@ -254,6 +254,12 @@ class VdiRecord(Record):
     """The epoch of the last restore in which somebody chose its contents."""
     found_in: int = field(default=0, metadata=LATER)
     """The epoch of the restore whose adoption made this record."""
+    is_flattening: bool = field(default=False, metadata=LATER)
+    """It is to get its own copy of all that it shares with its origin."""
+    postponed_pool: int = field(default=0, metadata=LATER)
+    """The target of a move that waits for room, while new writes go to the former pool again."""
+    move_problem: str = field(default="", metadata=LATER)
+    """Why the last attempt at its move has failed."""
 
     @property
     def charged_size(self) -> int:
@@ -274,6 +280,23 @@ class VdiRecord(Record):
     def pool(self) -> int:
         """The pool of its new layers."""
         return make_pool(self.copies, self.device_class)
+
+    @property
+    def target_pool(self) -> int:
+        """The pool in which all its data is wanted."""
+        # A holder of release 0.5 ends a move without clearing `postponed_pool`.
+        return self.postponed_pool if self.is_moving and self.postponed_pool else self.pool
+
+    @property
+    def changes_pool(self) -> bool:
+        """Whether a change of class or copies is unfinished."""
+        # Up to release 0.5, a change of copies set no mark. But the map was the last to get them.
+        return self.is_moving or copies_of(self.map) < self.copies
+
+    @property
+    def has_move(self) -> bool:
+        """Whether its holder has data to copy (sheepfs.cluster.rewriting)."""
+        return self.changes_pool or self.is_flattening
 
     @property
     def last_generation(self) -> int:

@@ -78,7 +78,7 @@ class Catalog:
         self.trash = TrashRecords(self.records, self.names)
         self.vdis = VdiRecords(self.records, self.names, self.claims, self.layers, self.trash)
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
-        self.copy_counts = CopyCounts(self.records, self.vdis)
+        self.copy_counts = CopyCounts(self.records)
         self.roots = RootReader(store, keys)
         self.reclaim = ReclaimRequests(self.records)
         self.secrets = Secrets(store, keys, self.records)

@@ -7,14 +7,15 @@ out nearly every map, and only those of the remaining *suspects* have to be read
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Records
-from sheepfs.metadata.vdi_records import VdiRecords
 
 
 class Suspect(NamedTuple):
@@ -43,17 +44,16 @@ class CopyCounts:
         fewest: a cache for the caller: the fewest copies that it has found in a suspect's map.
     """
 
-    def __init__(self, records: Records, vdis: VdiRecords) -> None:
+    def __init__(self, records: Records) -> None:
         self.fewest: dict[Suspect, int] = {}
-        self._vdis = vdis
         self._layers = Followed(records, records.keys.layers, _family_and_copies)
         self._snapshots = Followed(records, records.keys.snapshots, _snapshot)
 
-    async def suspects(self) -> list[Suspect]:
+    async def suspects(self, vdis: Iterable[tuple[str, VdiRecord, int]]) -> list[Suspect]:
         """Return all whose family has a layer with fewer copies than they show; disks first."""
         disks = [
             Suspect("", revision, r.id, r.family, r.copies, r.map, r.maps, (r.layer, r.next))
-            for _, r, revision in await self._vdis.all()
+            for _, r, revision in vdis
         ]
         snapshots = await self._snapshots.all()
         least: dict[int, int] = {}

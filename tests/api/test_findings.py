@@ -36,6 +36,7 @@ from sheepfs.core.node_status import (
 )
 from sheepfs.core.pauses import Pauses
 from sheepfs.core.pools import make_pool
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.restore import Restore
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
@@ -88,6 +89,9 @@ CASES = {
     "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
     "copies-missing": facts(copies=CopiesSurvey([Shortfall("vm1.raw", 3, 1)])),
     "copies-uncounted": facts(copies=CopiesSurvey(unchecked=2)),
+    "move-stopped": facts(
+        moves={"vm1.raw": VdiRecord(2, 0, 3, 3, 3, 3, is_moving=True, move_problem="no room")}
+    ),
     "disk-doubtful": facts(cluster(), doubts={"vm1.raw": "it may have been rolled back"}),
     "restore-unfinished": facts(cluster(restore=RESTORE)),
     "other-timeline": facts(ONE_DOWN, diverged=[DivergedRecord(3, "ab12", 9, "host3")]),

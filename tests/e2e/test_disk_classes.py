@@ -93,7 +93,8 @@ def test_a_disk_moves_under_a_committing_guest_while_a_node_and_the_mover_die(st
         begin_move("ssd").kill()
         site.cluster.nodes[5].kill()
         assert vdi.refresh().is_moving
-        assert not site.json("vdi class vm ssd")["is_moving"]
+        wait_for(lambda: not vdi.refresh().is_moving, WAIT_S, "the move to end by itself")
+        assert site.json("vdi class vm")["device_class"] == "ssd"
         commit()
         site.cluster.start_node(5)
         machine.kill()

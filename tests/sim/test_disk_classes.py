@@ -51,7 +51,10 @@ async def test_an_interrupted_move_shows_and_goes_on_or_back(site, client):
     disk = await site.disk("v.raw", "ssd", objects=20)
     await site.move_half(disk, "hdd")
     assert await pools_named_by(site.cluster, disk.id) == {ON_SSD, ON_HDD}
-    assert "vdi class v.raw hdd" in (await health.get_status(client)).health.activity[-1]
+    assert (
+        "v.raw is moving to 2 copies on hdd"
+        in (await health.get_status(client)).health.activity[-1]
+    )
     clone = await snapshots.clone(client, disk.id, "clone.raw")
     assert clone.is_moving
     totals = set()
@@ -76,7 +79,10 @@ async def test_health_names_all_that_lacks_copies_by_its_map(site, client):
             await vdis.set_copies(
                 client, disk.id, copies, lambda done, _, last=last: done == last and scope.cancel()
             )
-    await snapshots.create(client, disk.id, "half")
+    assert (await snapshots.create(client, disk.id, "half")).copies == 1
+    # As release 0.5 leaves them.
+    await client.catalog.vdis.update(disk.id, lambda r: replace(r, is_moving=False))
+    await client.catalog.snapshots.update(disk.id, "half", lambda r: replace(r, copies=2))
     await snapshots.clone(client, disk.id, "clone.raw")
     assert await lacking() == {"v.raw", "v@half.raw", "clone.raw"}
     assert not (await vdis.check(client, disk.id)).agree

@@ -106,7 +106,7 @@ async def test_a_move_is_admitted_by_what_the_nodes_have_and_the_fullest_drive(s
 async def test_a_move_stops_when_others_take_its_room_and_goes_on_later(site, client):
     disk = await thin_disk(site)
     await leave(site, 0, 2 * DATA)
-    advice = "run `sheepctl vdi class v.raw ssd`. To go back, run `sheepctl vdi class v.raw hdd`"
+    advice = "the move goes on by itself"
     with pytest.raises(NoSpaceError, match=f"has stopped: .* get 2 copies on hdd.*{advice}"):
         await vdis.set_class(client, disk.id, "ssd", takes_room(site, 0, 3 * DATA))
     assert await pools_named_by(site.cluster, disk.id) == {ON_SSD, ON_HDD}

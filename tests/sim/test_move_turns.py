@@ -168,6 +168,7 @@ def test_a_snapshot_waits_for_one_draft_only(monkeypatch):
             if index_of(base) != oldest[0]:
                 brake.is_reached.set()
                 await brake.is_released.wait()
+            await trio.sleep(1)  # The oldest must not end before the snapshot begins.
             await copy(copier, base, target, **more)
 
         disk, brake = await Disk().fill(mount), Brake(monkeypatch, PIECES)
@@ -224,9 +225,9 @@ def test_a_death_after_any_write_of_a_move_loses_and_leaks_nothing(monkeypatch, 
             disk.file = await other.open(DISK)
             await disk.file.lock()
         await disk.commit(b"b", 0)
-        assert await disk.check_no_leak(tool) == {2, 3}
-        await tool.change_copies(disk.file.vdi, 2)
-        disk.file = await other.open(DISK)
+        await disk.check_data()
+        while (await tool.catalog.vdis.get(DISK))[0].has_move:
+            await trio.sleep(1)
         assert await disk.check_no_leak(tool) == {2}
 
 

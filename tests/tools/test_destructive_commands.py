@@ -78,7 +78,7 @@ GUARDED = {
 """For each call on host3: the flags without which a script cannot run it, in each of the states."""
 
 DELETE_WHAT_IS_NAMED = {
-    "vdi": "delete resize rollback copies restore",
+    "vdi": "delete resize rollback copies cancel-move restore",
     "snapshot": "delete rollback",
     "trash": "purge",
     "cold": "delete",

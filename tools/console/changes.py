@@ -82,6 +82,7 @@ class Later(NamedTuple):
         vdi: id of the disk to be shown; 0: none.
         is_backup: few of these run at once, and none twice.
         is_alone: a backup of several disks at once, which leaves no memory for another backup.
+        only_watches: the cluster does the work, and goes on if the job ends.
     """
 
     what: str
@@ -89,6 +90,7 @@ class Later(NamedTuple):
     vdi: int = 0
     is_backup: bool = False
     is_alone: bool = False
+    only_watches: bool = False
 
 
 class Desk(NamedTuple):
@@ -274,7 +276,7 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
         await vdis.set_copies(desk.client, disk.record.id, copies, on_progress)
         return Done(f"changed {change}")
 
-    return Later(f"changing {change}", do, disk.record.id)
+    return Later(f"changing {change}", do, disk.record.id, only_watches=True)
 
 
 async def change_class(desk: Desk, disk: NamedDisk, form: Form) -> Later:
@@ -287,7 +289,19 @@ async def change_class(desk: Desk, disk: NamedDisk, form: Form) -> Later:
         await vdis.set_class(desk.client, disk.record.id, device_class, on_progress)
         return Done(f"moved {move}")
 
-    return Later(f"moving {move}", do, disk.record.id)
+    return Later(f"moving {move}", do, disk.record.id, only_watches=True)
+
+
+async def cancel_move(desk: Desk, disk: NamedDisk, form: Form) -> Later:
+    """Take back a disk's unfinished move, whoever began it."""
+
+    async def do(on_progress: OnProgress) -> Done:
+        if not disk.record.has_move:
+            raise UsageError("it has already ended")
+        await vdis.cancel_move(desk.client, disk.record.id, on_progress)
+        return Done(f"cancelled the move of {disk.name}")
+
+    return Later(f"cancelling the move of {disk.name}", do, disk.record.id, only_watches=True)
 
 
 async def back_up(desk: Desk, disk: NamedDisk, form: Form) -> Later:
@@ -496,6 +510,7 @@ OF_ALL: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
 OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]]] = {
     "copies": change_copies,
     "class": change_class,
+    "cancel-move": cancel_move,
     "backup": back_up,
     "restore-backup": restore_backup,
     "limit": limit,

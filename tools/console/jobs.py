@@ -2,6 +2,7 @@
 
 Always holds:
 - Jobs end with the console; an interrupted one leaves nothing half done that looks complete.
+- A job only watches a disk's move, which goes on without it.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Job:
     notes: list[str] = field(default_factory=list)
     is_backup: bool = False
     is_alone: bool = False
+    only_watches: bool = False
 
     @property
     def percent(self) -> int:
@@ -91,7 +93,14 @@ class Jobs:
         if later.is_backup and len(backups) >= MOST_BACKUPS:
             raise UsageError(f"{len(backups)} backups are running: wait, or create a schedule")
         number = next(self._numbers)
-        job = Job(number, user, later.what, is_backup=later.is_backup, is_alone=later.is_alone)
+        job = Job(
+            number,
+            user,
+            later.what,
+            is_backup=later.is_backup,
+            is_alone=later.is_alone,
+            only_watches=later.only_watches,
+        )
         self._jobs[job.number] = job
         self._nursery.start_soon(self._do, job, later)
         return job
@@ -102,7 +111,9 @@ class Jobs:
         if job is None or job.outcome:
             raise UsageError("that job has already ended")
         job.scope.cancel()
-        return Done(f"cancelled {job.what}")
+        return Done(
+            f"stopped watching: {job.what}" if job.only_watches else f"cancelled {job.what}"
+        )
 
     def dismiss(self, number: int) -> Done | None:
         """Stop showing a finished job; None if it is gone already. Raises UsageError: it runs."""
@@ -132,6 +143,8 @@ class Jobs:
             if done.text:
                 tell(job.user, done)
                 job.outcome = f"{job.user} {done.text}"
+            elif job.only_watches:
+                job.outcome = f"{later.what} is no longer watched"
             else:
                 job.outcome = f"{later.what} was cancelled"
         job.ended_at = trio.current_time()

@@ -22,6 +22,7 @@ from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import copies_of, describe_oid, pool_of
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.pools import copies_in
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.stored_map import stored_layers
 from sheepfs.core.wire import Op
 from sheepfs.metadata.copy_counts import Suspect
@@ -52,7 +53,10 @@ class CopiesSurvey(NamedTuple):
 
 
 async def survey_copies(
-    session: Session, cluster_map: ClusterMap, nodes: Collection[int]
+    session: Session,
+    cluster_map: ClusterMap,
+    nodes: Collection[int],
+    disks: Sequence[tuple[str, VdiRecord, int]],
 ) -> CopiesSurvey:
     """Judge all disks and snapshots. Only `nodes` are asked for maps."""
     # Retired pools count too: a snapshot may show the copies of a pool in which it has no data.
@@ -60,7 +64,7 @@ async def survey_copies(
     if all(copies_in(pool) == most for pool in cluster_map.used_pools):
         return CopiesSurvey()
     counts = session.catalog.copy_counts
-    suspects = await counts.suspects()
+    suspects = await counts.suspects(disks)
     fewest = counts.fewest
     # A map that lacks copies itself need not be read.
     fewest |= {each: copies_of(each.map) for each in suspects if _has_short_map(each)}

@@ -153,6 +153,7 @@ CODES: dict[str, Code] = {
     "pack-removal-waits": Code(DEGRADED, follows=True),
     # Warnings.
     **BACKUP_CODES,
+    "move-stopped": Code(WARNING, key="disk:{}:move"),
     "folder-over-quota": Code(WARNING, key="folder:{}:quota"),
     # Advice.
     "restore-unfinished": Code(ADVICE),

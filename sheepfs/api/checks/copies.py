@@ -1,24 +1,29 @@
-"""Disks and snapshots whose data has fewer copies than is shown for them."""
+"""Data that has fewer copies than is shown for it, and moves that do not get on."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from sheepfs.api.analysis.moves import cancel_command, describe_move
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.core.quoting import command
 
 
 def check_copies(facts: Facts) -> Iterator[Finding]:
-    """Name each of them, and say if some could not be judged."""
+    """Name each disk and snapshot that lacks copies, and say if some could not be judged."""
     for each in facts.copies.shortfalls:
+        change = command("sheepctl vdi copies", each.name, each.shown)
+        move = facts.moves.get(each.name)
         if each.is_snapshot:
             remedy = (
                 "a snapshot cannot get more copies, so delete it. To keep its contents, first clone"
                 " it, and run `sheepctl vdi copies` on the clone"
             )
+        elif move and move.changes_pool:
+            remedy = f"wait for its move. To watch it, or if no mount runs: {change}"
         else:
-            remedy = f"run `{command('sheepctl vdi copies', each.name, each.shown)}`"
+            remedy = f"run `{change}`"
         text = f"some data of {each.name} has only {each.fewest} of its {each.shown} copies"
         yield finding("copies-missing", each.name, text, remedy)
     if count := facts.copies.unchecked:
@@ -26,3 +31,14 @@ def check_copies(facts: Facts) -> Iterator[Finding]:
             f"the copies of {count} disks or snapshots were not counted: their maps were not read"
         )
         yield finding("copies-uncounted", "", text)
+
+
+def check_moves(facts: Facts) -> Iterator[Finding]:
+    """Name the moves whose last attempt has failed, since no command may be there to tell."""
+    for name, record in facts.moves.items():
+        if record.move_problem:
+            text = f"{name} is {describe_move(record)}, but that has stopped: {record.move_problem}"
+            remedy = (
+                f"mend that, and the move goes on by itself. To cancel it: {cancel_command(name)}"
+            )
+            yield finding("move-stopped", name, text, remedy)

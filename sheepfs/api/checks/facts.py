@@ -16,6 +16,7 @@ from sheepfs.api.analysis.quotas import Quota
 from sheepfs.api.backup_state.status import BackupState
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports, answering, portions_of
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.room import Room
 from sheepfs.core.timeline import UNKNOWN
 from sheepfs.identity.roles import REVOKED
@@ -57,6 +58,7 @@ class Facts:
         planned_members: how many hosts this program's endpoints of etcd name.
         own_host: where this program runs.
         now: in seconds since 1970.
+        moves: the disks that have an unfinished move, by name.
     """
 
     map: ClusterMap
@@ -79,6 +81,7 @@ class Facts:
     backups: BackupState = field(default_factory=BackupState)
     exceeded_quotas: Sequence[Quota] = ()
     copies: CopiesSurvey = field(default_factory=CopiesSurvey)
+    moves: Mapping[str, VdiRecord] = field(default_factory=dict)
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:

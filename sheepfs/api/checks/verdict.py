@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from sheepfs.api.analysis.drives import Drive
 from sheepfs.api.analysis.health import ClassSpace, PoolHealth, class_spaces
 from sheepfs.api.analysis.lost_mounts import LostMount
+from sheepfs.api.analysis.moves import describe_move
 from sheepfs.api.checks import (
     backups,
     certificates,
@@ -47,6 +48,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     certificates.check_clocks,
     cold.check_cold,
     copies.check_copies,
+    copies.check_moves,
     damage.check_damage,
     damage.check_losses,
     damage.check_scrubs,
@@ -131,7 +133,7 @@ def judge(facts: Facts) -> Health:
         free_bytes=space.free,
         hot_class=facts.map.hot_class or "any",
         hot_free_bytes=together(hot_rooms(facts.map, facts.rooms).values()).free,
-        activity=_rebalancing(facts),
+        activity=(*_rebalancing(facts), *_moves(facts)),
         classes=class_spaces(facts.map, facts.rooms),
     )
 
@@ -155,6 +157,10 @@ def _stalled(facts: Facts) -> tuple[str, ...]:
         *sorted({each.text for each in troubles if each.code in STALLS}),
         *(f"the open disks of {mount.path} on {mount.host}" for mount in facts.lost_mounts),
     )
+
+
+def _moves(facts: Facts) -> list[str]:
+    return [f"{name} is {describe_move(record)}" for name, record in facts.moves.items()]
 
 
 def _rebalancing(facts: Facts) -> tuple[str, ...]:

@@ -280,6 +280,7 @@ AREA = Area(
           sheepctl vdi flatten vm2
 
         Nodes copy shared data only when one of the two is deleted or changed.
+        If this command is interrupted, the work goes on; see vdi cancel-move.
         """,
         vdi(),
         *NAMING,
@@ -310,6 +311,7 @@ AREA = Area(
 
         Copies all its data once, and refuses or stops if the drives lack room.
         Snapshots keep their number of replicas.
+        If this command is interrupted, the move goes on; see vdi cancel-move.
         """,
         vdi(),
         Argument("copies", metavar="N", type=int, help="1 to 5"),
@@ -322,13 +324,25 @@ AREA = Area(
 
           sheepctl vdi class vm1 hdd
 
-        Copies all its data once, while its VM keeps running. If the move is
-        interrupted, the disk still works, and the same command copies the rest.
-        It refuses or stops if the drives lack room. Snapshots and clones stay
-        where they are.
+        Copies all its data once, while its VM keeps running. It refuses or stops if
+        the drives lack room. Snapshots and clones stay where they are.
+        If this command is interrupted, the move goes on; see vdi cancel-move.
         """,
         vdi(),
         Argument("device_class", nargs="?", choices=(*DEVICE_CLASSES, ANY), help="the new class"),
+        *NAMING,
+    ),
+    Command(
+        "cancel-move",
+        """
+        Cancel an unfinished vdi copies, class or flatten.
+
+          sheepctl vdi cancel-move vm1
+
+        The disk returns to its former copies and class, so the data that has
+        moved is copied back. Flattening just stops.
+        """,
+        vdi(),
         *NAMING,
     ),
     Command(

@@ -23,6 +23,7 @@ from sheepctl.commands.addressing import (
 from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
 from sheepfs.api import disk_classes, snapshots, vdis
+from sheepfs.api.analysis.moves import describe_move
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.disks import (
     read_bandwidth,
@@ -38,8 +39,9 @@ from sheepfs.api.text import command, moment, printable
 from sheepfs.api.vdis import Ref
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import UsageError, VdiNotFoundError
+from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.names import check_copies, check_tag, check_vdi_name, full_name
-from sheepfs.core.pools import ANY, describe_pool
+from sheepfs.core.pools import ANY, class_of_pool, describe_pool
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.units import format_size, is_relative, parse_new_size
@@ -72,7 +74,7 @@ async def vdi_list(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         found = await vdis.list_all(client, folder, wanted)
     has_class = any(vdi.device_class != ANY for vdi in found)
-    has_doubt = any(vdi.record.doubt for vdi in found)
+    has_state = any(vdi.record.doubt or vdi.record.has_move for vdi in found)
     first = command("sheepctl vdi create", f"{folder}/vm1" if folder else "vm1", "20G")
     return print_list(
         arguments,
@@ -81,13 +83,13 @@ async def vdi_list(arguments: Namespace) -> int:
         "No disk has these attributes" if wanted else f"No disks yet. Create one: {first}",
         (
             *("NAME", ">SIZE", ">ALLOCATED", ">COPIES", *["CLASS"] * has_class),
-            *("MODIFIED", "HELD BY", *["STATE"] * has_doubt),
+            *("MODIFIED", "HELD BY", *["STATE"] * has_state),
         ),
         lambda vdi: (
             *(vdi["name"], format_size(vdi["size"]), format_size(vdi["allocated"])),
             *(vdi["copies"], *[_say_class(vdi)] * has_class),
             *(moment(vdi["modified"]), vdi["held_by"] or ""),
-            *["doubtful" if vdi.get("doubt") else ""] * has_doubt,
+            *["doubtful" if vdi.get("doubt") else vdi["move"]] * has_state,
         ),
     )
 
@@ -123,6 +125,7 @@ async def vdi_info(arguments: Namespace) -> int:
             *_space_facts(record, space, found.cold),
             ("copies", vdi.copies),
             ("class", _say_class(_facts(vdi))),
+            *([("state", describe_move(record))] if record.has_move else []),
             *(_cold_facts(found.cold) if found.cold else ()),
             ("limits", say_limits(record) or "none"),
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
@@ -452,8 +455,25 @@ async def vdi_copies(arguments: Namespace) -> int:
     return answer(arguments, facts, f"{vdi.name} has {copies} copies now")
 
 
+async def vdi_cancel_move(arguments: Namespace) -> int:
+    async with open_client(arguments) as client:
+        before = await find_vdi(client, arguments, arguments.name)
+        vdi = await vdis.cancel_move(client, before.id)
+    had_move = before.record.has_move
+    facts = {
+        "name": vdi.name,
+        "cancelled": had_move,
+        "copies": vdi.copies,
+        "device_class": vdi.device_class,
+    }
+    state = "is no longer moving" if had_move else "has no move to cancel"
+    return answer(arguments, facts, f"{vdi.name} {state}, and has {describe_pool(vdi.record.pool)}")
+
+
 def _say_class(facts: dict[str, Any]) -> str:
-    return f"{'moving to ' * facts['is_moving']}{facts['device_class']}"
+    former = class_of_pool(pool_of_layer(facts["map"])) or ANY
+    is_changing = facts["is_moving"] and former != facts["device_class"]
+    return f"{'moving to ' * is_changing}{facts['device_class']}"
 
 
 async def vdi_class(arguments: Namespace) -> int:

@@ -1,0 +1,127 @@
+"""Stories about moves that no command waits for. The seeds of moves.py add deaths."""
+
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from e2e.soak import in_soak, slow
+from sheepfs.api import health, snapshots, vdis
+from sheepfs.cluster.move_room import MoveRoom
+from sheepfs.core.errors import NoSpaceError, TerminalError
+from sheepfs.feedback import SHOW_NOTE
+from sim.class_site import ON_HDD, ON_SSD, on_site, until
+from sim.kernel import SimMount
+
+pytestmark = slow
+
+
+async def mounted(site):
+    mount = SimMount(site.world, "idle")
+    await mount.start()
+    await until(lambda: mount.cluster)
+    return mount
+
+
+async def until_moved(site, disk):
+    with trio.fail_after(60):
+        while (await vdis.get(site.client, disk.id)).record.has_move:
+            await trio.sleep(0.5)
+
+
+async def findings(client):
+    return {each.name for each in (await health.get_health(client)).findings}
+
+
+def slowly():
+    return patch.object(MoveRoom, "before_copy", lambda *_: trio.sleep(20))
+
+
+@on_site
+async def test_a_move_goes_on_by_itself_once_it_has_room(site, client):
+    disk, notes = await site.disk("v.raw", "ssd", objects=10), []
+    SHOW_NOTE.set(notes.append)
+    await site.move_half(disk, "hdd")
+    assert "is moving to 2 copies on hdd. The move goes on" in notes[0]
+
+    async def admit(room):
+        if room._pool == ON_HDD:
+            raise NoSpaceError("full")
+
+    with patch.object(MoveRoom, "admit", admit):
+        mount = await mounted(site)
+        while "move-stopped v.raw" not in await findings(client):
+            await trio.sleep(1)
+        assert (await vdis.get(client, disk.id)).device_class == "ssd"
+    await until_moved(site, disk)
+    await site.check_in(ON_HDD, disk)
+    assert "move-stopped v.raw" not in await findings(client)
+    mount.kill()
+
+
+@on_site
+async def test_cancelling_takes_a_move_back_and_ends_its_command(site, client):
+    disk = await site.disk("v.raw", "ssd")
+    clone = await snapshots.clone(client, disk.id, "clone.raw")
+
+    async def is_cancelled(operation, *arguments):
+        with pytest.raises(TerminalError, match="was cancelled"):
+            await operation(client, clone.id, *arguments)
+
+    for request in (vdis.flatten,), (vdis.set_copies, 1):
+        with patch.object(MoveRoom, "before_copy", lambda *_: trio.sleep(1)):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(is_cancelled, *request)
+                while not (await vdis.get(client, clone.id)).record.has_move:
+                    await trio.sleep(0.1)
+                assert not (await vdis.cancel_move(client, clone.id)).record.has_move
+        await site.check_in(ON_SSD, clone)
+
+
+@in_soak
+@on_site
+async def test_a_move_of_an_earlier_release_goes_on_unless_the_disk_is_doubtful(site, client):
+    disk = await site.disk("v.raw", "ssd", objects=10)
+    await vdis.set_copies(client, disk.id, 1)
+    with trio.CancelScope() as scope:
+        await vdis.set_copies(client, disk.id, 2, lambda *_: scope.cancel())
+    update = client.catalog.vdis.update
+    before = await update(disk.id, lambda r: replace(r, is_moving=False, doubt="restored"))
+    mount = await mounted(site)
+    await trio.sleep(10)
+    assert (await vdis.get(client, disk.id)).record == before
+    await update(disk.id, lambda r: replace(r, doubt=""))
+    await until_moved(site, disk)
+    await site.check_in(ON_SSD, disk)
+    mount.kill()
+
+
+@in_soak
+@on_site
+async def test_a_move_yields_to_a_rollback_and_a_deletion(site, client):
+    disks = [await site.disk(name, "ssd", objects=10) for name in ("a.raw", "b.raw")]
+    await snapshots.create(client, disks[0].id, "before")
+    for disk in disks:
+        await site.move_half(disk, "hdd")
+    with slowly():
+        mount = await mounted(site)
+        await until(lambda: len(mount.cluster.volumes.held()) == len(disks))
+        await trio.sleep(1)
+        await snapshots.rollback(client, disks[0].id, "before")
+        await vdis.delete(client, disks[1].id)
+        await until(lambda: not mount.cluster.volumes.ids())
+    await site.check_in(ON_SSD, disks[0])
+    mount.kill()
+
+
+@in_soak
+@on_site
+async def test_cp_shares_no_data_that_has_fewer_copies(site, client):
+    disk = await site.disk("v.raw", "ssd")
+    await vdis.set_copies(client, disk.id, 1)
+    old = await snapshots.create(client, disk.id, "old")
+    await vdis.set_copies(client, disk.id, 2)
+    async with site.cluster.opened(old.id) as source, site.cluster.opened(disk.id) as target:
+        assert await site.cluster.copy_range(source, 0, target, 0, disk.size) == disk.size
+    await site.check_in(ON_SSD, disk)
