@@ -202,16 +202,24 @@ class RangeCopies:
             await self._freeze(vdi)
         if source.attachment is None:
             await source.look_again()
-            _, stored, _ = await self._catalog.vdis.find(vdi)
-            opened = {stored.layer, stored.next}
-        else:
-            opened = {source.open_layer}
-        entries = await source.entries(first, last)
-        if source.open_layer in entries.values() or len(entries) < last - first:
+        entries = await self._entries_until_open(source, first, last)
+        if len(entries) < last - first:
             await self._freeze(vdi)
-            opened = {source.open_layer}
-            entries = await source.entries(first, last)
-        return _before(entries, opened)
+            entries = await self._entries_until_open(source, first, last)
+        return entries
+
+    async def _entries_until_open(self, source: Volume, first: int, last: int) -> dict[int, int]:
+        opened = await self._open_layers(source)
+        entries = await source.entries(first, last)
+        # During a move, a write may open a side layer at any time.
+        return _before(entries, opened | await self._open_layers(source))
+
+    async def _open_layers(self, source: Volume) -> set[int]:
+        if source.attachment is None:
+            _, record, _ = await self._catalog.vdis.find(source.record.id)
+        else:
+            record = source.attachment.record
+        return {record.layer, record.next, source.open_layer} - {0}
 
 
 def _before(entries: dict[int, int], layers: set[int]) -> dict[int, int]:

@@ -214,7 +214,7 @@ class VdiRecord(Record):
     family: int
     """The first layer of this VDI's oldest ancestor. VDIs of one family may share data."""
     next: int = 0
-    """A second open layer, while a snapshot is under way."""
+    """A second open layer, during a snapshot or a move. It is the one that stays open."""
     parent: int = 0
     """Id of the snapshot that was last taken, rolled back to or cloned from; 0: none."""
     generation: int = 0

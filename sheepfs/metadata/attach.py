@@ -146,6 +146,23 @@ class Attachment:
             self.record = await self.catalog.records.commit(decide)
             return self.record.next
 
+    async def add_side(self, open_layer: int, pool: int, size: int) -> int:
+        """Record a side layer in a pool, for `size` bytes, and return it. Raises like `save`."""
+        size = min(size, most_bytes_in(pool))
+
+        async def decide(draft: Draft) -> VdiRecord:
+            old = self.record
+            (new,) = await self.catalog.layers.add(old.id, old.family, pool, 1, draft, size)
+            if old.next:  # One of its two layers is frozen now.
+                draft.put(self.catalog.keys.reclaim_family(old.family))
+            return await self._draft(
+                draft, lambda record: dataclasses.replace(record, layer=new, next=open_layer), None
+            )
+
+        async with self._changing:
+            self.record = await self.catalog.records.commit(decide)
+            return self.record.layer
+
     async def detach(
         self,
         change: VdiChange,

@@ -263,6 +263,11 @@ class Sender:
                 return False
         return True
 
+    def is_nearly_full(self, group: Group) -> bool:
+        """Return whether a member of a group has said that it has little room."""
+        links = self._routes.get(group) or self._route(group) or ()
+        return any(link.is_nearly_full for link in links)
+
     def can_make(self, group: Group) -> bool:
         """Return whether `has_room` can be trusted for a new object."""
         for link in self._routes.get(group) or self._route(group) or ():

@@ -2,7 +2,7 @@
 
 Always holds:
 - Changes are held up only until those in flight are complete (one round trip); not for a flush and
-  not for etcd.
+  not for etcd. Only those that need a side layer wait for the next one (side_layer.py).
 - What the copy names is durable before anybody learns of it.
 - When it fails at any point nothing is lost: the holder goes on with the next open layer.
 Source: docs/internals/snapshots.md.
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import trio
 
 from sheepfs.callbacks import completion
-from sheepfs.core.geometry import map_object
+from sheepfs.core.geometry import map_object, pool_of_layer
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_writes import Housekeeping
@@ -69,23 +69,36 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
         # snapshot had frozen, so the stored map must name that first.
         await completion(held.flush)
         await held.live.measure_briefly()  # A snapshot keeps its figure for good.
-        held.has_unused_next = True
-        upcoming, target = await begin(held.open_layer)
-        # Wait for the slowest VDI here, where that blocks no writes.
+        # Some writes wait while the side layer is closed, so first wait for the slowest VDI.
         await together.meet()
-        async with held.flusher.paused():
-            async with held.gate.held():
-                # No VDI of the group has a change in flight, and none resumes before it is frozen.
-                await together.meet()
-                held.open_layer, held.has_unused_next = upcoming, False
-                size, allocated = held.live.size, held.live.allocated
-                pages = held.flusher.begin()
-            await held.flusher.store(pages)
-            # Storing the pages may have made map objects.
-            maps = held.map.existing
-            if target:
-                await copy_maps(held.replicator, held.map.layer, target, maps)
-        await commit(Captured(size, target, maps, allocated, upcoming))
+        async with held.side.closed() as side_layer:
+            if side_layer:
+                await completion(held.flush)  # `begin` exposes this layer to reclaim, too.
+            await _freeze(held, begin, commit, together)
+        if side_layer and pool_of_layer(side_layer) != pool_of_layer(held.open_layer):
+            # Before returning: an older mount that has asked for this freeze reads the record
+            # next, and takes every layer for frozen that the record does not name.
+            await held.side.wait(pool_of_layer(side_layer))
+
+
+async def _freeze(held: Attached, begin: Begin, commit: Commit, together: Together) -> None:
+    held.has_unused_next = True
+    upcoming, target = await begin(held.open_layer)
+    # Wait for the slowest VDI here, where that blocks no writes.
+    await together.meet()
+    async with held.flusher.paused():
+        async with held.gate.held():
+            # No VDI of the group has a change in flight, and none resumes before it is frozen.
+            await together.meet()
+            held.open_layer, held.has_unused_next = upcoming, False
+            size, allocated = held.live.size, held.live.allocated
+            pages = held.flusher.begin()
+        await held.flusher.store(pages)
+        # Storing the pages may have made map objects.
+        maps = held.map.existing
+        if target:
+            await copy_maps(held.replicator, held.map.layer, target, maps)
+    await commit(Captured(size, target, maps, allocated, upcoming))
 
 
 async def _keep_drafts(held: Attached) -> None:
@@ -100,7 +113,7 @@ async def _keep_drafts(held: Attached) -> None:
         await held.copies.wait(index, interrupts=False)
     if drafts := list(held.copies.drafts.values()):
         await held.flusher.flush_data()
-        held.copies.adopt(drafts, held.open_layer)
+        await held.adopt_drafts(drafts)
 
 
 async def copy_maps(replicator: Replicator, source: int, target: int, maps: int) -> None:

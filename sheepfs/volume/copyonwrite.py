@@ -6,7 +6,8 @@ Always holds:
 - The frozen object is never changed; its replicas are equal before they are copied.
 - The first attempt needs no task. At any disagreement a task begins anew.
 - A copy that no program has asked for is a *draft*: the map names it only once it is durable. So an
-  outage that takes it loses nothing. A program's change interrupts a draft, and replaces it.
+  outage that takes it loses nothing. A program's change in the side layer (unmoved.py) does not
+  wait for a draft, and is repeated on it. Any other change interrupts the draft, and replaces it.
 - Of a program's copy between pools, only the last step counts as a write: the program's own change.
   After an outage before that is complete, the copy begins again.
 """
@@ -17,19 +18,27 @@ import errno
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import trio
 
 from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import CorruptError, SheepError, to_errno
-from sheepfs.core.geometry import data_object, describe_oid, layer_of, pool_of_layer, tag_of
+from sheepfs.core.geometry import (
+    data_object,
+    describe_oid,
+    index_of,
+    layer_of,
+    pool_of_layer,
+    tag_of,
+)
 from sheepfs.core.wire import Buffer
 from sheepfs.replication.object_writes import EQUAL, Housekeeping, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
 from sheepfs.volume.pool_copies import PoolCopier
+from sheepfs.volume.side_layer import SideLayer
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import WriteGate
 
@@ -37,22 +46,35 @@ log = logging.getLogger(__name__)
 
 COPY_TRIES = 5
 
+Change = tuple[int, int, int, Buffer]
+"""The op, offset, span and data of a write or a punch."""
+
 
 @dataclass(slots=True)
-class _Copy:
-    """The ids of both objects, the change's op, offset, span and data, and the losses before it."""
+class Changing:
+    """How many changes of an object are in flight in the side layer, and what waits for them."""
+
+    count: int = 0
+    waiters: list[Callable[[], None]] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Copy:
+    """The ids of both objects, the change, and the losses before it."""
 
     index: int
     base: int
     oid: int
     is_in_place: bool
-    change: tuple[int, int, int, Buffer]
+    change: Change
     done: Completed
     kind: type[ObjectWrite]
     losses: int
     housekeeping_losses: int
     version: int = 0
-    """Of a draft."""
+    """Of a draft: no member's copy has a higher one."""
+    is_spoiled: bool = False
+    """The draft has missed a change of its original."""
 
 
 class CopyOnWrite:
@@ -69,6 +91,7 @@ class CopyOnWrite:
         vdi_map: VdiMap,
         nursery: trio.Nursery,
         gate: WriteGate,
+        side: SideLayer,
         failed: Callable[[int, int], None],
     ) -> None:
         self.copied = 0
@@ -78,15 +101,31 @@ class CopyOnWrite:
         self._map = vdi_map
         self._nursery = nursery
         self._gate = gate
+        self._side = side
         self._failed = failed
         self.waiting: dict[int, list[Callable[[], None]]] = {}
         """Index that is being copied -> the changes that wait for that."""
-        self.drafts: dict[int, _Copy] = {}
+        self.drafts: dict[int, Copy] = {}
         """By object id. Whoever makes that object anew takes its draft out."""
+        self.changing: dict[int, Changing] = {}
+        """By index. Meanwhile no copy of that object begins, and the map adopts no draft of it."""
+        self._unfinished: dict[int, Copy] = {}
+        """The drafts that are being copied between pools, by index."""
         self._drafters = 0
 
+    def is_busy(self, index: int) -> bool:
+        """Return whether an object is being copied, or changed in the side layer."""
+        return index in self.waiting or index in self.changing
+
+    def blocks_changes(self, index: int) -> bool:
+        """Return whether an object is being copied in a way that would miss a change of it."""
+        return index in self.waiting and index not in self._unfinished
+
     def wait_for(self, index: int, again: Callable[[], None]) -> bool:
-        """If the object is being copied, have a change begin `again` after that; else False."""
+        """If the object `is_busy`, have a change begin `again` after that; else False."""
+        if changing := self.changing.get(index):
+            changing.waiters.append(again)
+            return True
         waiting = self.waiting.get(index)
         if waiting is None:
             return False
@@ -98,11 +137,13 @@ class CopyOnWrite:
         """If the object is being copied, wait until that is over.
 
         Args:
-            interrupts: give up the copy if it is a draft.
+            interrupts: wait as a change does (`wait_for`), which gives up a draft.
         """
+        while interrupts and self.is_busy(index):
+            is_free = trio.Event()
+            self.wait_for(index, is_free.set)
+            await is_free.wait()
         while index in self.waiting:
-            if interrupts:
-                self._copier.interrupt(index)
             copied = trio.Event()
             self.waiting[index].append(copied.set)
             await copied.wait()
@@ -122,7 +163,7 @@ class CopyOnWrite:
         self.waiting[index] = []
         self._gate.enter()
         replicator, source = self._replicator, self._map.get(index) or 0
-        copy = _Copy(
+        copy = Copy(
             index, data_object(source, index), data_object(target, index),
             can_copy_in_place(source, target), (op, within, span, data), done, kind,
             replicator.unflushed.losses, replicator.unflushed.housekeeping_losses,
@@ -131,6 +172,7 @@ class CopyOnWrite:
         if not copy.is_in_place:
             if kind.is_housekeeping and not span:
                 self._copier.expect_draft(index)
+                self._unfinished[index] = copy
             self._nursery.start_soon(self._run, copy)
         elif replicator.look_up(base := replicator.state(copy.base)):
             self._send(copy, base, None)
@@ -138,7 +180,48 @@ class CopyOnWrite:
             base.waiters.append(partial(self._send, copy, base))
             replicator.resyncer.open_for_write(base)
 
-    def _send(self, copy: _Copy, base: ObjectState, failure: SheepError | None) -> None:
+    def repeat(
+        self, oid: int, before: int, after: int, change: Change, done: Callable[[], None]
+    ) -> None:
+        """Repeat a change that has just completed on the draft `oid`, if there is one.
+
+        It counts as a program's write, since the map may name the draft before the next flush.
+
+        Args:
+            before: the object that the map named before the change.
+            after: the one that it names now.
+        """
+        draft, replicator = self._draft(oid), self._replicator
+        if draft is None or draft.is_spoiled or draft.base != before:
+            self.spoil(oid)
+            done()
+            return
+
+        def repeated(code: int) -> None:
+            draft.version = replicator.last_version
+            if self._draft(oid) is not draft:
+                self._failed(oid, draft.version)  # Its deletion has to cover this change too.
+            elif code:
+                self.spoil(oid)
+            done()
+
+        draft.base = after
+        _, offset, span, data = change
+        if oid in self.drafts or self._copier.follow(after, offset, data or bytes(span)):
+            replicator.change(replicator.state(oid), *change, repeated)
+        else:
+            done()
+
+    def spoil(self, oid: int) -> None:
+        """Keep the map from adopting a draft, if there is one."""
+        if draft := self._draft(oid):
+            draft.is_spoiled = True
+            self._copier.interrupt(draft.index)
+
+    def _draft(self, oid: int) -> Copy | None:
+        return self.drafts.get(oid) or self._unfinished.get(index_of(oid))
+
+    def _send(self, copy: Copy, base: ObjectState, failure: SheepError | None) -> None:
         def copied(code: int) -> None:
             if code == errno.ESTALE:
                 self._nursery.start_soon(self._run, copy)
@@ -151,7 +234,7 @@ class CopyOnWrite:
         else:
             self._nursery.start_soon(self._run, copy)
 
-    async def _run(self, copy: _Copy) -> None:
+    async def _run(self, copy: Copy) -> None:
         state = self._replicator.state(copy.oid)
         code = 0
         try:
@@ -169,21 +252,24 @@ class CopyOnWrite:
         else:
             self._end(copy, state, code)
 
-    def _must_repeat(self, copy: _Copy) -> bool:
+    def _must_repeat(self, copy: Copy) -> bool:
         """Whether an outage may have taken the first steps of a program's copy, but no writes."""
         if copy.is_in_place or copy.kind.is_housekeeping:
             return False
         return self._may_be_lost(copy) and self._replicator.unflushed.losses == copy.losses
 
-    def _end(self, copy: _Copy, state: ObjectState, code: int) -> None:
+    def _end(self, copy: Copy, state: ObjectState, code: int) -> None:
         if self._replicator.unflushed.losses != copy.losses:
             code = errno.EIO  # The map goes back to what it named before.
+        self._unfinished.pop(copy.index, None)
+        # A copy between pools takes so long that the replicator may have replaced `state`.
+        version = state.version if copy.is_in_place else self._replicator.last_version
         if code:
-            self._failed(state.oid, state.version)
+            self._failed(state.oid, version)
             if copy.kind.is_housekeeping and (code == errno.ECANCELED or self._may_be_lost(copy)):
                 code = 0
         elif copy.kind.is_housekeeping:
-            copy.version = state.version
+            copy.version = version
             self.drafts[copy.oid] = copy
             if not self._drafters:
                 self.drop_drafts()
@@ -195,11 +281,14 @@ class CopyOnWrite:
             again()
         self._gate.leave()
 
-    def _name(self, copy: _Copy) -> None:
+    def _name(self, copy: Copy) -> None:
         self._map.replace(copy.index, layer_of(copy.oid))
         self.copied += 1
+        if layer_of(copy.base) == self._side.layer:
+            # Reclaim frees nothing in a layer that is open.
+            self._failed(copy.base, self._replicator.last_version)
 
-    def _may_be_lost(self, copy: _Copy) -> bool:
+    def _may_be_lost(self, copy: Copy) -> bool:
         return self._replicator.unflushed.housekeeping_losses != copy.housekeeping_losses
 
     @property
@@ -218,7 +307,7 @@ class CopyOnWrite:
             if not self._drafters:
                 self.drop_drafts()
 
-    def adopt(self, flushed: Iterable[_Copy], open_layer: int) -> None:
+    def adopt(self, flushed: Iterable[Copy], open_layer: int) -> None:
         """Have the map name drafts, unless they are outdated or lost.
 
         Args:
@@ -229,10 +318,15 @@ class CopyOnWrite:
                 continue
             del self.drafts[draft.oid]
             is_current = self._map.names(draft.base) and layer_of(draft.oid) == open_layer
-            if is_current and not self._may_be_lost(draft):
+            if is_current and not self._may_be_lost(draft) and not self._may_differ(draft):
                 self._name(draft)
             else:
                 self._failed(draft.oid, draft.version)
+
+    def _may_differ(self, draft: Copy) -> bool:
+        """Whether a change in the side layer may be in only one of a draft and its original."""
+        has_lost_writes = self._replicator.unflushed.losses != draft.losses
+        return draft.is_spoiled or draft.index in self.changing or has_lost_writes
 
     def drop_drafts(self) -> None:
         """Have all drafts deleted, the unfinished ones too."""
@@ -255,7 +349,7 @@ class CopyOnWrite:
         base = self.oldest
         return "" if base is None else why_silent(self._replicator.router, base.group)
 
-    async def _copy_over(self, state: ObjectState, copy: _Copy) -> None:
+    async def _copy_over(self, state: ObjectState, copy: Copy) -> None:
         """The old object lies on other nodes (in another pool): read and write it."""
         replicator = self._replicator
         op, within, span, data = copy.change
@@ -263,6 +357,7 @@ class CopyOnWrite:
         kind = Housekeeping if span else copy.kind
         await self._copier.copy(copy.base, state, kind)
         if span and not self._must_repeat(copy):
+            state = replicator.state(copy.oid)
             await completion(
                 partial(replicator.change, state, op, within, span, data, kind=copy.kind)
             )

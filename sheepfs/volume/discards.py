@@ -38,6 +38,7 @@ from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.recording import LiveRecord
+from sheepfs.volume.unmoved import Unmoved
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_back import WriteBack
 from sheepfs.volume.write_gate import OPEN, WriteGate
@@ -63,6 +64,7 @@ class Discards:
     live: LiveRecord
     gate: WriteGate
     copies: CopyOnWrite
+    unmoved: Unmoved
     first_writes: FirstWrites
     flusher: Flusher
     write_back: WriteBack
@@ -175,7 +177,7 @@ class Discards:
         return busy
 
     def _is_busy(self, index: int, layer: int) -> bool:
-        if index in self.map.creating or index in self.copies.waiting:
+        if index in self.map.creating or self.copies.is_busy(index):
             return True
         state = self.replicator.objects.get(data_object(layer, index))
         return state is not None and (bool(state.early) or self.replicator.in_use(state))
@@ -186,8 +188,8 @@ class Discards:
             return
         self.map.replace_all(dict.fromkeys(owners, 0))
         self.live.space.remove(*owners)
-        open_layer = self.open_layer()
-        own = [data_object(layer, index) for index, layer in owners.items() if layer == open_layer]
+        opened = self.open_layer(), self.unmoved.side.layer
+        own = [data_object(layer, index) for index, layer in owners.items() if layer in opened]
         self.copies.copied += len(owners) - len(own)  # Reclaim frees the frozen ones.
         self.flusher.discarded.update(dict.fromkeys(own, self.replicator.last_version))
         if own and not self.replicator.sender.has_room(self.replicator.router.map.place(own[0])):
@@ -215,8 +217,15 @@ class Discards:
         return True
 
     async def _punch_piece(self, index: int, within: int, size: int) -> None:
-        async with self.gate.passing():
-            await self._punch_now(index, within, size)
+        while True:
+            async with self.gate.passing():
+                if self.map.get(index) is None:
+                    await self.map.load(index)
+                pool = self.unmoved.awaited_pool(index) if size < OBJECT_SIZE else 0
+                if not pool:
+                    await self._punch_now(index, within, size)
+                    return
+            await self.unmoved.side.wait(pool)
 
     async def _punch_now(self, index: int, within: int, size: int) -> None:
         """Punch a part of an object, or all of it, once the gate lets that pass."""
@@ -261,8 +270,8 @@ class Discards:
         elif layer == self.open_layer():
             state = self.replicator.state(data_object(layer, index))
             self.replicator.change(state, Op.PUNCH, within, size, b"", done, kind=kind)
-        elif not self.copies.wait_for(index, again):
-            self.copies.change(index, self.open_layer(), Op.PUNCH, within, size, b"", done, kind)
+        else:
+            self.unmoved.change(index, (Op.PUNCH, within, size, b""), done, again, kind)
 
     async def _discard(self, index: int) -> None:
         """Make a whole object a hole; its data goes once the map is durable, if it is ours."""

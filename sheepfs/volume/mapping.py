@@ -35,6 +35,7 @@ from sheepfs.volume.copyonwrite import can_copy_in_place
 from sheepfs.volume.crash_resync import resync_all
 from sheepfs.volume.flusher import store_pages
 from sheepfs.volume.vdimap import VdiMap
+from sheepfs.volume.write_gate import OPEN
 
 Make = Callable[[Replicator], Awaitable[None]]
 CommitMap = Callable[[], Awaitable[VdiRecord]]
@@ -126,7 +127,7 @@ async def move_map(
 @asynccontextmanager
 async def _between_changes(held: Attached) -> AsyncIterator[None]:
     """Let nothing be changed or flushed in the block."""
-    async with held.whole_map(), held.flusher.paused(), held.gate.held():
+    async with held.whole_map(), held.side.closed(), held.flusher.paused(), held.gate.held():
         yield
 
 
@@ -202,7 +203,7 @@ async def rewrite(
             batch = list(filter(is_left, batch))
         done = end
         progress(done, len(indexes))
-    await let_detach_pass()
+    await held.freeze_side_layer()
 
 
 async def _adopt_drafts(held: Attached) -> None:
@@ -211,7 +212,7 @@ async def _adopt_drafts(held: Attached) -> None:
         # needs that lock, ends the wait.
         await held.flusher.flush_data()
         async with held.whole_map():
-            held.copies.adopt(drafts, held.open_layer)
+            await held.adopt_drafts(drafts)
 
 
 def _copy_up(held: Attached, index: int, done: Completed) -> None:
@@ -224,6 +225,10 @@ def _copy_up(held: Attached, index: int, done: Completed) -> None:
     elif index in held.copies.waiting:
         # Two rewrites must not interrupt each other. If that copy fails, the batch is repeated.
         held.copies.waiting[index].append(partial(done, 0))
+    elif changing := held.copies.changing.get(index):
+        changing.waiters.append(partial(_copy_up, held, index, done))
+    elif held.gate.state is not OPEN:
+        done(0)  # The gate has closed meanwhile, and would wait for the whole copy.
     else:
         held.copies.change(index, held.open_layer, Op.WRITE, 0, 0, b"", done, Housekeeping)
 

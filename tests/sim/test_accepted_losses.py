@@ -283,6 +283,12 @@ def test_a_merge_makes_no_hole_of_what_may_have_been_shared_since():
     assert lost_entries(current, lost, lambda _: True, own) == {}
 
 
+def test_a_lost_map_does_not_undo_a_move_from_a_younger_side_layer():
+    moved, side = make_layer(1, 0, 2), make_layer(2, 0, 3)
+    assert lost_entries({0: moved}, [data_object(side, 0)], lambda _: True, moved) == {}
+    assert lost_entries({0: side}, [data_object(moved, 0)], lambda _: False, moved) == {0: moved}
+
+
 def test_a_restore_ends_although_nobody_has_an_object_that_was_trimmed_since():
     async def story(world, cluster):
         async def trim():

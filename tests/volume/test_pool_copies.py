@@ -51,6 +51,9 @@ class Nodes:
             self.queued.append(1 + self._drive.statistics().tasks_waiting)
         return b"data"
 
+    def state(self, oid):
+        return Mock()
+
     def change(self, state, op, offset, span, data, done, *_):
         done(0)
 

@@ -412,7 +412,7 @@ class ClusterCheck:
             is_unknown = not found.unanswered.keys().isdisjoint(versions)
             return is_unknown or max(versions.values()) > copy.version
 
-        own_layer = disk.layer if is_written_since(copy.oid) else None
+        own_layer = (disk.next or disk.layer) if is_written_since(copy.oid) else None
         entries, done = lost_entries(current, lost, is_written_since, own_layer), set(restored)
         losses = await self._cluster.catalog.losses.all()
         away = {node for loss in losses if loss.epoch == copy.loss for node in loss.away}
@@ -520,7 +520,8 @@ class ClusterCheck:
     async def _sweep(self, layers: set[int]) -> None:
         """Have holders sweep their open layers: only they know which objects are unused."""
         for _, record, _ in await self._cluster.catalog.vdis.all_alive():
-            if layers.intersection((record.layer, record.map)) and record.id not in self.left_alone:
+            own = record.layer, record.next, record.map
+            if layers.intersection(own) and record.id not in self.left_alone:
                 try:
                     await self._cluster.sweep(record.id)
                 except VdiNotFoundError:

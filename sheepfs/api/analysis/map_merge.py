@@ -13,7 +13,14 @@ from collections.abc import Callable, Collection, Mapping
 
 from sheepfs.callbacks import completion
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, index_of, layer_of, serial_of
+from sheepfs.core.geometry import (
+    OBJECT_SIZE,
+    data_object,
+    index_of,
+    layer_of,
+    pool_of_layer,
+    serial_of,
+)
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.mapping import drop, share
 from sheepfs.volume.volume import Volume
@@ -33,13 +40,17 @@ def lost_entries(
         is_written_since: whether an object was written after that copy.
         own_layer: the disk's open layer, if the current map was written after that copy too.
     """
+
+    def is_later(index: int, layer: int) -> bool:
+        ours = current.get(index, 0)
+        if ours and pool_of_layer(ours) != pool_of_layer(layer):
+            # A move also takes objects from a side layer to an open layer that is older.
+            return not is_written_since(data_object(ours, index))
+        # Copy-on-write moves an entry to a younger layer.
+        return serial_of(layer) > serial_of(ours)
+
     theirs = {index_of(oid): layer_of(oid) for oid in lost}
-    # Copy-on-write moves an entry to a younger layer.
-    entries = {
-        index: layer
-        for index, layer in theirs.items()
-        if serial_of(layer) > serial_of(current.get(index, 0))
-    }
+    entries = {index: layer for index, layer in theirs.items() if is_later(index, layer)}
     for index, layer in current.items():
         # An object of another layer may have been shared since, which leaves its version old.
         may_be_shared = own_layer not in (None, layer)

@@ -188,7 +188,7 @@ class Checker:
         present: set[int] = set()
 
         async def ask(node: int) -> None:
-            for layer in {self._record.layer, self._record.map} - {0}:
+            for layer in {self._record.layer, self._record.next, self._record.map} - {0}:
                 for pg, group in enumerate(self._map.pools[pool_of_layer(layer)]):
                     if node in group.sync:
                         present.update(await self._list(self._links[node], layer, pg))

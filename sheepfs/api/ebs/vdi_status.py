@@ -57,7 +57,7 @@ def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
 
 def is_writable(cluster_map: ClusterMap, stopped: set[tuple[int, int]], vdi: VdiRecord) -> bool:
     """Return whether all of a VDI's placement groups accept writes."""
-    layer, size = vdi.layer, vdi.size
+    layer, size = vdi.next or vdi.layer, vdi.size
     if all(pool != pool_of_layer(layer) for pool, _ in stopped):
         return True
     objects = range(min(-(-size // OBJECT_SIZE), OBJECTS))
