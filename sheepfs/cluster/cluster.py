@@ -153,11 +153,17 @@ class Cluster:
         self.catalog.snapshots.forget(item)
 
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
-        """Make an empty VDI of default copies and class. Raises VdiExistsError, UsageError."""
-        vdis = self.catalog.vdis
-        copies, chosen = await vdis.default_copies(), await self._default_class(folder_of(name))
-        check_class(self.router.map, make_pool(copies, chosen))
-        after = self._unlinked.get(name)
+        """Make an empty VDI with default settings, or with those of the file that it replaces.
+
+        Raises: VdiExistsError, UsageError.
+        """
+        vdis, after = self.catalog.vdis, self._unlinked.get(name)
+        if after is not None and after.uid == uid:
+            # Even if its class is short of drives now: the program has already deleted its file.
+            copies, chosen = after.record.copies, after.record.device_class
+        else:
+            copies, chosen = await vdis.default_copies(), await self._default_class(folder_of(name))
+            check_class(self.router.map, make_pool(copies, chosen))
         record = await vdis.create(
             name, 0, copies, mode, uid, gid, device_class=chosen, after=after
         )

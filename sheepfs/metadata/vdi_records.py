@@ -39,7 +39,7 @@ from sheepfs.core.records import (
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.layer_records import LayerRecords
-from sheepfs.metadata.replacement import Unlinked, pass_snapshots
+from sheepfs.metadata.replacement import Unlinked, pass_settings, pass_snapshots
 from sheepfs.metadata.snapshot_records import check_clocks, check_deletable
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import PARTIAL_KEEP_S, TRASH_KEEP_S, TrashRecords
@@ -217,7 +217,8 @@ class VdiRecords:
         Args:
             copies: None: `default_copies`.
             reserved: the id that it gets (`reserve_id`); 0: the next one.
-            after: the VDI that had the name. If the owner is the same, its snapshots pass on.
+            after: the VDI that had the name. If the owner is the same, its snapshots pass on, and
+                so do its settings (`pass_settings`).
 
         Raises:
             VdiExistsError: the name is taken, or kept for snapshots of a deleted VDI; or the
@@ -243,6 +244,10 @@ class VdiRecords:
                 vdi, size, copies, layer, map=layer, family=layer, mode=mode, uid=uid, gid=gid,
                 created=now, modified=now, changed=now, attributes=dict(attributes or {}),
             )  # fmt: skip
+            if after is not None and after.uid == uid:
+                record = await pass_settings(
+                    self._records, after.record, record, draft, with_attributes=bool(after.revision)
+                )
             await self.add(name, record, draft, after)
             if cold is not None:
                 draft.put(self._keys.cold_policy(vdi), cold)
@@ -260,24 +265,33 @@ class VdiRecords:
 
     async def _take_name(
         self, name: str, record: VdiRecord, draft: Draft, after: Unlinked | None
-    ) -> None:
-        """Take a free name, or that of `after` with its snapshots. Raises VdiExistsError."""
+    ) -> bool:
+        """Take a name, and return whether the snapshots of `after` pass. Raises VdiExistsError."""
+        if after is not None and await self._take_with_snapshots(name, record, draft, after):
+            return True
+        await self._names.take(name, draft)
+        return False
+
+    async def _take_with_snapshots(
+        self, name: str, record: VdiRecord, draft: Draft, after: Unlinked
+    ) -> bool:
         keys = self._keys
-        if after is None or after.uid != record.uid:
-            return await self._names.take(name, draft)
+        if after.uid != record.uid:
+            return False
         retired = await draft.read(keys.retired_name(name))
         if retired is None or retired.create_revision != after.revision:
-            return await self._names.take(name, draft)
+            return False
         # A new snapshot of the former VDI would rewrite one of these two keys.
         await draft.read(keys.vdi_name(after.vdi))
         is_in_use = await draft.read(keys.deleted(after.vdi)) is not None
         snapshots, _ = await self._records.store.list(keys.snapshots_of(after.vdi))
         if not await self._try_to_pass(name, after.vdi, snapshots, record, draft):
-            return await self._names.take(name, draft)
+            return False
         await self._names.take(name, draft, after.vdi)
         draft.delete(retired.key)
         if not is_in_use:
             draft.delete(keys.vdi_name(after.vdi))
+        return True
 
     async def _try_to_pass(
         self, name: str, former: int, snapshots: Sequence[KeyValue], new: VdiRecord, draft: Draft
@@ -326,6 +340,7 @@ class VdiRecords:
             keep_s: How long a VDI that is replaced can be restored.
             vdi: The expected id; 0: any.
             inherits: It gets the snapshots of a VDI that it replaces, if the owner is the same.
+                Along with them, it gets the settings that it lacks (`pass_settings`).
             after: See `create`.
 
         Raises:
@@ -344,12 +359,18 @@ class VdiRecords:
                 return
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
             if replaced is None:
-                await self._take_name(new, record, draft, after)
+                former = after.record if after else None
+                have_passed = await self._take_name(new, record, draft, after)
             else:
-                await self._remove(
+                former = replaced
+                have_passed = await self._remove(
                     new, replaced, keep_s, draft, lives_on=True, is_replaced=True,
                     successor=record if inherits and record.uid == replaced.uid else None,
                 )  # fmt: skip
+            if former is not None and have_passed:
+                record = await pass_settings(
+                    self._records, former, record, draft, with_attributes=True
+                )
             record = record.without_exemption()
             draft.charge(new)
             draft.unchanged(keys.vdi(old), revision)
@@ -462,12 +483,15 @@ class VdiRecords:
         with_snapshots: bool = False,
         is_replaced: bool = False,
         successor: VdiRecord | None = None,
-    ) -> None:
+    ) -> bool:
         """Draft the deletion of a VDI, except for its record's own key.
 
         Args:
             is_replaced: Another VDI gets its name in this transaction.
             successor: The VDI that gets its snapshots.
+
+        Returns:
+            Whether any snapshots pass to the successor.
 
         Raises:
             VdiExistsError: `is_replaced`, and snapshots keep the name.
@@ -477,6 +501,7 @@ class VdiRecords:
         snapshots, _ = await self._records.store.list(keys.snapshots_of(record.id))
         if with_snapshots:
             snapshots = await self._remove_snapshots(name, snapshots, keep_s, draft)
+        have_passed = False
         if snapshots and successor is not None:
             have_passed = await self._try_to_pass(name, record.id, snapshots, successor, draft)
             snapshots = [] if have_passed else snapshots
@@ -500,13 +525,14 @@ class VdiRecords:
             now = self._records.clock()
             draft.put(keys.deleted(record.id), dataclasses.replace(record, changed=now))
             draft.put(keys.vdi_name(record.id), NameRecord(f"{DELETED}{record.id}", kept_name))
-            return
+            return have_passed
         draft.delete(keys.holder(record.id))
         if snapshots:
             draft.put(keys.vdi_name(record.id), NameRecord(kept_name))
         else:
             draft.delete(keys.vdi_name(record.id))
         self._trash.put(name, "", record, keep_s, draft)
+        return have_passed
 
     async def _remove_snapshots(
         self, name: str, snapshots: Sequence[KeyValue], keep_s: float, draft: Draft

@@ -1,11 +1,15 @@
 """Which new file gets the snapshots of the one that had its name, and which does not."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from fakes.snapshot_taker import KEYS, put, take_snapshot
 from sheepfs.cluster.unlinked_names import RECREATED_WITHIN_S, UnlinkedNames
+from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.errors import VdiExistsError
+from sheepfs.core.names import HANDOVER, STAND_IN
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata import replacement
 from sheepfs.metadata.catalog import Catalog
@@ -62,6 +66,26 @@ async def test_the_new_file_gets_them_and_the_former_can_be_restored(
     assert await owners(catalog) == {"vm@daily.raw": new.id, "vm@weekly.raw": new.id}
     await catalog.vdis.rename(NAME, "other.raw")
     await catalog.names.check_free(NAME)
+
+
+@pytest.mark.parametrize("how", ["rm, create", "rm, mv", "mv"])
+async def test_the_new_file_gets_the_settings_that_it_lacks(catalog, fake_etcd, how):
+    visible = {HANDOVER: "on", "team": "red"}
+    former = await catalog.vdis.update(
+        NAME, lambda r: replace(r, iops=5, bandwidth=6, attributes={**visible, STAND_IN: ""})
+    )
+    await put(fake_etcd, KEYS.cold_policy(former.id), ColdPolicy(9).encode())
+    notes = UnlinkedNames(catalog) if how == "mv" else await unlink(catalog)
+    if how == "rm, create":
+        await create(catalog, notes)
+    else:
+        visible["team"] = "blue"
+        await catalog.vdis.create("temporary", 0, uid=OWNER, attributes={"team": "blue"})
+        await catalog.vdis.rename("temporary", NAME, True, inherits=True, after=notes.get(NAME))
+
+    new, _ = await catalog.vdis.get(NAME)
+    assert (new.iops, new.bandwidth, new.attributes) == (5, 6, visible)
+    assert await catalog.records.get(KEYS.cold_policy(new.id), ColdPolicy) == ColdPolicy(9)
 
 
 async def test_another_user_does_not_get_them(catalog):

@@ -7,6 +7,7 @@ import trio
 from backend_conformance import read
 
 from e2e.soak import slow
+from sheepfs.core.names import HANDOVER
 from sim.stories import MIB, change, tell
 
 pytestmark = slow
@@ -58,5 +59,18 @@ def test_inherited_snapshots_outlive_the_former_file_and_can_be_rolled_back_to(b
         await reclaim(world, cluster)
         assert not await cluster.catalog.layers.all()
         assert not await cluster.catalog.names.all()
+
+    tell(story)
+
+
+def test_a_file_without_snapshots_keeps_its_settings_for_the_same_owner():
+    async def story(world, cluster):
+        vdis = cluster.catalog.vdis
+        await vdis.create("tpm.raw", 0, 2, uid=7, attributes={HANDOVER: "on", "team": "red"})
+        for uid, expected in (7, (2, {HANDOVER: "on"})), (8, (3, {})):
+            await cluster.delete("tpm.raw")
+            await cluster.create("tpm.raw", 0o600, uid, 0)
+            record, _ = await vdis.get("tpm.raw")
+            assert (record.copies, record.attributes) == expected
 
     tell(story)
