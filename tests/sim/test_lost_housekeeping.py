@@ -14,6 +14,7 @@ from sheepfs.core.geometry import copies_of, is_map_object
 from sheepfs.core.wire import Op
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.unflushed import Unflushed
+from sheepfs.volume.unmoved import Unmoved
 from sim.open_files import BLOCK, DISK, close, commit, on_two_hosts
 from sim.power_cuts import cut_power
 from sim.stories import MIB
@@ -140,6 +141,7 @@ def test_an_outage_during_a_guests_copy_between_pools_fails_nothing(step, monkey
         raise TerminalError("interrupted")
 
     monkeypatch.setattr(rewriting, "rewrite", interrupted)
+    monkeypatch.setattr(Unmoved, "_should_stay", lambda *_: False)  # As if the old pool were full.
 
     @on_two_hosts
     async def story(mount, other, tool):
