@@ -20,15 +20,19 @@ class GivenUp(Together):
     """Another disk of the same moment could not be frozen; or nobody waits for the snapshot."""
 
     def __init__(self) -> None:
-        """Needs nothing."""
+        self.has_begun = False
 
     async def meet(self) -> None:
-        """See Together."""
-        raise SheepError("given up")
+        """Fail once the record has both layers."""
+        if self.has_begun:
+            raise SheepError("given up")
 
 
 async def give_up_snapshot(mount: StaticMount) -> None:
+    together = GivenUp()
+
     async def begin(layer: int) -> tuple[int, int]:
+        together.has_begun = True
         upcoming = mount.etcd.new_layer()
         mount._change(layer=layer, next=upcoming)
         return upcoming, mount.etcd.new_layer()
@@ -37,7 +41,7 @@ async def give_up_snapshot(mount: StaticMount) -> None:
         raise AssertionError("it was given up")
 
     with pytest.raises(SheepError, match="given up"):
-        await mount.volume.as_holder(lambda held: capture(held, begin, commit, GivenUp()))
+        await mount.volume.as_holder(lambda held: capture(held, begin, commit, together))
 
 
 class Space:
