@@ -58,7 +58,7 @@ from sheepfs.core.names import (
     split_name,
     user_attributes,
 )
-from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, make_pool
+from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, class_of_pool, copies_in, make_pool
 from sheepfs.core.records import LeaderRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
@@ -160,7 +160,8 @@ class Cluster:
         vdis, after = self.catalog.vdis, self._unlinked.get(name)
         if after is not None and after.uid == uid:
             # Even if its class is short of drives now: the program has already deleted its file.
-            copies, chosen = after.record.copies, after.record.device_class
+            pool = after.record.target_pool
+            copies, chosen = copies_in(pool), class_of_pool(pool)
         else:
             copies, chosen = await vdis.default_copies(), await self._default_class(folder_of(name))
             check_class(self.router.map, make_pool(copies, chosen))

@@ -337,8 +337,7 @@ class Rewriting:
     async def _turn_back(self, volume: Volume, wish: _Wish) -> None:
         """Send new writes to the pool that a stopped move came from, if that has room.
 
-        A write to an object of another pool copies the whole object. So a VM would otherwise
-        continue the move by itself, and fill the drives after all.
+        A VM's new objects would otherwise fill the target's drives after all.
         """
         pool, origin = volume.record.pool, home_pool(volume.record)
         if pool == origin:
