@@ -31,10 +31,11 @@ from sheepfs.api.settings import RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
-from sheepfs.core.node_status import Statuses, answering, reports_of
+from sheepfs.core.node_status import Reports, Statuses, answering, reports_of
 from sheepfs.core.quoting import cause
 from sheepfs.core.records import RecoveryRecord, VdiRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.stall_records import read_stalls
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery import admission, hold, sources
 
@@ -162,6 +163,8 @@ async def health_with(
         doubts={name: record.doubt for name, record in marked.items()},
         planned_members=_planned_members(session) if len(members) == 1 else len(members),
         own_host=socket.gethostname(),
+        stalls=await read_stalls(session.catalog.records),
+        leased_nodes=await _leased_nodes(session, reports),
     )
     health = judge(await _with_recovery(session, facts))
     muted = []
@@ -183,6 +186,13 @@ async def _with_recovery(session: Session, facts: Facts) -> Facts:
         newer_copies=await sources.newer_copies(store, keys, facts.map),
         awaits_adoption=bool(facts.map.restore) and await hold.awaits_adoption(store, keys),
     )
+
+
+async def _leased_nodes(session: Session, reports: Reports) -> set[int]:
+    if all(report.answers for report in reports.values()):
+        return set()
+    alive = {kv.key for kv in (await session.store.list(session.keys.alive))[0]}
+    return {node for node in reports if session.keys.alive_node(node) in alive}
 
 
 async def _backup_state(session: Session) -> BackupState:

@@ -163,5 +163,5 @@ async def _wait_for_a_node(router: Router, store: Store, keys: Keys) -> None:
     raise UnreachableError(
         "no storage daemon can be reached; "
         + (f"the cluster has nodes {known}" if known else "the cluster has no nodes yet")
-        + ": start sheepfs-storaged on them"
+        + ": start sheepfs-storaged on them, or check this host's storage network"
     )

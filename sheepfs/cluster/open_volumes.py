@@ -13,6 +13,7 @@ from sheepfs.cluster.accounts import Account, Accounts
 from sheepfs.cluster.attach_waits import AttachWait
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.listing import ListedFile
+from sheepfs.cluster.stall_reporter import StallReporter
 from sheepfs.core.backend import OnChange
 from sheepfs.core.errors import SheepError
 from sheepfs.core.node_status import FLUSHES_OF
@@ -68,6 +69,7 @@ class OpenVolumes:
         self._volumes: dict[int, AnyVolume] = {}
         self._accounts = Accounts()
         self._attach_waits: dict[int, AttachWait] = {}
+        self._stalls_in_etcd = StallReporter(catalog.records, owner, nursery)
 
     def get(self, item: int) -> AnyVolume | None:
         """Return an open VDI or snapshot by its id."""
@@ -155,19 +157,21 @@ class OpenVolumes:
         return volume.stalled or (wait.watch.reason if wait else "")
 
     async def report_stalls(self) -> None:
-        """Show volumes that are stalled, or whose flushes fail, in every daemon's status (I12)."""
+        """Show volumes that are stalled, or whose flushes fail, in the cluster's status (I12)."""
         # By link, because a daemon forgets a report when the connection ends, as in an outage.
         shown: dict[Link, bytes] = {}
         while True:
             await sleep_about(STALL_REPORT_S)
             for wait in self._attach_waits.values():
                 wait.watch.look()
-            # The form of these lines is part of the protocol (sheepfs.core.node_status).
-            stalled = [
-                f"{volume.name}: {why}"
+            stalls = {
+                volume.name: why
                 for volume in self._volumes.values()
                 if (why := self._why_stalled(volume))
-            ]
+            }
+            self._stalls_in_etcd.show(stalls)
+            # The form of these lines is part of the protocol (sheepfs.core.node_status).
+            stalled = [f"{name}: {why}" for name, why in stalls.items()]
             failing = [
                 f"{FLUSHES_OF}{volume.name} fail: {failure}"
                 for volume in self.vdis()

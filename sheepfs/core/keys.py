@@ -45,6 +45,7 @@ class Keys:
         self.reserved = self.root + "reserved/"
         # Below a prefix that the mounts of existing clusters may write, and that nobody watches.
         self.activity = self.reserved + "activity/"
+        self.stalls = self.reserved + "stalls/"
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.wishes = self.root + "wishes/"

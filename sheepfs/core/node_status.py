@@ -18,6 +18,8 @@ from sheepfs.core.room import Room, split_shared
 
 NO_ANSWER = "no answer"
 """Part of the error text for a node that timed out instead of refusing the connection."""
+REFUSED = "connection refused"
+"""Part of the error text for a node whose host says that nothing listens at its port."""
 REMOVAL_AWAITS = "node {} may still use them"
 """How `packing.removal_waits` names a node that is down."""
 RECOVERY_PAUSED = "paused"
@@ -149,6 +151,11 @@ class NodeReport:
     def answers(self) -> bool:
         """Whether the node gave this report."""
         return self.problem is None
+
+    @property
+    def was_refused(self) -> bool:
+        """Whether the connection was refused, as by the host of an ended daemon or a firewall."""
+        return REFUSED in (self.problem or "")
 
     @property
     def room(self) -> Room:

@@ -33,7 +33,7 @@ REMIND_S = 300.0
 """A store that went back is logged this often (I12)."""
 LAST_WRITE = marks_of("mount") + "last-write"
 """Among the marks of mounts, because every role that writes at all may already write there."""
-_UNCOUNTED = re.compile(f"{MARKS}|/sheepfs/[^/]+/(curves/|reserved/activity/|trash-ages$)")
+_UNCOUNTED = re.compile(f"{MARKS}|/sheepfs/[^/]+/(curves/|reserved/(activity|stalls)/|trash-ages$)")
 """Keys whose loss does no harm. They are rewritten often, which must not wake the nodes."""
 
 

@@ -94,7 +94,7 @@ class RecentChanges:
                 self._map_parts[name] = value
         if name.startswith(LOG):
             return
-        if not key.startswith((keys.curves, keys.activity, keys.trash_ages)):
+        if not key.startswith((keys.curves, keys.activity, keys.stalls, keys.trash_ages)):
             self.last_needed = self.revision
         self._changed[name] = (self.revision, value)
         self._changed.move_to_end(name)

@@ -174,13 +174,20 @@ class Holder:
 
     @contextmanager
     def _claiming(self) -> Iterator[None]:
-        """Attach in the block: a long wait shows as a stall, and a failure frees the disk."""
-        self._sharing.note_attach_wait(self._vdi, "etcd, a node or its holder does not answer")
+        """Attach in the block. A failure frees the disk."""
         try:
-            yield
+            with self._reporting_stall():
+                yield
         except BaseException:
             self.fire(Event.REFUSE)
             raise
+
+    @contextmanager
+    def _reporting_stall(self) -> Iterator[None]:
+        """Show the disk as stalled if the attach in the block takes long."""
+        self._sharing.note_attach_wait(self._vdi, "etcd, a node or its holder does not answer")
+        try:
+            yield
         finally:
             self._sharing.note_attach_wait(self._vdi, "")
 
@@ -228,7 +235,8 @@ class Holder:
         """Attach the disk that the previous process held, or learn that it is lost."""
         async with self.gate:
             self.fire(Event.RESUME)
-            await self._resume(is_stopping)
+            with self._reporting_stall():
+                await self._resume(is_stopping)
 
     async def _resume(self, is_stopping: Callable[[], bool]) -> None:
         """Any failure but a loss is retried, since a program could never get its files back."""
@@ -247,6 +255,7 @@ class Holder:
                 self.fire(Event.LOSE)
             except SheepError as error:
                 log.warning("disk %d is waiting to be reattached: %s", self._vdi, error)
+                self._sharing.note_attach_wait(self._vdi, str(error))
                 await trio.sleep(RETRY_S)
             else:
                 self._grant()
@@ -321,4 +330,5 @@ class Holder:
             finally:
                 detached.set()
             await self._sharing.wait_taken(self._vdi)
-            await self._resume(is_stopping)
+            with self._reporting_stall():
+                await self._resume(is_stopping)

@@ -25,11 +25,13 @@ from sheepfs.core.errors import (
     error_for,
 )
 from sheepfs.core.features import FEATURES
+from sheepfs.core.node_status import REFUSED
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Buffer, Header, Op
 from sheepfs.net.backoff import Backoff
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, Network
+from sheepfs.tasks import first_error
 
 DAEMON_LEVEL = {"batches": True, "commits": True, "reads": True}
 """How a daemon's greeting spells protocol level 1. Clients of 64228979 look for each key."""
@@ -104,7 +106,7 @@ async def connect(
             backoff.expired()
         elif backoff and not transport:
             backoff.reset()
-        reason = "no answer in time" if is_late else str(error)
+        reason = "no answer in time" if is_late else _why_failed(error)
         raise UnreachableError(f"storage daemon at {address}: {reason}") from error
     except BaseException:
         if transport:
@@ -113,6 +115,12 @@ async def connect(
     connection.session = int(greeting["session"])
     connection.frame_limit = max(MAX_FRAME, connection.frame_limit)
     return connection, greeting
+
+
+def _why_failed(error: Exception) -> str:
+    """Tell a refusal from a broken network, for which trio's error has the same text."""
+    is_refused = isinstance(first_error(error.__cause__ or error), ConnectionRefusedError)
+    return REFUSED if is_refused else str(error)
 
 
 async def _greet(connection: Connection, **about: Any) -> Greeting:

@@ -1,6 +1,7 @@
 """Planted bugs that make health lie, and that `truth/watch.py` finds."""
 
 from sheepfs.api.checks import copies, verdict
+from sheepfs.cluster.stall_reporter import StallReporter
 
 
 def overlook_missing_copies(put):
@@ -14,4 +15,12 @@ def call_degraded_ok(put):
     put(verdict, "verdict_of", lambda findings: real(findings).replace("degraded", "ok"))
 
 
-IN_HEALTH = {plant.__name__: plant for plant in (overlook_missing_copies, call_degraded_ok)}
+def tell_stalls_only_to_nodes(put):
+    """Other hosts do not learn of the waiting guests on a host that is cut off."""
+    put(StallReporter, "show", lambda self, stalls: None)
+
+
+IN_HEALTH = {
+    plant.__name__: plant
+    for plant in (overlook_missing_copies, call_degraded_ok, tell_stalls_only_to_nodes)
+}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
@@ -15,7 +15,7 @@ from sheepfs.api.analysis.missing_copies import CopiesSurvey
 from sheepfs.api.analysis.quotas import Quota
 from sheepfs.api.backup_state.status import BackupState
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.node_status import Reports, answering, portions_of
+from sheepfs.core.node_status import Reports, Trouble, answering, portions_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.room import Room
 from sheepfs.core.timeline import UNKNOWN
@@ -24,6 +24,7 @@ from sheepfs.metadata.etcd_identity import EtcdMember
 
 if TYPE_CHECKING:
     from sheepfs.metadata.loss_records import Loss
+    from sheepfs.metadata.stall_records import StallsRecord
     from sheepfs.recovery.admission import DivergedRecord
     from sheepfs.recovery.sources import NewerCopyRecord
 
@@ -58,6 +59,8 @@ class Facts:
         planned_members: how many hosts this program's endpoints of etcd name.
         own_host: where this program runs.
         now: in seconds since 1970.
+        stalls: what mounts report in etcd.
+        leased_nodes: those whose daemon has a lease in etcd. Empty while all nodes answer.
         moves: the disks that have an unfinished move, by name.
     """
 
@@ -82,6 +85,8 @@ class Facts:
     exceeded_quotas: Sequence[Quota] = ()
     copies: CopiesSurvey = field(default_factory=CopiesSurvey)
     moves: Mapping[str, VdiRecord] = field(default_factory=dict)
+    stalls: Sequence[StallsRecord] = ()
+    leased_nodes: Collection[int] = ()
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:
@@ -99,6 +104,18 @@ class Facts:
     def answers(self) -> Reports:
         """The reports of the nodes that have answered, ordered by node."""
         return dict(sorted(answering(self.reports).items()))
+
+    @cached_property
+    def troubles(self) -> set[Trouble]:
+        """What daemons and mounts report. A stall counts once, however many pass it on."""
+        told = {trouble for report in self.answers.values() for trouble in report.troubles}
+        known = {each.subject for each in told if each.code == "disk-stalled"}
+        return told | {
+            Trouble("disk-stalled", disk, f"{disk}: {why}")
+            for report in self.stalls
+            for disk, why in report.disks.items()
+            if disk not in known
+        }
 
     @cached_property
     def up(self) -> set[int]:

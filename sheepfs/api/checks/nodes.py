@@ -16,7 +16,7 @@ from sheepfs.api.analysis.drives import (
 from sheepfs.api.analysis.health import held_until, sickness
 from sheepfs.api.checks.codes import CODES
 from sheepfs.api.checks.facts import Facts
-from sheepfs.api.checks.finding import Finding, finding
+from sheepfs.api.checks.finding import Finding, finding, some
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.node_status import (
     NOT_ASKED,
@@ -24,6 +24,9 @@ from sheepfs.core.node_status import (
 )
 from sheepfs.core.pools import copies_in
 from sheepfs.units import format_duration
+
+LEASE_ENDS_S = 10.0
+"""A daemon that has been dead for this long has certainly lost its lease in etcd."""
 
 
 def check_nodes(facts: Facts) -> Iterator[Finding]:
@@ -33,6 +36,8 @@ def check_nodes(facts: Facts) -> Iterator[Finding]:
         yield finding("no-nodes", "", text, "start sheepfs-storaged DATA_DIR")
     elif not facts.answers:
         remedy = "are they running, can they be reached?"
+        if any(_runs_unreached(facts, n) for n in facts.map.nodes):
+            remedy = f"etcd still hears some of them: check the storage network of {_here(facts)}"
         yield finding("no-node-answers", "", "no storage daemon answers", remedy)
     expected = {
         node: f"; it is expected back within {format_duration(left_s)}"
@@ -102,7 +107,7 @@ def _down(facts: Facts, node: Node, report: NodeReport, expected: str) -> Findin
         text += f": its drive hangs, for {report.disk_hangs_s:.0f} s now"
         remedy = f"look at the drive of node {node.id}: it does not answer{_uses(drive)}"
     elif report.answers:
-        remedy = _if_replaced(node.id, report, drive)
+        remedy = _if_replaced(node.id, report, drive) or _if_cut_off(facts, node.id)
     elif not held_until(node):
         remedy = _how_to_revive(facts, node.id, report)
     if report.timed_out:
@@ -120,8 +125,38 @@ def _if_replaced(node: int, report: NodeReport, drive: Drive | None) -> str:
     return f"a new node has the address of node {node}: {removal_command(node, drive)}"
 
 
+def _if_cut_off(facts: Facts, node: int) -> str:
+    """For a node that answers but is down: say so if this host reaches no node that is up."""
+    if facts.up and all(_runs_unreached(facts, n) for n in facts.up):
+        return f"{_here(facts)} is cut off together with node {node}: check its storage network"
+    return ""
+
+
+def _here(facts: Facts) -> str:
+    return facts.own_host or "this host"
+
+
+def _runs_unreached(facts: Facts, n: int) -> bool:
+    """Return whether etcd shows that a node runs, although it does not answer."""
+    node, report = facts.map.nodes[n], facts.reports.get(n, NOT_ASKED)
+    if report.answers or n not in facts.leased_nodes:
+        return False
+    if not report.was_refused:
+        return True
+    # Either a firewall refuses, or the daemon has only just died and its lease has yet to end.
+    if node.state is NodeState.DOWN:
+        return facts.now > node.down_since + LEASE_ENDS_S
+    return bool(facts.answers)  # Running nodes vote a dead daemon out at once.
+
+
 def _how_to_revive(facts: Facts, node: int, report: NodeReport) -> str:
     drive = facts.drives.get(node)
+    host = drive.host if drive else facts.map.nodes[node].zone
+    check_network = f"check the storage network and firewalls between {_here(facts)} and {host}"
+    if _runs_unreached(facts, node):
+        return f"node {node} was running seconds ago, as its lease in etcd shows: {check_network}"
+    if node in facts.leased_nodes and not facts.answers:
+        return f"if node {node} has only just ended, start it again; otherwise {check_network}"
     if report.timed_out:
         remedy = f"see whether the host of node {node} runs, and can be reached"
     else:
@@ -176,13 +211,17 @@ def _in_service(facts: Facts, node: Node, report: NodeReport) -> Iterator[Findin
 
 
 def check_troubles(facts: Facts) -> Iterator[Finding]:
-    """Pass on what daemons report. A mount tells all nodes the same, which counts once."""
-    troubles = {trouble for report in facts.answers.values() for trouble in report.troubles}
-    for code, subject, text in sorted(troubles):
+    """Pass on what daemons and mounts report."""
+    hosts = defaultdict(set)
+    for report in facts.stalls:
+        for disk in report.disks:
+            hosts[disk].add(report.host)
+    for code, subject, text in sorted(facts.troubles):
         if code not in CODES:  # The daemon is newer than this program.
             yield finding("other", code, text)
         elif code == "disk-stalled":
-            yield finding(code, subject, f"a disk waits: {text}")
+            where = f" (on {some(sorted(hosts[subject]))})" if subject in hosts else ""
+            yield finding(code, subject, f"a disk waits: {text}{where}")
         else:
             yield finding(code, subject, text)
 

@@ -152,9 +152,8 @@ def assess(
 
 
 def _stalled(facts: Facts) -> tuple[str, ...]:
-    troubles = (each for report in facts.answers.values() for each in report.troubles)
     return (
-        *sorted({each.text for each in troubles if each.code in STALLS}),
+        *sorted({each.text for each in facts.troubles if each.code in STALLS}),
         *(f"the open disks of {mount.path} on {mount.host}" for mount in facts.lost_mounts),
     )
 

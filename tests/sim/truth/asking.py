@@ -25,7 +25,7 @@ from sheepfs.api.health import Health, get_health
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
-from sheepfs.core.node_status import NO_ANSWER
+from sheepfs.core.node_status import NO_ANSWER, REFUSED
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sim.machine import HOST, SimEtcdServer
@@ -97,7 +97,7 @@ def ask_health(
         if address in viewpoint.silent:
             raise UnreachableError(NO_ANSWER)
         if address not in links:
-            raise UnreachableError("Connection refused")
+            raise UnreachableError(REFUSED)
         yield links[address]
 
     async def ask() -> Health | None:

@@ -14,7 +14,9 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from sheepfs.api.health import Health
-from sheepfs.core.records import SnapshotRecord
+from sheepfs.cluster import attachments
+from sheepfs.core.records import HolderRecord, SnapshotRecord
+from sim.kernel import SimMount
 from sim.machine import HOST, SimEtcdServer
 from sim.network import SimHost
 from sim.truth.asking import Viewpoint, ask_health
@@ -27,17 +29,19 @@ MISSING_COPY_S = 5.0
 WAIT_S = 20.0
 NAMED_S = 30.0
 """The last three are the times that I20 allows (docs/invariants.md)."""
+_USUAL_LEASE_S = attachments.LEASE_TTL_S
 
 
 class _Wait(NamedTuple):
     """A guest's oldest request. `name` is a disk's, or `@tag` for a snapshot."""
 
     name: str
-    host: str
+    item: int
+    mount: SimMount
     seconds: float
 
     def __str__(self) -> str:
-        return f"a guest on {self.host} has waited {self.seconds:.0f} s for {self.name}"
+        return f"a guest on {self.mount.name} has waited {self.seconds:.0f} s for {self.name}"
 
     def is_named(self, health: Health) -> bool:
         return any(
@@ -45,6 +49,15 @@ class _Wait(NamedTuple):
             for each in health.findings
             if each.code in ("disk-stalled", "mount-vanished")
         )
+
+
+def _runs(mount: SimMount) -> bool:
+    return mount.process is not None and not mount.host.paused
+
+
+def _has_etcd(world: World, mount: SimMount) -> bool:
+    is_refused = world.clients[mount.name].memory().is_refused
+    return bool(world.serving_etcds(mount.host)) and not is_refused
 
 
 class HealthWatch:
@@ -58,6 +71,8 @@ class HealthWatch:
         self._copies: dict[SimEtcdServer, CopyCount] = {}
         self._short_since: dict[SimEtcdServer, dict[str, float]] = {}
         self._serves_since: dict[SimEtcdServer, float] = {}
+        self._contacts: dict[SimMount, tuple[bool, float]] = {}
+        """Whether a mount's process uses etcd, and since when that is so."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -83,6 +98,10 @@ class HealthWatch:
         self._serves_since = {
             etcd: self._serves_since.get(etcd, world.network.now) for etcd in world.serving_etcds()
         }
+        for mount in world.mounts:
+            has_etcd = _runs(mount) and _has_etcd(world, mount)
+            if mount not in self._contacts or self._contacts[mount][0] != has_etcd:
+                self._contacts[mount] = has_etcd, world.network.now
         with (
             patch.dict(self._counts),
             patch.object(logging.root, "handlers", [logging.NullHandler()]),
@@ -94,17 +113,33 @@ class HealthWatch:
 
     def _lies(self, etcd: SimEtcdServer, allowed_s: float) -> Iterator[str]:
         daemons, waits = self._daemons(), list(self._waits(etcd))
-        troubles = [*self._shortfalls(etcd, daemons, allowed_s), *waits]
-        if not troubles:
+        shortfalls = self._shortfalls(etcd, daemons, allowed_s)
+        if not (shortfalls or waits):
             return
         for viewpoint, asker in self._viewpoints(etcd).items():
             if (health := ask_health(self._world, daemons, viewpoint, asker)) is None:
                 continue
-            if health.verdict == "ok":
+            knowable = [wait for wait in waits if self._is_knowable(wait, viewpoint, daemons)]
+            if health.verdict == "ok" and (troubles := [*shortfalls, *knowable]):
                 yield f"health on {asker.name} is ok, but {troubles[0]}"
-            for wait in waits:
+            for wait in knowable:
                 if wait.seconds >= NAMED_S and not wait.is_named(health):
                     yield f"health on {asker.name} does not say that {wait}: {health.reasons}"
+
+    def _is_knowable(self, wait: _Wait, viewpoint: Viewpoint, daemons: Daemons) -> bool:
+        """Return whether the mount can tell the asker of a wait, or is known to have vanished."""
+        mount, world = wait.mount, self._world
+        if self._contacts[mount][0]:
+            return True
+        asked = [each for node, each in daemons.items() if node.address not in viewpoint.silent]
+        linked = mount.cluster.router.links if _runs(mount) else {}
+        if any(services._announcer.node in linked for services in asked):
+            return True
+        stored = viewpoint.etcd.keys.get(world.keys.holder(wait.item))
+        holder = HolderRecord.decode(stored.value) if stored else None
+        if not (holder and holder.resumes and holder.owner.startswith(f"{mount.name}:")):
+            return False
+        return any(each.server.presence.describe(holder.client)["known"] for each in asked)
 
     def _daemons(self) -> Daemons:
         return {
@@ -123,16 +158,20 @@ class HealthWatch:
         return [each for each, began in since.items() if now >= began + allowed_s]
 
     def _waits(self, etcd: SimEtcdServer) -> Iterator[_Wait]:
-        """Yield the waits of at least `WAIT_S`. Time without etcd does not count."""
+        """Yield the waits of at least `WAIT_S`, counted from the last loss or return of etcd."""
         world = self._world
         for mount in world.mounts:
             client = world.clients.get(mount.name)
             if client is None or client.server is not etcd:
                 continue
+            has_etcd, since = self._contacts[mount]
+            since = max(since, self._serves_since[etcd])
+            if not has_etcd:  # Harsh seeds may draw a longer lease than the product has.
+                since += max(0, attachments.LEASE_TTL_S - _USUAL_LEASE_S)
             for item, sent in mount.waiting_since().items():
-                seconds = world.network.now - max(sent, self._serves_since[etcd])
+                seconds = world.network.now - max(sent, since)
                 if seconds >= WAIT_S and (name := self._name_of(etcd, item)):
-                    yield _Wait(name, mount.name, seconds)
+                    yield _Wait(name, item, mount, seconds)
 
     def _name_of(self, etcd: SimEtcdServer, item: int) -> str:
         for name, record in listed(etcd, self._world.keys).items():
