@@ -6,16 +6,20 @@ out nearly every map, and only those of the remaining *suspects* have to be read
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Records
+
+_FAMILY = re.compile(rb'"family": ?(\d+)')
+_NUMBERS = re.compile(rb'"(vdi|family|copies|map|maps)": ?(\d+)')
+"""Searching a record is much cheaper than decoding it. Attributes are strings, so none matches."""
 
 
 class Suspect(NamedTuple):
@@ -69,19 +73,17 @@ class CopyCounts:
 
 
 def _family_and_copies(kv: KeyValue) -> tuple[int, int]:
-    (family,) = _numbers(kv, "family")
-    return family, copies_of(int(kv.key.rpartition("/")[2]))
+    if (family := _FAMILY.search(kv.value)) is None:
+        raise ProtocolError("a layer's record lacks its family")
+    return int(family[1]), copies_of(int(kv.key.rpartition("/")[2]))
 
 
 def _snapshot(kv: KeyValue) -> Suspect:
-    vdi, family, copies, layer, maps = _numbers(kv, "vdi", "family", "copies", "map", "maps")
-    return Suspect(kv.key.rpartition("/")[2], kv.mod_revision, vdi, family, copies, layer, maps)
-
-
-def _numbers(kv: KeyValue, *names: str) -> list[int]:
-    """Return some fields of a record, which is much cheaper than `Record.decode`."""
+    found = dict(_NUMBERS.findall(kv.value))
     try:
-        fields = json.loads(kv.value)
-        return [int(fields[name]) for name in names]
-    except MALFORMED as error:
-        raise ProtocolError(f"a bad record: {error!r}") from error
+        return Suspect(
+            kv.key.rpartition("/")[2], kv.mod_revision, int(found[b"vdi"]), int(found[b"family"]),
+            int(found[b"copies"]), int(found[b"map"]), int(found[b"maps"]),
+        )  # fmt: skip
+    except KeyError as error:
+        raise ProtocolError(f"a snapshot's record lacks {error}") from error
