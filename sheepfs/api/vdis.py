@@ -512,8 +512,11 @@ async def _note_unfinished(client: Client, disk: VdiInfo) -> None:
             return
         if not record.has_move:
             return
+        if not (record.is_moving or record.is_flattening):  # Older holders set no mark.
+            note(f"{name} lacks copies, and its move waits for an upgraded mount to hold it")
+            return
         state = f"{name} is {describe_move(record)}. The move goes on"
-    note(f"{state} while any mount runs. To cancel it: {cancel_command(disk.name)}")
+    note(f"{state} in the mounts. To cancel it: {cancel_command(disk.name)}")
 
 
 async def flatten(client: Client, vdi: Ref, on_progress: OnProgress | None = None) -> VdiInfo:

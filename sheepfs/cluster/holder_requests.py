@@ -14,6 +14,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 
 import trio
 
@@ -24,12 +25,14 @@ from sheepfs.core.errors import (
     QuotaExceededError,
     RetryableError,
     SheepError,
+    TerminalError,
     UnreachableError,
 )
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.records import Purpose, RequestRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, Store
+from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.tasks import plain_errors
 
@@ -53,6 +56,8 @@ WAY_TRIES = 3
 WAY_LEASE_S = 35
 """Longer than the requester waits for a reply."""
 PROGRESS_S = 1.0
+_SERVED: ContextVar[str] = ContextVar("_SERVED", default="")
+"""The key of the request that the current task serves."""
 
 OnProgress = Callable[[int, int], None]
 """Called with (objects done, objects in all)."""
@@ -172,6 +177,27 @@ async def ask(
                     await store.commit(Transaction([], [Delete(key)]))
                 except SheepError as error:
                     log.info("request %s stays until our lease ends: %s", key, error)
+
+
+async def fail_requests(
+    catalog: Catalog, vdi: int, chosen: Callable[[RequestRecord], bool], why: str, draft: Draft
+) -> None:
+    """Let a transaction end some of the pending requests to a VDI's holder with an error."""
+    found, _ = await catalog.store.list(catalog.keys.requests_of(vdi))
+    for kv in found:
+        with suppress(ProtocolError):
+            request = RequestRecord.decode(kv.value)
+            if not request.outcome and chosen(request):
+                draft.unchanged(kv.key, kv.mod_revision)
+                draft.put(kv.key, dataclasses.replace(request, outcome=ERROR + why), kv.lease)
+
+
+async def demand_pending(draft: Draft) -> None:
+    """Let a transaction raise TerminalError if this task serves a request that has ended."""
+    if key := _SERVED.get():
+        request = await draft.get(key, RequestRecord)
+        if request is None or request.outcome:
+            raise TerminalError("the request was withdrawn, or overruled by a later one")
 
 
 async def make_way(catalog: Catalog, vdi: int) -> bool:
@@ -301,6 +327,7 @@ class RequestServer:
             nursery.start_soon(self._answer, kv.key, of, request)
 
     async def _answer(self, key: str, of: str, request: RequestRecord) -> None:
+        _SERVED.set(key)
         latest = request
 
         def on_progress(done: int, total: int) -> None:
@@ -354,9 +381,9 @@ class RequestServer:
             await trio.sleep(RETRY_S)
 
     async def _put(self, key: str, request: RequestRecord) -> bool:
-        """Replace a request, if it is there; return False if it was changed just now."""
+        """Replace a request, if it is pending; return False if it was changed just now."""
         found = await self._store.get(key)
-        if found is None:
+        if found is None or RequestRecord.decode(found.value).outcome:
             return True
         # Keep the requester's lease.
         unchanged = Unchanged(key, found.mod_revision)

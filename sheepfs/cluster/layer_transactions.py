@@ -24,7 +24,7 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, DraftMore
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, leased
-from sheepfs.metadata.transactions import patiently
+from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.metadata.vdi_records import VdiChange
 from sheepfs.net.router import Router
 from sheepfs.recovery.hold import awaits_adoption
@@ -113,6 +113,7 @@ class LayerTransactions:
         copies: int = 0,
         together: Together = ALONE,
         announce: VdiChange = lambda record: record,
+        announce_more: DraftMore | None = None,
     ) -> None:
         """Freeze the open layer of a VDI, and go on with a new one (see `capture`).
 
@@ -121,6 +122,7 @@ class LayerTransactions:
             copies: the pool of the new layer; 0: that of the VDI.
             together: with other VDIs that are frozen as of the same moment.
             announce: changes the record in the transaction that adds the new layer to it.
+            announce_more: adds to that transaction.
         """
         async with self.new_layers() as layers:
 
@@ -135,10 +137,16 @@ class LayerTransactions:
                         (target,) = await layers.make(
                             old.id, old.family, pool_of_layer(old.map), size=None
                         )
+
+                async def more(draft: Draft) -> None:
+                    await self._catalog.layers.finish(upcoming, draft)
+                    if announce_more:
+                        await announce_more(draft)
+
                 await self.commit(
                     volume,
                     lambda r: dataclasses.replace(announce(r), layer=open_layer, next=upcoming),
-                    lambda draft: self._catalog.layers.finish(upcoming, draft),
+                    more,
                 )
                 return upcoming, target
 

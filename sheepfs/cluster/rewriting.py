@@ -6,6 +6,8 @@ record says, so any later holder can go on with it (docs/internals/moves.md).
 Always holds:
 - An interrupted move leaves a working VDI, and its wish.
 - The VDI may be released between any two steps, so each step runs through `Volume.as_holder`.
+- The transaction that replaces a wish fails the requests for it. The next holder would otherwise
+  serve them again, and so bring that wish back.
 - One task at a time copies a VDI's data. It begins anew when the wish changes.
 - `VdiRecord.is_moving` is set before the first write goes to another pool, and cleared only when
   the stored map names nothing outside the target.
@@ -27,7 +29,12 @@ from weakref import WeakValueDictionary
 import trio
 
 from sheepfs.callbacks import completion
-from sheepfs.cluster.holder_requests import OnProgress, ignore_progress
+from sheepfs.cluster.holder_requests import (
+    OnProgress,
+    demand_pending,
+    fail_requests,
+    ignore_progress,
+)
 from sheepfs.cluster.layer_transactions import LayerTransactions
 from sheepfs.cluster.move_room import (
     Allowance,
@@ -49,8 +56,9 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import pool_of_layer
 from sheepfs.core.names import check_copies, check_size_in
-from sheepfs.core.pools import changed_pool, copies_in, describe_pool
-from sheepfs.core.records import VdiRecord
+from sheepfs.core.pools import changed_pool, class_of_pool, copies_in, describe_pool
+from sheepfs.core.records import RequestRecord, VdiRecord
+from sheepfs.metadata.attach import DraftMore
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 from sheepfs.volume.attached import Attached
@@ -152,7 +160,8 @@ class Rewriting:
                     await self._want_pool(volume, home_pool(volume.record))
                 if volume.record.is_flattening:
                     move.cancellations += 1
-                    await self._set(volume, is_flattening=False, move_problem="")
+                    more = self._failing(volume, lambda request: request.what == "flatten")
+                    await self._set(volume, more, is_flattening=False, move_problem="")
             await self._work(volume, move)
 
     async def finish(self, volume: Volume) -> None:
@@ -205,7 +214,7 @@ class Rewriting:
                 f"{volume.name} was not flattened: {error}. It keeps working as a clone."
                 " Add drives or free space, and try again"
             ) from error
-        await self._set(volume, is_flattening=True, move_problem="")
+        await self._set(volume, demand_pending, is_flattening=True, move_problem="")
 
     # -- the work -------------------------------------------------------------------------------
 
@@ -216,10 +225,7 @@ class Rewriting:
         while True:
             async with move.copying:
                 if not is_wanted():
-                    raise TerminalError(
-                        f"the move of {volume.name} was cancelled, or replaced by another move or"
-                        " a rollback"
-                    )
+                    raise TerminalError(_overruled(volume))
                 if not volume.record.has_move:
                     return
                 with suppress(_WishChangedError):
@@ -318,14 +324,25 @@ class Rewriting:
 
         await volume.as_holder(commit)
 
-    async def _set(self, volume: Volume, **fields: Any) -> None:
+    async def _set(self, volume: Volume, more: DraftMore | None = None, **fields: Any) -> None:
         """Change the record of a VDI that may have been released since the previous step."""
 
         async def commit(held: Attached) -> None:
             async with held.whole_map():
-                await self._transactions.commit(volume, lambda r: dataclasses.replace(r, **fields))
+                await self._transactions.commit(
+                    volume, lambda r: dataclasses.replace(r, **fields), more
+                )
 
         await volume.as_holder(commit)
+
+    def _failing(self, volume: Volume, chosen: Callable[[RequestRecord], bool]) -> DraftMore:
+        """Return what a new wish adds to its transaction: the chosen requests fail."""
+
+        async def more(draft: Draft) -> None:
+            await demand_pending(draft)
+            await fail_requests(self._catalog, volume.record.id, chosen, _overruled(volume), draft)
+
+        return more
 
     async def _admit(self, volume: Volume, pool: int) -> None:
         """Raise NoSpaceError unless a pool has room for all that a VDI has in other pools."""
@@ -357,6 +374,10 @@ class Rewriting:
         """Send new writes to a pool. That becomes the target, unless `wish` is to be kept."""
         postponed = wish.pool if wish and wish.pool != pool else 0
 
+        def is_overruled(request: RequestRecord) -> bool:
+            asks_for = partial(_asks_for, request, volume.record)
+            return asks_for(volume.record.target_pool) and not asks_for(pool)
+
         def announce(record: VdiRecord) -> VdiRecord:
             if wish:
                 wish.check(record)
@@ -375,7 +396,12 @@ class Rewriting:
             )
 
         await self._transactions.capture(
-            volume, publish, copy_map=False, copies=pool, announce=announce
+            volume,
+            publish,
+            copy_map=False,
+            copies=pool,
+            announce=announce,
+            announce_more=None if wish else self._failing(volume, is_overruled),
         )
 
     async def _move_map(self, volume: Volume, wish: _Wish) -> int:
@@ -400,6 +426,19 @@ class Rewriting:
 
             await volume.as_holder(lambda held: move_map(held, target, commit))
         return target
+
+
+def _overruled(volume: Volume) -> str:
+    return f"the move of {volume.name} was cancelled, or replaced by another move or a rollback"
+
+
+def _asks_for(request: RequestRecord, record: VdiRecord, pool: int) -> bool:
+    """Return whether a VDI's move to a pool fulfils a request."""
+    if request.what == "copies":
+        return request.arguments.get("copies") == str(copies_in(pool))
+    if request.what == "class":
+        return request.arguments.get("class") == class_of_pool(pool)
+    return request.what == "cancel move" and pool == home_pool(record)
 
 
 async def _flush(held: Attached) -> None:

@@ -8,11 +8,13 @@ import trio
 
 from e2e.soak import in_soak, slow
 from sheepfs.api import health, snapshots, vdis
+from sheepfs.cluster.holder_requests import RefusedByHolderError
 from sheepfs.cluster.move_room import MoveRoom
 from sheepfs.core.errors import NoSpaceError, TerminalError
 from sheepfs.feedback import SHOW_NOTE
 from sim.class_site import ON_HDD, ON_SSD, on_site, until
 from sim.kernel import SimMount
+from sim.open_files import DISK, on_two_hosts, restart, written
 
 pytestmark = slow
 
@@ -125,3 +127,24 @@ async def test_cp_shares_no_data_that_has_fewer_copies(site, client):
     async with site.cluster.opened(old.id) as source, site.cluster.opened(disk.id) as target:
         assert await site.cluster.copy_range(source, 0, target, 0, disk.size) == disk.size
     await site.check_in(ON_SSD, disk)
+
+
+@in_soak
+def test_the_next_holder_does_not_revive_a_cancelled_move():
+    @on_two_hosts
+    async def story(mount, other, tool):
+        async def lower():
+            with pytest.raises(RefusedByHolderError, match="was cancelled"):
+                await tool.change_copies(file.vdi, 1)
+
+        file = await written(mount)
+        volume = mount.cluster.volumes.get(file.vdi)
+        async with trio.open_nursery() as nursery:
+            with slowly():
+                nursery.start_soon(lower)
+                await trio.sleep(1)
+                with trio.move_on_after(1):
+                    await tool.cancel_move(file.vdi)
+                assert volume.record.copies == 3
+            await restart(mount)
+        assert (await tool.catalog.vdis.get(DISK))[0].copies == 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 import pytest
 import trio
@@ -10,10 +11,11 @@ import trio.testing
 
 from console.changes import Done, Later
 from console.jobs import MOST, SHOWN_S
-from fakes.memory_console import memory_console
+from fakes.memory_console import KEYS, memory_console
 from sheepfs.api import console_users
 from sheepfs.core.errors import UsageError
 from sheepfs.feedback import note
+from sheepfs.metadata.catalog import Catalog
 
 
 @pytest.fixture
@@ -111,3 +113,15 @@ async def test_successes_do_not_push_a_failure_out(console, autojump_clock):
         await start(console, succeed)
     shown = console.jobs.shown()
     assert (len(shown), str(shown[-1].number)) == (MOST + 1, failed)
+
+
+async def test_a_move_is_only_watched_and_is_cancelled_on_its_disks_page(console):
+    vdis = Catalog(console.etcd, KEYS).vdis
+    made = await vdis.create("web.raw", 0)
+    await vdis.update(made.id, lambda disk: replace(disk, is_moving=True))
+    move = Later("moving web.raw", lambda _: trio.sleep_forever(), only_watches=True)
+    job, alice = console.jobs.start("alice", move), await console.user()
+    page = (await alice.get(f"/disks/{made.id}")).text
+    for shown in "State moving to 3 copies", "Cancel the move", "Stop watching":
+        assert shown in page
+    assert "is no longer watched" in (await alice.send("/works", work=str(job.number))).text

@@ -20,7 +20,7 @@ def check_copies(facts: Facts) -> Iterator[Finding]:
                 "a snapshot cannot get more copies, so delete it. To keep its contents, first clone"
                 " it, and run `sheepctl vdi copies` on the clone"
             )
-        elif move and move.changes_pool:
+        elif move and move.is_moving:
             remedy = f"wait for its move. To watch it, or if no mount runs: {change}"
         else:
             remedy = f"run `{change}`"
