@@ -5,6 +5,7 @@ each other. f8: rollbacks, copies, the trash, and what else is done to families 
 a8: weeks of schedules, templates and backups, in which nothing may grow.
 s8: a site whose hosts fail with all their drives, while VMs must go on.
 r8: a site loses etcd, drives or its network, and an administrator who errs recovers it.
+m8: commands, mounts and hosts die while a disk moves, and the move must end by itself.
 `python -m sim damage` enumerates damage, outages and repairs instead; it has its own --help.
 """
 
@@ -21,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import ageing, family, lanes, segment_stores, sites
+from sim import ageing, family, lanes, moves, segment_stores, sites
 from sim.disasters import seeds as disasters
 from sim.packing import EXPECTED
 from sim.planted import ALL
@@ -33,6 +34,7 @@ KINDS = {
     "f": family.scenario,
     "a": ageing.scenario,
     "s": sites.scenario,
+    "m": moves.scenario,
     "r": disasters.scenario,
 }
 """What stands in front of a seed's number -> what it does."""
@@ -62,6 +64,9 @@ def _run(size: Size, seed: str) -> Outcome:
     if kind == "s":
         size = replace(size, packs=False, faults=size.faults or sites.fault_count(int(number)))
         return run(int(number), size, KINDS[kind], make_world=sites.make_site)
+    if kind == "m":
+        size = replace(size, nodes=moves.NODES, packs=False, faults=size.faults or moves.MOVES)
+        return run(int(number), size, KINDS[kind], moves.prepare)
     if kind == "r":
         size = replace(size, packs=False, watches_scrubs=False)
         return run(int(number), size, KINDS[kind], make_world=disasters.make_site)
@@ -91,7 +96,7 @@ def _is_untested(seen: Counter[str], expected: Sequence[str], are_enough: bool) 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m sim", description=__doc__)
-    parser.add_argument("seeds", nargs="*", default=["0-9"], metavar="[h|f|a|s|r]FIRST[-LAST]")
+    parser.add_argument("seeds", nargs="*", default=["0-9"], metavar="[h|f|a|s|r|m]FIRST[-LAST]")
     parser.add_argument("--operations", type=int, default=Size.operations)
     parser.add_argument("--runs", type=int, default=Size.runs, help="of an ageing seed's schedule")
     parser.add_argument("--faults", type=int, default=Size.faults)

@@ -22,6 +22,7 @@ SEEDS = {
     "writethrough": ("100 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0 --packing", "0-499 h0-99 --packing"),
     "classes": ("1 --classes", "0-199 --classes"),
+    "moves": ("m0 --faults 1", "m0-199"),
     "large": (f"0 {LARGE}", f"0-299 h0-49 {LARGE}"),
     "drives": (f"h7 h9 {SHORT}", f"h0-499 {SHORT}"),
 }
