@@ -7,8 +7,9 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from sheepfs.api.session import Session
+from sheepfs.api.session import Session, ask_node
 from sheepfs.core.errors import UnreachableError
+from sheepfs.core.node_status import NodeReport
 from sheepfs.core.records import ClusterConfig
 
 CASES = {
@@ -41,3 +42,10 @@ async def test_nodes_are_asked_again_only_if_none_answered_in_time(case, autojum
     assert not any(attempts.values())
     for node, behaviours in enumerate(CASES[case]):
         assert reports[node].answers == (behaviours[-1] == "answers")
+
+
+async def test_a_port_without_a_listener_is_reported_as_a_refusal():
+    with trio.socket.socket() as bound:
+        await bound.bind(("127.0.0.1", 0))
+        problem = await ask_node(f"127.0.0.1:{bound.getsockname()[1]}", "cluster", AsyncMock())
+    assert NodeReport.decode(problem).was_refused
