@@ -89,11 +89,13 @@ def _includes(one: Origin, other: Origin) -> bool:
 
 def _is_missed(copy: Copy, chain: Chain) -> bool:
     """Return whether a copy has changes that a chain's last recovery has missed."""
-    if len(copy.map.chain) >= len(chain):
-        return False
     origin, state = chain[-1].origin, copy.state
-    is_later = descends(chain, copy.map.chain) and state.position > origin.position
-    return is_later and state.names != origin.names
+    if descends(copy.map.chain, chain) or state.names == origin.names:
+        return False
+    if descends(chain, copy.map.chain):
+        return state.position > origin.position
+    # The copy is of another side, so only the metadata that both began with can be compared.
+    return any(_includes(theirs[-1].origin, origin) for theirs in _recoveries(copy.map.chain))
 
 
 def _recoveries(chain: Chain) -> Iterator[Chain]:

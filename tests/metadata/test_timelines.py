@@ -117,6 +117,14 @@ async def test_a_copy_from_after_the_fork_keeps_no_drive_out(autojump_clock):
         sources.for_drives(RESTORED, [drive_of(ran_on).past])
 
 
+async def test_a_copy_of_another_side_is_newer_if_that_began_with_more(autojump_clock):
+    etcd, other = FakeEtcd(), recovered(NEW, "two")
+    await sources.report_newer(etcd, KEYS, other.map, "host1", [changed(RESTORED, "c")])
+    assert not await sources.newer_copies(etcd, KEYS, other.map)
+    await sources.report_newer(etcd, KEYS, RESTORED.map, "host2", [other])
+    assert await sources.newer_copies(etcd, KEYS, RESTORED.map)
+
+
 async def test_a_newer_copy_is_reported_until_it_is_dismissed(autojump_clock):
     etcd = FakeEtcd()
 
