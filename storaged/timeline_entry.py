@@ -57,7 +57,8 @@ async def enter(
 ) -> tuple[Verdict, Arrival]:
     """Bring a drive onto etcd's timeline, if that is allowed. Raises SheepError.
 
-    After REWINDS, the caller opens the store anew. After DIVERGED, it calls `wait_for_decision`.
+    After DIVERGED, the caller calls `wait_for_decision`. After REWINDS, it opens the store anew
+    and enters again. An unfinished restore then learns of the layers that the drive has kept.
     """
     drive = arrival(directory, objects)
     verdict, chain, past = await admission.check_in(store, keys, drive)
@@ -72,12 +73,9 @@ async def enter(
         firsts = [timeline.first for timeline in forks(drive.past.chain, chain)]
         lowest = Numbers(*map(min, firsts[0], firsts[-1]))
         await drop_layers(objects, lowest, await _layers_in_use(store, keys))
-        # It is no source, so it has nothing to add to an unfinished restore either.
-        await _rewind(store, keys, directory, drive, chain, chain[-1].first.epoch if chain else 0)
-    elif verdict is Verdict.REWINDS:
-        await _rewind(store, keys, directory, drive, chain)
-    else:
+    elif verdict is not Verdict.REWINDS:
         return verdict, drive
+    await _rewind(store, keys, directory, drive, chain)
     return Verdict.REWINDS, drive
 
 
@@ -87,12 +85,7 @@ async def _layers_in_use(store: MetadataStore, keys: Keys) -> dict[int, int]:
 
 
 async def _rewind(
-    store: MetadataStore,
-    keys: Keys,
-    directory: Directory,
-    drive: Arrival,
-    chain: Chain,
-    least_epoch: int = 0,
+    store: MetadataStore, keys: Keys, directory: Directory, drive: Arrival, chain: Chain
 ) -> None:
     """Forget the tokens and maps of the other timeline, which would outrank those of this one."""
     last_shared = min(timeline.origin.position for timeline in forks(drive.past.chain, chain))
@@ -108,7 +101,7 @@ async def _rewind(
     past = rewound(drive.past, chain)
     # An id that the abandoned timeline has issued may be another drive's here.
     is_older = all(drive.node <= fork.first.node for fork in forks(drive.past.chain, chain))
-    directory.set_past(past._replace(epoch=max(past.epoch, least_epoch)), keeps_node_id=is_older)
+    directory.set_past(past, keeps_node_id=is_older)
     await admission.forget_decision(store, keys, drive.node)
     log.warning("this drive is now on %s", describe(id_of(chain)))
 

@@ -12,6 +12,7 @@ from sheepfs.api.client import Client
 from sheepfs.recovery import admission
 from sim.disasters import product
 from sim.disasters.drill import at_work
+from sim.disasters.ledger import holdings_of
 from sim.disasters.seeds import VOTE_S, make_site
 from sim.scenario import Size, run
 
@@ -216,6 +217,29 @@ async def a_node_that_went_off_after_the_backup_vouches_for_it(drill, first, sec
     await drill.admin.accept(first)
 
 
+async def only_given_up_drives_have_a_disk_from_before_the_fork(drill, *hosts):
+    site = drill.site
+    await trio.sleep(2)
+    snapshot = site.etcd.save()
+    before = {host: [*map(holdings_of, host.drives)] for host in hosts}
+    await drill.users.do(hosts[0], "create", copies=1)
+    drill.ledger.changed.clear()  # Neither side changes that disk, so no choice gives it up.
+    unaware = next(host for host in hosts if [*map(holdings_of, host.drives)] == before[host])
+    others = [host for host in hosts if host is not unaware]
+    await unaware.cut_power()
+    await drill.admin.restore(others[0])
+    await go_on_alone(drill, others[0])
+    await drill.users.do(others[0], "create", copies=2)
+    for host in others:
+        await host.cut_power()
+    drill.keep(site.copy_etcd(site.etcds[0], snapshot))
+    unaware.boot()
+    others[0].boot()
+    await trio.sleep(VOTE_S)
+    await drill.admin.accept(unaware)
+    drill.bring_hosts_back()
+
+
 async def resume_comes_before_any_node(drill, first, second, third):
     await drill.users.do(first, "create", copies=2)
     await drill.admin.restore(first)
@@ -247,6 +271,7 @@ def test_a_recovery_destroys_nothing(story, copies):
         (only_a_node_that_was_off_trusts_a_rolled_back_etcd, 3),
         (a_node_that_went_off_after_the_backup_vouches_for_it, 3),
         (resume_comes_before_any_node, 3),
+        (only_given_up_drives_have_a_disk_from_before_the_fork, 1),
     ],
 )
 def test_nor_does_it_in_a_rarer_case(story, copies):
