@@ -200,15 +200,17 @@ class RangeCopies:
         vdi = source.record.id
         if source.attachment is None and await self._attachments.is_held(vdi):
             await self._freeze(vdi)
-        if source.attachment is None:
-            await source.look_again()
         entries = await self._entries_until_open(source, first, last)
-        if len(entries) < last - first:
+        # A crashed holder's side layer is frozen before its replicas are equal. A freeze waits.
+        may_differ = source.is_resyncing and source.record.has_move
+        if may_differ or len(entries) < last - first:
             await self._freeze(vdi)
             entries = await self._entries_until_open(source, first, last)
         return entries
 
     async def _entries_until_open(self, source: Volume, first: int, last: int) -> dict[int, int]:
+        # A map from before the freeze may name objects that the holder has deleted since.
+        await source.look_again()
         opened = await self._open_layers(source)
         entries = await source.entries(first, last)
         # During a move, a write may open a side layer at any time.

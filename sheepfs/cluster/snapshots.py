@@ -122,6 +122,10 @@ class Snapshots:
             )
 
         await self._transactions.capture(volume, publish, copy_map=False)
+        if volume.record.has_move:
+            # A mount of release 0.4 or 0.5 reads the record next. It would take a side layer that
+            # is opened after that for frozen, and share its objects.
+            await volume.as_holder(Attached.open_side_layer)
 
     async def clone(self, volume: Volume, name: str, birth: Birth = AS_USUAL) -> None:
         """Create a VDI with the current content of this one.

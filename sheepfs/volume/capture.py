@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import trio
 
 from sheepfs.callbacks import completion
-from sheepfs.core.geometry import map_object, pool_of_layer
+from sheepfs.core.geometry import map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_writes import Housekeeping
@@ -75,10 +75,6 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
             if side_layer:
                 await completion(held.flush)  # `begin` exposes this layer to reclaim, too.
             await _freeze(held, begin, commit, together)
-        if side_layer and pool_of_layer(side_layer) != pool_of_layer(held.open_layer):
-            # Before returning: an older mount that has asked for this freeze reads the record
-            # next, and takes every layer for frozen that the record does not name.
-            await held.side.wait(pool_of_layer(side_layer))
 
 
 async def _freeze(held: Attached, begin: Begin, commit: Commit, together: Together) -> None:

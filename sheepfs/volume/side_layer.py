@@ -63,6 +63,11 @@ class SideLayer:
         return pool_of_layer(self.layer) == pool and index * OBJECT_SIZE < capacity_of(self.layer)
 
     @property
+    def is_allowed(self) -> bool:
+        """Whether the VDI moves. Otherwise nothing would ever take objects out of a side layer."""
+        return self._attachment.record.has_move
+
+    @property
     def is_worth_waiting_for(self) -> bool:
         """Whether none is open, but one can be expected soon."""
         return not self.layer and not self._is_overdue

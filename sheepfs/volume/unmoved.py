@@ -58,6 +58,8 @@ class Unmoved:
         open_layer = self.open_layer()
         if pool_of_layer(layer) == pool_of_layer(open_layer) or index in self._without_room:
             return False
+        if not self.side.is_allowed:
+            return False
         cluster_map, sender = self.replicator.router.map, self.replicator.sender
         here = cluster_map.place(data_object(layer, index))
         if not cluster_map.writable(*here):

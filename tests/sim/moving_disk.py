@@ -1,5 +1,6 @@
 """A small disk whose move a test can hold up."""
 
+import os
 from contextlib import asynccontextmanager
 from itertools import count
 
@@ -50,6 +51,13 @@ class Disk:
         while await data_objects(tool) != named:
             await trio.sleep(2)
         return set(map(copies_of, layers.values()))
+
+
+async def check_file(mount, name, letters):
+    file = await mount.open(name, os.O_RDONLY)
+    for offset, letter in letters.items():
+        assert await file.read(offset, BLOCK) == letter * BLOCK
+    await file.close()
 
 
 async def data_objects(tool):

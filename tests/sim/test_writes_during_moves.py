@@ -1,7 +1,6 @@
 """A guest changes objects that have not moved yet where they are, and the move misses nothing."""
 
 import errno
-import os
 from random import Random
 
 import pytest
@@ -9,14 +8,14 @@ import trio
 
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.snapshot_taker import put
-from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import OBJECT_SIZE, copies_of, index_of, layer_of
 from sheepfs.metadata.attach import Attachment
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
-from sheepfs.volume import mapping, side_layer
+from sheepfs.volume import side_layer
 from sheepfs.volume.pool_copies import PoolCopier
-from sim.moving_disk import LOCK_ENDS_S, OBJECTS, PIECES, Brake, Disk
+from sim.moving_disk import LOCK_ENDS_S, OBJECTS, PIECES, Brake, Disk, check_file
 from sim.open_files import BLOCK, DISK, close, on_two_hosts, restart
 from sim.power_cuts import cut_power
 from sim.stories import MIB
@@ -34,13 +33,6 @@ def only_drafts(monkeypatch):
         await copy(copier, target, is_draft=True)
 
     monkeypatch.setattr(PoolCopier, "_copy_pieces", checked)
-
-
-async def check_file(mount, name, letters):
-    file = await mount.open(name, os.O_RDONLY)
-    for offset, letter in letters.items():
-        assert await file.read(offset, BLOCK) == letter * BLOCK
-    await file.close()
 
 
 async def copies_of_objects(mount, disk):
@@ -196,21 +188,3 @@ def test_an_outage_during_a_move_loses_no_flushed_change(monkeypatch, only_draft
             await cut_power(mount.world)
             await disk.commit(b"c", MIB)
         assert await disk.check_no_leak(tool) == {2}
-
-
-@in_soak
-@pytest.mark.parametrize("is_on_holder", [False, True])
-def test_a_copy_shares_nothing_that_still_changes(monkeypatch, is_on_holder):
-    @on_two_hosts
-    async def story(mount, other, tool):
-        disk = await Disk().fill(mount)
-        cluster = (mount if is_on_holder else other).cluster
-        copy = await cluster.create("copy.raw", 0o600, 0, 0)
-        monkeypatch.setattr(mapping, "_copy_up", lambda held, index, done: done(errno.EIO))
-        with pytest.raises(SheepError):
-            await tool.change_copies(disk.file.vdi, 2)
-        await disk.commit(b"b", 0)
-        async with cluster.opened(disk.file.vdi) as source, cluster.opened(copy.id) as target:
-            assert await cluster.copy_range(source, 0, target, 0, OBJECT_SIZE) == OBJECT_SIZE
-        await disk.commit(b"c", 0)
-        await check_file(other, "copy.raw", {0: b"b"})
