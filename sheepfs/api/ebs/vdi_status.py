@@ -16,6 +16,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object, pool_of_layer
 from sheepfs.core.node_status import NodeReport
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
+from sheepfs.metadata.stall_records import read_stalls
 from sheepfs.net.link import Link
 from sheepfs.tasks import gather
 
@@ -30,7 +31,7 @@ class VdiStatus:
     is_writable: bool
     """All of its placement groups accept writes."""
     is_stalled: bool
-    """A storage daemon reports that its requests wait."""
+    """Its mount reports that its requests wait."""
 
 
 @with_cluster
@@ -65,7 +66,7 @@ def is_writable(cluster_map: ClusterMap, stopped: set[tuple[int, int]], vdi: Vdi
 
 
 async def _stalled(cluster: Cluster) -> set[str]:
-    """Return the names of the VDIs that storage daemons report as stalled."""
+    """Return the names of the VDIs that mounts report as stalled, to nodes or in etcd."""
 
     async def ask(link: Link) -> list[str]:
         try:
@@ -76,4 +77,5 @@ async def _stalled(cluster: Cluster) -> set[str]:
         return [each.subject for each in report.troubles if each.code == "disk-stalled"]
 
     answers = await gather(ask, cluster.router.all_links())
-    return {name for _, names in answers for name in names}
+    in_etcd = {name for each in await read_stalls(cluster.catalog.records) for name in each.disks}
+    return in_etcd | {name for _, names in answers for name in names}
