@@ -27,6 +27,7 @@ from sheepfs.metadata import snapshot_records
 from sheepfs.net.transport import TCP
 from sim import meters
 from sim import world as worlds
+from sim.backup_dates import simulated_dates
 from sim.kernel import SimMount
 from sim.machine import HOST
 from sim.packed_cluster import within
@@ -168,7 +169,8 @@ async def scenario(world: World, size: Size, outcome: Outcome) -> None:
                 patch.setattr(TCP, "connect", host.connect)  # Some operations make their own links.
                 site = SimSite(world, client, Path(path), patch.setattr)
                 try:
-                    await _age(site, size, outcome)
+                    with simulated_dates():
+                        await _age(site, size, outcome)
                 except AssertionError as problem:
                     world.fail(problem)
 

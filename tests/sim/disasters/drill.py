@@ -15,6 +15,7 @@ from sheepfs.api import restored_metadata, session, snapshots, vdis
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.geometry import map_object
+from sim.backup_dates import simulated_dates
 from sim.disasters import product
 from sim.disasters.admin import Administrator
 from sim.disasters.backups import Backups
@@ -193,6 +194,7 @@ async def at_work(site: DisasterSite, rng: Random, *copies: int) -> AsyncIterato
     with (
         SiteAdmin(site).installed(),
         tempfile.TemporaryDirectory() as directory,
+        simulated_dates(),
         patch.object(session, "owner_name", lambda _: f"{HOST.get().host_name}:2:sheepctl"),
         patch.object(Audit, "is_enabled", False),  # It is costly, and the other seeds run it.
     ):
