@@ -24,6 +24,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.map_page import owned, parse_pages
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import set_bits
+from sheepfs.metadata.loss_records import Loss, LossRecord
 from sim.machine import SimEtcdServer
 from sim.world import SimNode
 from storaged.wiring import Services
@@ -77,8 +78,14 @@ class CopyCount:
             is_at_rest = isinstance(record, SnapshotRecord) or record.clean
             for oid in (each for own in maps[name] for each in (own, *named[own])):
                 found = _current_copies(oid, daemons, cluster_map, is_at_rest=is_at_rest)
-                if len(found) < record.copies:
+                if len(found) < record.copies and (found or not self._is_given_up(oid, record)):
                     yield f"{describe_oid(oid)} of {name} has fewer than {record.copies} copies"
+
+    def _is_given_up(self, oid: int, record: VdiRecord | SnapshotRecord) -> bool:
+        """Return whether an operator has accepted an object's loss, and health reminds of that."""
+        stored = (kv for key, kv in self._etcd.keys.items() if key.startswith(self._keys.losses))
+        losses = (Loss(LossRecord.decode(kv.value)) for kv in stored)
+        return any(record.family in loss.families and loss.covers(oid) for loss in losses)
 
     def _read_maps(self, holders: Mapping[int, Mapping[SimNode, int]]) -> dict[int, list[int]]:
         """Return what each map object names. Opening a drive is costly, so each opens only once."""
