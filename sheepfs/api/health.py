@@ -278,5 +278,7 @@ async def check_consistency(
     if repair and not findings.clean:
         await check.repair(findings)
         findings = await check.run()
+    if not findings.unanswered:
+        await check.report_lost(findings)
     damaged = () if findings.unanswered else (await list_damage(cluster, with_accepted=False)).files
     return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()), damaged)

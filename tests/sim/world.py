@@ -323,6 +323,8 @@ class World:
         """Told of a node that ends without having flushed."""
         self.on_end: Callable[[], None] = lambda: None
         """Told before the nodes are ended for good."""
+        self.is_in_recovery = False
+        """Its metadata is being recovered, and the runbook's final check has not run yet."""
         self.packing: Any = None
         """The cold pools, if there are any (packing.py)."""
         self.classes: dict[str, str] = {}

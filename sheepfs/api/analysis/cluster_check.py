@@ -14,10 +14,12 @@ import logging
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import trio
 
+from sheepfs.api.analysis.damage_search import AT_ONCE, Suspects, examine
 from sheepfs.api.analysis.disk_choice import DiskChoice
 from sheepfs.api.analysis.map_merge import adopt, lost_entries
 from sheepfs.api.analysis.quarantine import (
@@ -55,7 +57,7 @@ from sheepfs.metadata.roots import Roots
 from sheepfs.net.link import Link
 from sheepfs.replication.inventory import Inventory, take_inventory
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.tasks import gather
+from sheepfs.tasks import for_each, gather
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +66,8 @@ LINKS_S = 5.0
 COUNTING_S = 120.0
 """How long a check waits for nodes that count their shards, as they do after every start."""
 CALL_TIMEOUT_S = 30.0
+MOST_REPORTED = 1000
+"""A node records no more lost objects than this."""
 
 
 @dataclass
@@ -177,6 +181,12 @@ class ClusterCheck:
             await trio.sleep(PAUSE_S)
             findings = (await self._scan(deadline)).both(findings)
         return findings
+
+    async def report_lost(self, findings: CheckFindings) -> None:
+        """Ask the nodes for the dangling objects. They then record them, and health says so."""
+        router = self._cluster.router
+        lost = [oid for oid in sorted(findings.dangling) if oid not in findings.quarantined]
+        await for_each(partial(examine, router, Suspects()), lost[:MOST_REPORTED], AT_ONCE)
 
     async def _scan(self, deadline: float) -> CheckFindings:
         findings = CheckFindings()

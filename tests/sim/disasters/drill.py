@@ -90,6 +90,7 @@ class Drill:
                 await self.admin.run(host, "accept_outdated")
             if not await self._follow_reports(host) and await self._finish(host):
                 await self.admin.run(host, "repair")
+                site.is_in_recovery = False
                 self.ledger.flushed = self.ledger.owed()  # The losses of this side are now final.
                 return
         raise AssertionError(f"the administrator finds no way out: {site.lacks()}")

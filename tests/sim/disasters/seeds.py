@@ -64,6 +64,7 @@ async def scenario(site: DisasterSite, size: Size, outcome: Outcome) -> None:
                 await chance.pick_side()
                 await drill.settle()
             site.history.say("FAULT", name)
+            site.is_in_recovery = True
             await getattr(chance, name)()
             await chance.work(2)
             await chance.flounder()

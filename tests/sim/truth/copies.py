@@ -59,8 +59,12 @@ class CopyCount:
         self._named: dict[tuple[int, int], list[int]] = {}
         """A map object and its version -> the data objects that it names."""
 
-    def shortfalls(self, daemons: Daemons) -> Iterator[str]:
-        """Describe each object that has fewer copies than its disk or snapshot lists."""
+    def shortfalls(self, daemons: Daemons, *, is_in_recovery: bool = False) -> Iterator[str]:
+        """Describe each object that has fewer copies than its disk or snapshot lists.
+
+        Args:
+            is_in_recovery: maps may name deleted data. I19 judges objects without any copy then.
+        """
         if self._keys.map not in self._etcd.keys:
             return
         cluster_map, records = map_in(self._etcd, self._keys), listed(self._etcd, self._keys)
@@ -78,14 +82,20 @@ class CopyCount:
             is_at_rest = isinstance(record, SnapshotRecord) or record.clean
             for oid in (each for own in maps[name] for each in (own, *named[own])):
                 found = _current_copies(oid, daemons, cluster_map, is_at_rest=is_at_rest)
-                if len(found) < record.copies and (found or not self._is_given_up(oid, record)):
+                if not found and (is_in_recovery or self._is_given_up(oid, record)):
+                    continue
+                if len(found) < record.copies:
                     yield f"{describe_oid(oid)} of {name} has fewer than {record.copies} copies"
 
     def _is_given_up(self, oid: int, record: VdiRecord | SnapshotRecord) -> bool:
         """Return whether an operator has accepted an object's loss, and health reminds of that."""
         stored = (kv for key, kv in self._etcd.keys.items() if key.startswith(self._keys.losses))
         losses = (Loss(LossRecord.decode(kv.value)) for kv in stored)
-        return any(record.family in loss.families and loss.covers(oid) for loss in losses)
+        return any(
+            loss.covers(oid) or record.family in loss.doubtful_maps
+            for loss in losses
+            if record.family in loss.families
+        )
 
     def _read_maps(self, holders: Mapping[int, Mapping[SimNode, int]]) -> dict[int, list[int]]:
         """Return what each map object names. Opening a drive is costly, so each opens only once."""

@@ -153,7 +153,8 @@ class HealthWatch:
     def _shortfalls(self, etcd: SimEtcdServer, daemons: Daemons, allowed_s: float) -> list[str]:
         now, before = self._world.network.now, self._short_since.get(etcd, {})
         copies = self._copies.setdefault(etcd, CopyCount(etcd, self._world.keys))
-        since = {each: before.get(each, now) for each in copies.shortfalls(daemons)}
+        found = copies.shortfalls(daemons, is_in_recovery=self._world.is_in_recovery)
+        since = {each: before.get(each, now) for each in found}
         self._short_since[etcd] = since
         return [each for each, began in since.items() if now >= began + allowed_s]
 
