@@ -59,10 +59,10 @@ from sheepfs.core.names import (
     user_attributes,
 )
 from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, class_of_pool, copies_in, make_pool
-from sheepfs.core.records import LeaderRecord, RequestRecord, SnapshotRecord
+from sheepfs.core.records import LeaderRecord, Purpose, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
-from sheepfs.metadata.claims import asking
+from sheepfs.metadata.claims import asking, held_by
 from sheepfs.metadata.clocks import compare_through
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
@@ -380,9 +380,12 @@ class Cluster:
         """Snapshot several VDIs at one instant; those in use must have the same holder."""
         names = dict(await gather(self._name_of_vdi, list(group)))
         reading = await self.store.read([self.keys.lock(vdi) for vdi in group], (), 0)
-        locks = {kv.key for kv in reading.found}
-        # The holder of one of them also attaches those that are free.
-        first = next((vdi for vdi in group if self.keys.lock(vdi) in locks), next(iter(group)))
+        purposes = {kv.key: held_by("", kv).purpose for kv in reading.found}
+        held = [vdi for vdi in group if self.keys.lock(vdi) in purposes]
+        used = [vdi for vdi in held if purposes[self.keys.lock(vdi)] == Purpose.USE]
+        # The holder of one of them attaches the others. Prefer a VM's: it cannot yield its disk,
+        # as a holder that only moves one does.
+        first = next(iter(used or held or group))
         await self._at_holder(first, "snapshot group", encode_group(group))
         made = await gather(
             lambda vdi: self.catalog.snapshots.get(names[vdi], group[vdi].tag, vdi), list(group)
