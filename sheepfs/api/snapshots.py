@@ -31,6 +31,8 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
+from sheepfs.core.pools import copies_in
+from sheepfs.core.quoting import command
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 from sheepfs.feedback import note
 from sheepfs.metadata import audit_events
@@ -392,10 +394,19 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
             to = each.file if kept else f"{each.file} for good"
             change = audit_events.rolled_back(found.name, found.id, to)
             await audit.record(client, change)
-            return RolledBack(await vdis.get(client, found.id), kept or None)
+            after = await vdis.get(client, found.id)
+            _note_fewer_copies(found, after)
+            return RolledBack(after, kept or None)
     if isinstance(snapshot, str):
         raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")
     raise SnapshotNotFoundError(f"{found.name} has no snapshot with id {snapshot}")
+
+
+def _note_fewer_copies(before: VdiInfo, after: VdiInfo) -> None:
+    had, has = copies_in(before.record.target_pool), copies_in(after.record.target_pool)
+    if has < had:
+        change = command("sheepctl vdi copies", after.name, had)
+        note(f"{after.name} now has the snapshot's number of copies, {has}. For {had}: {change}")
 
 
 async def delete(

@@ -210,7 +210,7 @@ class Snapshots:
                     copies=snapshot.copies, allocated=snapshot.allocated, family=family,
                     parent=snapshot.parent if is_undo else snapshot.id, reserved_size=0,
                     modified=next_time(old.modified, time.time()), is_moving=snapshot.is_moving,
-                    postponed_pool=0, move_problem="",
+                    postponed_pool=snapshot.postponed_pool, move_problem="",
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)
@@ -328,7 +328,7 @@ class Snapshots:
         async with self._transactions.new_layers() as layers:
             (target,) = await layers.make(vdi.id, vdi.family, vdi.pool, size=None)
             empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
-            empty = dataclasses.replace(empty, is_moving=False)
+            empty = dataclasses.replace(empty, is_moving=False, target_pool=0)
             record = await self._new_vdi(empty, vdi.parent, 0, layers, birth)
             decide = partial(self._add_vdi, name, record, birth)
             await patiently(lambda: self._catalog.records.commit(decide))
@@ -351,6 +351,7 @@ class Snapshots:
             mode=birth.mode_after(source.mode), uid=source.uid, gid=source.gid, created=now,
             modified=now, changed=now, maps=source.maps, allocated=source.allocated,
             attributes=attributes, generation=generation, is_moving=source.is_moving,
+            postponed_pool=source.postponed_pool,
         )  # fmt: skip
 
     async def _add_vdi(self, name: str, record: VdiRecord, birth: Birth, draft: Draft) -> None:
@@ -376,6 +377,7 @@ def _frozen(vdi: VdiRecord, captured: Captured, ident: int, mode: int) -> Snapsh
     return SnapshotRecord(
         ident, vdi.id, captured.size, copies_of(captured.layer), captured.map, vdi.family,
         captured.maps, vdi.parent, captured.allocated, time.time(), mode=mode, uid=vdi.uid,
-        gid=vdi.gid, attributes=vdi.attributes, is_moving=vdi.is_moving,
+        gid=vdi.gid, attributes=vdi.attributes, is_moving=vdi.changes_pool,
+        target_pool=vdi.target_pool if vdi.changes_pool else 0,
         device_class=class_of_pool(pool_of_layer(captured.layer)),
     )  # fmt: skip

@@ -333,6 +333,13 @@ class SnapshotRecord(Record):
     """Both as the VDI had them. A clone or a rollback takes them over."""
     is_inherited: bool = field(default=False, metadata=LATER)
     """It was taken of an earlier file, which `vdi` has replaced under its name."""
+    target_pool: int = field(default=0, metadata=LATER)
+    """Where the VDI was moving; 0: nowhere. A clone or a rollback goes on with that move."""
+
+    @property
+    def postponed_pool(self) -> int:
+        """The `VdiRecord.postponed_pool` of a VDI that begins as this snapshot."""
+        return 0 if self.target_pool == self.pool else self.target_pool
 
     @property
     def pool(self) -> int:

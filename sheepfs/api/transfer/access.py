@@ -53,6 +53,7 @@ from sheepfs.core.names import (
 )
 from sheepfs.core.names import OWN_TAG as OWN_TAG
 from sheepfs.core.names import with_suffix as with_suffix
+from sheepfs.core.pools import copies_in
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.restore import is_restored
 from sheepfs.feedback import note
@@ -390,8 +391,10 @@ def image_info(info: VdiInfo | SnapshotInfo) -> ImageInfo:
     else:
         which = info.name, "", info.id, 0
     record = info.record
+    # A backup that is made during a move restores with the copies that were asked for.
+    copies = copies_in(record.target_pool or record.pool)
     return ImageInfo(
-        *which, record.size, record.copies, record.allocated, record.created, record.attributes,
+        *which, record.size, copies, record.allocated, record.created, record.attributes,
         record.family, record.parent, record.pool,
     )  # fmt: skip
 

@@ -18,6 +18,7 @@ def snapshot_facts(snapshot: SnapshotInfo) -> dict[str, Any]:
     """Return it as JSON."""
     facts = snapshot.record.content()
     del facts["maps"]
+    facts.pop("target_pool", None)
     facts["device_class"] = snapshot.device_class
     vdi = facts.pop("vdi")
     names = {"name": snapshot.name, "vdi": snapshot.vdi_name, "tag": snapshot.tag, "vdi_id": vdi}
