@@ -18,6 +18,7 @@ from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoverie
 from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backup_state.status import BackupState, over_quota, read_state
 from sheepfs.api.checks import muting
+from sheepfs.api.checks.codes import DEGRADED, DOWN
 from sheepfs.api.checks.facts import ColdSettings, Facts
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.checks.verdict import Health, judge
@@ -34,6 +35,7 @@ from sheepfs.core.export_record import FAILURES, FailuresRecord
 from sheepfs.core.node_status import Reports, Statuses, answering, reports_of
 from sheepfs.core.quoting import cause
 from sheepfs.core.records import RecoveryRecord, VdiRecord
+from sheepfs.feedback import note
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.stall_records import read_stalls
 from sheepfs.metadata.store import parse_endpoints
@@ -146,6 +148,7 @@ async def health_with(
         disks = await session.catalog.vdis.all()
     marked = await marked_disks(session.catalog) if cluster_map.restore else {}
     backups = backups or await _backup_state(session)
+    moves = {name: record for name, record, _ in disks if record.has_move}
     facts = Facts(
         cluster_map,
         reports,
@@ -154,7 +157,8 @@ async def health_with(
         drives or await drives_for_health(session, cluster_map, reports),
         lost_mounts=await find_lost_mounts(session, cluster_map, reports),
         copies=await survey_copies(session, cluster_map, answering(reports), disks),
-        moves={name: record for name, record, _ in disks if record.has_move},
+        moves=moves,
+        lost_movers=await session.catalog.holders.lost_workers(moves),
         losses=await session.catalog.losses.all(),
         export_failures=await _export_failures(session),
         backups=backups,
@@ -218,7 +222,23 @@ def _planned_members(session: Session) -> int:
 
 @with_session
 async def get_status(session: Session) -> ClusterStatus:
-    """Like `get_health`, with the nodes and the number of VDIs."""
+    """Like `get_health`, with the nodes and the number of VDIs.
+
+    If only uncounted copies keep the verdict from `ok`, it takes the time to count them all:
+    a command that asks once would otherwise never see `ok` on a large site.
+    """
+    status = await _read_status(session)
+    troubles = {each.code for each in status.health.findings if each.severity in (DOWN, DEGRADED)}
+    if troubles != {"copies-uncounted"}:
+        return status
+    note("counting the copies of disks and snapshots, which can take a while")
+    cluster_map, disks = await session.cluster_map(), await session.catalog.vdis.all()
+    nodes = answering(await session.reports(cluster_map))
+    await survey_copies(session, cluster_map, nodes, disks, reads_all=True)
+    return await _read_status(session)  # The other facts are old by now.
+
+
+async def _read_status(session: Session) -> ClusterStatus:
     cluster_map = await session.cluster_map()
     reports = await session.reports(cluster_map)
     drives = await drives_for_health(session, cluster_map, reports)

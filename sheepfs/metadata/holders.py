@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.records import HolderRecord
+from sheepfs.core.records import HolderRecord, VdiRecord
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 
@@ -49,6 +49,22 @@ class Holders:
         records, openers = await self.all()
         serving = ((vdi, h) for vdi, h in records.items() if h.resumes and not h.is_abandoned)
         return Held({v: h for v, h in serving if h.client and keys.lock(v) not in locks}, openers)
+
+    async def lost_workers(self, vdis: Mapping[str, VdiRecord]) -> dict[str, str]:
+        """Return, by VDI's name, the holders that served no program and have lost their lock."""
+        if not vdis:
+            return {}
+        # Locks first, as in `without_lock`.
+        locks, keys = set(await self._locks.all()), self._records.keys
+        holders = (await self.all()).records
+        lost = {}
+        for name, vdi in vdis.items():
+            last = holders.get(vdi.id)
+            if last is None or last.generation != vdi.generation or vdi.clean:
+                continue
+            if last.client and not last.resumes and keys.lock(vdi.id) not in locks:
+                lost[name] = last.owner
+        return lost
 
     async def abandon(self, vdi: int, holder: HolderRecord) -> None:
         """Record that a holder's programs have ended, unless the VDI has changed hands."""

@@ -89,6 +89,7 @@ CASES = {
     "restore-holds-space": facts(replace(ONE_DOWN, restore=RESTORE)),
     "copies-missing": facts(copies=CopiesSurvey([Shortfall("vm1.raw", 3, 1)])),
     "copies-uncounted": facts(copies=CopiesSurvey(unchecked=2)),
+    "copies-not-visible": facts(copies=CopiesSurvey(forbidden=2)),
     "move-stopped": facts(
         moves={"vm1.raw": VdiRecord(2, 0, 3, 3, 3, 3, is_moving=True, move_problem="no room")}
     ),

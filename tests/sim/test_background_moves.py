@@ -8,13 +8,16 @@ import trio
 
 from e2e.soak import in_soak, slow
 from sheepfs.api import health, snapshots, vdis
+from sheepfs.api.analysis import missing_copies
+from sheepfs.api.transfer.access import image_info
 from sheepfs.cluster.holder_requests import RefusedByHolderError
 from sheepfs.cluster.move_room import MoveRoom
 from sheepfs.core.errors import NoSpaceError, TerminalError
+from sheepfs.core.restore import Restore
 from sheepfs.feedback import SHOW_NOTE
 from sim.class_site import ON_HDD, ON_SSD, on_site, until
 from sim.kernel import SimMount
-from sim.open_files import DISK, on_two_hosts, restart, written
+from sim.open_files import DISK, commit, on_two_hosts, restart, written
 
 pytestmark = slow
 
@@ -148,3 +151,110 @@ def test_the_next_holder_does_not_revive_a_cancelled_move():
                 assert volume.record.copies == 3
             await restart(mount)
         assert (await tool.catalog.vdis.get(DISK))[0].copies == 3
+
+
+async def moved_by_a_mount(site, *names):
+    """Return a mount that holds new disks only to move them, and the disks. Call it `slowly`."""
+    disks = [await site.disk(name, "ssd", objects=10) for name in names]
+    for disk in disks:
+        with trio.move_on_after(5):
+            await vdis.set_class(site.client, disk.id, "hdd")
+    mount = await mounted(site)
+    await until(lambda: len(mount.cluster.volumes.held()) == len(disks))
+    await trio.sleep(1)
+    return mount, disks
+
+
+@in_soak
+@on_site
+async def test_a_move_yields_to_a_group_snapshot_with_a_disk_in_use(site, client):
+    used, host = await site.disk("used.raw", "ssd"), SimMount(site.world, "vms")
+    with slowly():
+        mover, (moving,) = await moved_by_a_mount(site, "v.raw")
+        await host.start()
+        await commit(await host.open(used.name), b"a")
+        taken = await snapshots.create_group(client, [moving.id, used.id], "both")
+    await site.check(taken[0])
+    await until_moved(site, moving)
+    await site.check_in(ON_HDD, moving)
+    mover.kill()
+    host.kill()
+
+
+@in_soak
+@on_site
+async def test_a_move_whose_host_lost_power_is_named_until_a_vm_or_unlock_takes_over(site, client):
+    stopped, host = {"move-stopped a.raw", "move-stopped b.raw"}, SimMount(site.world, "vms")
+    with slowly():
+        mover, disks = await moved_by_a_mount(site, "a.raw", "b.raw")
+        assert not stopped & await findings(client)
+        mover.host.die(silent=True)
+        with patch.object(type(mover.host), "die"):
+            mover.kill()
+    await host.start()
+    await trio.sleep(40)
+    assert stopped <= await findings(client)
+    await commit(await host.open("a.raw"), b"\1")
+    await vdis.unlock(client, "b.raw", force=True)
+    assert not stopped & await findings(client)
+    for disk in disks:
+        await until_moved(site, disk)
+        await site.check_in(ON_HDD, disk)
+    host.kill()
+
+
+@in_soak
+@on_site
+async def test_mounts_leave_a_move_alone_until_a_restore_is_released(site, client):
+    disk = await site.disk("v.raw", "ssd", objects=10)
+    await site.move_half(disk, "hdd")
+    before = (await vdis.get(client, disk.id)).record
+    mount = await mounted(site)
+    router = mount.cluster.router
+    restored = replace(router.map, restore=Restore(1, 1, None, None, was_in_use=False))
+    with patch.object(router, "map", restored):
+        await trio.sleep(10)
+        assert (await vdis.get(client, disk.id)).record == before
+    await until_moved(site, disk)
+    await site.check_in(ON_HDD, disk)
+    mount.kill()
+
+
+@on_site
+async def test_a_snapshot_during_a_raise_passes_the_wanted_copies_on(site, client):
+    disk, notes = await site.disk("v.raw", "ssd"), []
+    await vdis.set_copies(client, disk.id, 1)
+    await snapshots.create(client, disk.id, "before")
+    with slowly(), trio.move_on_after(5):
+        await vdis.set_copies(client, disk.id, 2)
+    half = await snapshots.create(client, disk.id, "half")
+    assert (half.copies, image_info(half).copies) == (1, 2)
+    clone = await snapshots.clone(client, half.id, "clone.raw")
+    await snapshots.rollback(client, disk.id, "half")
+    mount = await mounted(site)
+    for each in disk, clone:
+        await until_moved(site, each)
+        await site.check_in(ON_SSD, each)
+    SHOW_NOTE.set(notes.append)
+    await snapshots.rollback(client, disk.id, "before")
+    assert "sheepctl vdi copies v.raw 2" in notes[0]
+    mount.kill()
+
+
+@on_site
+async def test_unread_maps_are_not_ok_and_the_status_reads_them_all(site, client):
+    disk, read = await site.disk("v.raw", "ssd"), missing_copies.stored_layers
+    for tag in "abcde":
+        await snapshots.create(client, disk.id, tag)
+    await vdis.set_copies(client, disk.id, 1)
+
+    async def read_slowly(*arguments):
+        await trio.sleep(missing_copies.READING_S + 0.1)
+        return await read(*arguments)
+
+    with patch.object(missing_copies, "_may_read_maps", lambda: False):
+        assert "copies-not-visible" in await findings(client)
+    with patch.multiple(missing_copies, READERS=1, stored_layers=read_slowly):
+        assert (await health.get_health(client)).verdict == "degraded"
+        found = (await health.get_status(client)).health
+    assert found.verdict == "ok", found.findings

@@ -3,8 +3,8 @@
 Always holds:
 - The stored maps decide, because earlier releases left interrupted changes of copies unmarked.
 - If all pools have the same number of copies, nothing is read.
-- Maps are read for at most `READING_S`. Those that are left count as unchecked, and the next
-  survey of the same program goes on with them.
+- Unless a survey is to read all maps, it begins none after `READING_S`. Those that are left count
+  as unchecked, and the next survey of the same program goes on with them.
 """
 
 from __future__ import annotations
@@ -25,13 +25,17 @@ from sheepfs.core.pools import copies_in
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.stored_map import stored_layers
 from sheepfs.core.wire import Op
+from sheepfs.identity.roles import MAY
 from sheepfs.metadata.copy_counts import Suspect
 from sheepfs.net.link import Link
+from sheepfs.net.transport import TCP
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 
 READING_S = 2.0
+MAP_TIMEOUT_S = 10.0
+"""For the maps that were begun: that of a huge disk may need more than `READING_S`."""
 CALL_TIMEOUT_S = 1.0
 READERS = 4
 
@@ -46,10 +50,16 @@ class Shortfall(NamedTuple):
 
 
 class CopiesSurvey(NamedTuple):
-    """What lacks copies, and how many suspects could not be judged."""
+    """What lacks copies, and how many suspects could not be judged.
+
+    Attributes:
+        forbidden: suspects without a move, whose maps this program's certificate may not read.
+        unchecked: all other suspects whose maps were not read.
+    """
 
     shortfalls: Sequence[Shortfall] = ()
     unchecked: int = 0
+    forbidden: int = 0
 
 
 async def survey_copies(
@@ -57,6 +67,8 @@ async def survey_copies(
     cluster_map: ClusterMap,
     nodes: Collection[int],
     disks: Sequence[tuple[str, VdiRecord, int]],
+    *,
+    reads_all: bool = False,
 ) -> CopiesSurvey:
     """Judge all disks and snapshots. Only `nodes` are asked for maps."""
     # Retired pools count too: a snapshot may show the copies of a pool in which it has no data.
@@ -69,17 +81,52 @@ async def survey_copies(
     # A map that lacks copies itself need not be read.
     fewest |= {each: copies_of(each.map) for each in suspects if _has_short_map(each)}
     unread = [each for each in suspects if each not in fewest]
-    queue = iter(unread + [each for each in fewest if _may_change(each, fewest[each])])
-    with trio.move_on_after(READING_S), plain_errors():
-        async with trio.open_nursery() as nursery:
-            for _ in range(READERS):
-                nursery.start_soon(_MapReader(session, cluster_map, nodes).read, queue, fewest)
+    forbidden = 0
+    if _may_read_maps():
+        readers = [_MapReader(session, cluster_map, nodes) for _ in range(READERS)]
+        changing = [each for each in fewest if _may_change(each, fewest[each])]
+        await _read_maps(readers, unread + changing, fewest, reads_all)
+    else:
+        moving = {record.id for _, record, _ in disks if record.changes_pool}
+        forbidden = sum(bool(each.tag) or each.vdi not in moving for each in unread)
     short = [each for each in suspects if fewest.get(each, each.copies) < each.copies]
     names = await session.catalog.names.all() if short else {}
     return CopiesSurvey(
         [_shortfall(names[each.vdi], each, fewest[each]) for each in short if each.vdi in names],
-        unchecked=sum(each not in fewest for each in suspects),
+        unchecked=sum(each not in fewest for each in suspects) - forbidden,
+        forbidden=forbidden,
     )
+
+
+def _may_read_maps() -> bool:
+    return TCP.identity is None or Op.READ in MAY[TCP.identity.me.role]
+
+
+async def _read_maps(
+    readers: Sequence[_MapReader],
+    suspects: Sequence[Suspect],
+    fewest: dict[Suspect, int],
+    reads_all: bool,
+) -> None:
+    """Fill in `fewest` for `READING_S`, or with `reads_all` for as long as results keep coming."""
+    scope = trio.CancelScope()
+
+    def while_there_is_time() -> Iterator[Suspect]:
+        since, known = trio.current_time(), len(fewest)
+        for each in suspects:
+            now = trio.current_time()
+            if reads_all and len(fewest) > known:
+                since, known = now, len(fewest)
+            if now - since > READING_S:
+                return
+            scope.deadline = now + MAP_TIMEOUT_S
+            yield each
+
+    queue = while_there_is_time()
+    with scope, plain_errors():
+        async with trio.open_nursery() as nursery:
+            for reader in readers:
+                nursery.start_soon(reader.read, queue, fewest)
 
 
 def _has_short_map(suspect: Suspect) -> bool:

@@ -149,6 +149,11 @@ CODES: dict[str, Code] = {
     "node-recovering": Code(DEGRADED, _WAIT, follows=True),
     "groups-resyncing": Code(DEGRADED, _WAIT, follows=True),
     "recovery-running": Code(DEGRADED, _WAIT, follows=True),
+    "copies-uncounted": Code(
+        DEGRADED,
+        "mend any other trouble. `sheepctl cluster status` on a host with drives then counts them",
+        follows=True,
+    ),
     "shards-uncounted": Code(DEGRADED, _WAIT, follows=True),
     "pack-removal-waits": Code(DEGRADED, follows=True),
     # Warnings.
@@ -160,7 +165,7 @@ CODES: dict[str, Code] = {
     "loss-accepted": Code(ADVICE),
     "lost-node-back": Code(ADVICE),
     "schedule-over-quota": Code(ADVICE),
-    "copies-uncounted": Code(ADVICE, "`sheepctl vdi check` counts those of one disk"),
+    "copies-not-visible": Code(ADVICE, "run `sheepctl cluster status` on a host with drives"),
     "copies-not-rebuilt": Code(ADVICE),
     "cold-pool-too-small": Code(ADVICE, "add nodes"),
     "class-stands-in": Code(ADVICE, "add drives of the hot class"),

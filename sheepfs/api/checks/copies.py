@@ -20,6 +20,8 @@ def check_copies(facts: Facts) -> Iterator[Finding]:
                 "a snapshot cannot get more copies, so delete it. To keep its contents, first clone"
                 " it, and run `sheepctl vdi copies` on the clone"
             )
+        elif each.name in facts.lost_movers or (move and move.move_problem):
+            remedy = "get its move going again: see the finding `move-stopped`"
         elif move and move.is_moving:
             remedy = f"wait for its move. To watch it, or if no mount runs: {change}"
         else:
@@ -31,13 +33,27 @@ def check_copies(facts: Facts) -> Iterator[Finding]:
             f"the copies of {count} disks or snapshots were not counted: their maps were not read"
         )
         yield finding("copies-uncounted", "", text)
+    if count := facts.copies.forbidden:
+        text = (
+            f"the copies of {count} disks or snapshots were judged only by their records:"
+            " this certificate may not read their maps"
+        )
+        yield finding("copies-not-visible", "", text)
 
 
 def check_moves(facts: Facts) -> Iterator[Finding]:
-    """Name the moves whose last attempt has failed, since no command may be there to tell."""
+    """Name the moves that have failed or lost their host, since no command may be there to tell."""
     for name, record in facts.moves.items():
-        if record.move_problem:
-            text = f"{name} is {describe_move(record)}, but that has stopped: {record.move_problem}"
+        stopped = f"{name} is {describe_move(record)}, but that has stopped"
+        if owner := facts.lost_movers.get(name):
+            text = f"{stopped}: {owner} was copying it, and has lost contact with etcd"
+            remedy = (
+                "if that host is dead, the move goes on within an hour, or when a VM starts on the"
+                f" disk. To go on now: {command('sheepctl vdi unlock --force', name)}"
+            )
+            yield finding("move-stopped", name, text, remedy)
+        elif record.move_problem:
+            text = f"{stopped}: {record.move_problem}"
             remedy = (
                 f"mend that, and the move goes on by itself. To cancel it: {cancel_command(name)}"
             )

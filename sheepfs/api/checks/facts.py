@@ -62,6 +62,7 @@ class Facts:
         stalls: what mounts report in etcd.
         leased_nodes: those whose daemon has a lease in etcd. Empty while all nodes answer.
         moves: the disks that have an unfinished move, by name.
+        lost_movers: disk -> the program that held it only to move it, and has lost its lock.
     """
 
     map: ClusterMap
@@ -87,6 +88,7 @@ class Facts:
     moves: Mapping[str, VdiRecord] = field(default_factory=dict)
     stalls: Sequence[StallsRecord] = ()
     leased_nodes: Collection[int] = ()
+    lost_movers: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:
