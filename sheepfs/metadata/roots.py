@@ -17,7 +17,7 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import pool_of_layer
+from sheepfs.core.geometry import pool_of_layer, tag_of
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Unchanged
 from sheepfs.metadata.change_feed import ChangeFeed
@@ -158,6 +158,12 @@ class RootReader:
         async with self.current() as index:
             families = {entry.family for entry in map(index.layer, layers) if entry}
             turn = Turn()
+            return {family: await gather(index, family, turn) for family in families}
+
+    async def of_tag(self, tag: int) -> dict[int, Roots]:
+        """Like `all`, for the families with one tag."""
+        async with self.current() as index:
+            families, turn = [each for each in index.families if tag_of(each) == tag], Turn()
             return {family: await gather(index, family, turn) for family in families}
 
     async def pools_of(self, family: int) -> set[int]:

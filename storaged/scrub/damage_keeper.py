@@ -18,7 +18,7 @@ from math import inf
 import trio
 
 from sheepfs.core.errors import MALFORMED, DiskError, SheepError, UsageError
-from sheepfs.core.geometry import OBJECT_SIZE, layer_of
+from sheepfs.core.geometry import OBJECT_SIZE, layer_of, tag_of
 from sheepfs.core.splitting import groups_of_pack, groups_of_stripe, stripe_of
 from sheepfs.core.stripes import COLD_POOLS, is_pack
 from sheepfs.core.wire import Buffer, Header
@@ -44,6 +44,7 @@ from storaged.replica.replica import Replica
 from storaged.scrub import examining, selfcheck
 from storaged.scrub.agreement import Agreement
 from storaged.server import Client, json_object
+from storaged.store.rewind import is_void
 
 log = logging.getLogger(__name__)
 
@@ -215,9 +216,13 @@ class DamageKeeper:
         if self._replica.store.has(oid):
             self._record.solved(oid, MISSING)
             return
-        began = trio.current_time()
-        if not any(layer_of(oid) in roots.layers for roots in shared.families.values()):
-            shared.families |= await self._catalog.roots.of_layers([layer_of(oid)])
+        began, layer = trio.current_time(), layer_of(oid)
+        if not any(layer in roots.layers for roots in shared.families.values()):
+            families = await self._catalog.roots.of_layers([layer])
+            # Without a recovery, a layer lacks its record only after reclaim has freed it.
+            if not families and (self._gate.map.chain or is_void(layer)):
+                families = await self._catalog.roots.of_tag(tag_of(layer))
+            shared.families |= families
         if await examining.is_missing(self._replica, shared.families, oid):
             self._report(Problem(oid, MISSING, "a map names it, and no member has it"))
         else:

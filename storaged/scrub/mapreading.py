@@ -12,6 +12,7 @@ from sheepfs.core.geometry import (
     layer_of,
     map_object,
     pool_of,
+    tag_of,
 )
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.runs import set_bits
@@ -66,11 +67,13 @@ class MapReading:
     async def owner(self, families: Mapping[int, Roots], oid: int) -> Roots | None:
         """Return the family whose maps name an object, if any. Raises as `pages`."""
         layer = layer_of(oid)
-        for roots in families.values():
-            if layer in roots.layers:
-                for root in roots.maps:
-                    if await self.names(root.map, root.maps, oid, root.settled):
-                        return roots
+        candidates = [roots for roots in families.values() if layer in roots.layers]
+        if not candidates:  # After a recovery, a map can name a layer that has no record.
+            candidates = [each for key, each in families.items() if tag_of(key) == tag_of(layer)]
+        for roots in candidates:
+            for root in roots.maps:
+                if await self.names(root.map, root.maps, oid, root.settled):
+                    return roots
         return None
 
     def _copies(self, oid: int, settled: bool) -> list[_Copy]:

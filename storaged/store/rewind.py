@@ -97,6 +97,11 @@ async def _void_entries(store: Store, oid: int, is_abandoned: Callable[[int], bo
             await when_ready(store.write, row)
 
 
+def is_void(layer: int) -> bool:
+    """Return whether a map names this layer in place of an abandoned one."""
+    return layer == _never_issued(layer)
+
+
 def _never_issued(like: int) -> int:
     """Return a layer of the same pool and family that has no objects. Serials begin at 2."""
     pool = pool_of_layer(like)
