@@ -102,7 +102,7 @@ async def write(
     Args:
         copies: for a new state disk.
         is_of_host: refuse it if the host has lost a file that the former archive has.
-        creating: shared by concurrent calls, whose new disks would otherwise race for the next id.
+        creating: shared by concurrent calls, whose transactions would otherwise conflict.
 
     Raises:
         SheepError: the state disk has the former archive, or the new one.
@@ -143,7 +143,8 @@ async def _create(
         await _fill(access, image_info(new), archive)
         await free_name(access, name)
         # The mark of a temporary disk stays, but has no effect under another name.
-        await client.catalog.vdis.rename(draft, name, vdi=new.id)
+        async with creating:
+            await client.catalog.vdis.rename(draft, name, vdi=new.id)
         client.on_change()
     except BaseException:
         await _discard(access, draft)
