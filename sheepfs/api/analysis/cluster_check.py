@@ -14,7 +14,6 @@ import logging
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 import trio
@@ -184,9 +183,12 @@ class ClusterCheck:
 
     async def report_lost(self, findings: CheckFindings) -> None:
         """Ask the nodes for the dangling objects. They then record them, and health says so."""
-        router = self._cluster.router
+
+        async def ask(oid: int) -> None:
+            await examine(self._cluster.router, Suspects(), oid)
+
         lost = [oid for oid in sorted(findings.dangling) if oid not in findings.quarantined]
-        await for_each(partial(examine, router, Suspects()), lost[:MOST_REPORTED], AT_ONCE)
+        await for_each(ask, lost[:MOST_REPORTED], AT_ONCE)
 
     async def _scan(self, deadline: float) -> CheckFindings:
         findings = CheckFindings()
