@@ -250,13 +250,14 @@ def test_damage_that_the_record_has_no_room_for_is_not_forgotten(monkeypatch):
 
 @pytest.mark.parametrize(
     ("code", "count", "lost"),
-    [("2+1", 3, (0, 2)), pytest.param("2+2", 7, (0, 2, 3), marks=in_soak)],
+    [("2+1", 3, (0, 2)), pytest.param("2+2", 8, (0, 2, 3), marks=in_soak)],
 )
 def test_a_stripe_goes_on_without_its_lost_nodes_only_when_told_to(code, count, lost):
     async def story(world, cold):
         await cold.pack()
         await snapshot(cold)
         client, gone = await client_of(cold), sorted(cold.slots[slot].node for slot in lost)
+        assert set(world.map().pools[3][0].sync) - set(gone), "the map must survive: add a node"
         machines = list(map(cold.in_slot, lost))
         with down(*machines):
             for node in machines:
