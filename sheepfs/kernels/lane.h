@@ -49,6 +49,8 @@ typedef struct {
     PyObject *ciphers; /* NULL unless the stream is sealed. */
     uint64_t opened;   /* The seal's `received`, which is written back when the run ends. */
     Py_buffer buffer;
+    char *queue; /* The frames that leave at the end of this round. */
+    size_t queued_bytes;
     uint64_t session, last_request, received_bytes, start, end;
 } Stream;
 typedef struct {
@@ -147,16 +149,20 @@ static int next_nonce(const Stream *stream, int which, uint64_t *nonce) {
     return succeeded(PyErr_Format(PyExc_TypeError, "nonces must be an iterator"));
 }
 
-/* Writes the sealed form of a frame with a payload of `size` bytes, which must not be 0. */
+static size_t sealed_length(size_t size) { return SEALED_HEADER + (size ? size + TAG_BYTES : 0); }
+
+/* Writes the sealed form of a frame with a payload of `size` bytes. */
 static int seal_frame(const Stream *stream, Header header, const void *payload, size_t size, char *out) {
     uint64_t nonce;
-    header.length += SEAL_BYTES;
+    header.length = (uint32_t)sealed_length(size);
+    header.checksum = 0;
     memcpy(out, &header, LENGTH_BYTES);
-    if (next_nonce(stream, PAYLOAD_NONCES, &header.checksum) < 0 ||
+    if ((size && next_nonce(stream, PAYLOAD_NONCES, &header.checksum) < 0) ||
         next_nonce(stream, HEADER_NONCES, &nonce) < 0 ||
         apply_cipher(stream, ENCRYPT_HEADER, nonce, &header, sizeof header, out, SEALED_HEADER,
                      LENGTH_BYTES) < 0)
         return -1;
+    if (!size) return 1;
     return apply_cipher(stream, ENCRYPT_PAYLOAD, header.checksum, payload, size, out + SEALED_HEADER,
                         size + TAG_BYTES, 0);
 }
@@ -166,18 +172,19 @@ static int open_frame(const Stream *stream, const char *sealed, size_t size, Hea
     out->length = (uint32_t)(sizeof *out + size);
     if (apply_cipher(stream, DECRYPT_HEADER, stream->opened, sealed, SEALED_HEADER, out, sizeof *out,
                      LENGTH_BYTES) == 1 &&
-        apply_cipher(stream, DECRYPT_PAYLOAD, out->checksum, sealed + SEALED_HEADER, size + TAG_BYTES,
-                     out + 1, size, 0) == 1)
+        (!size || apply_cipher(stream, DECRYPT_PAYLOAD, out->checksum, sealed + SEALED_HEADER,
+                               size + TAG_BYTES, out + 1, size, 0) == 1))
         return 1;
     PyErr_Clear(); /* Python opens the frame again, and reports the error. */
     return 0;
 }
 
 static int offer_sealed(Run *run, Stream *stream, const char *sealed, size_t length, Take take) {
-    if (length <= sizeof(Header) + SEAL_BYTES) return 0; /* The lane's frames all have a payload. */
-    Header *frame = PyMem_Malloc(length - SEAL_BYTES);
+    size_t size = length > sizeof(Header) + SEAL_BYTES ? length - sizeof(Header) - SEAL_BYTES : 0;
+    if (length != sealed_length(size)) return 0;
+    Header *frame = PyMem_Malloc(sizeof *frame + size);
     if (!frame) return succeeded(PyErr_NoMemory());
-    int status = open_frame(stream, sealed, length - SEAL_BYTES - sizeof *frame, frame);
+    int status = open_frame(stream, sealed, size, frame);
     if (status == 1) status = take(run, stream, frame, (const char *)frame);
     if (status == 1) stream->opened++;
     PyMem_Free(frame);
@@ -227,27 +234,43 @@ static int send_parts(Run *run, Stream *stream, struct iovec parts[2]) {
     return 1;
 }
 
+/* Adds a frame to those that share one system call at the end of the round. */
+static int queue_frame(Stream *stream, Header *header, const void *payload, size_t size) {
+    size_t length = stream->seal == Py_None ? sizeof *header + size : sealed_length(size);
+    char *queue = PyMem_Realloc(stream->queue, stream->queued_bytes + length);
+    if (!queue) return succeeded(PyErr_NoMemory());
+    char *out = queue + stream->queued_bytes;
+    stream->queue = queue;
+    stream->queued_bytes += length;
+    if (stream->seal != Py_None) return seal_frame(stream, *header, payload, size, out);
+    header->length = (uint32_t)length;
+    header->checksum = checksum_of(stream, header, payload);
+    memcpy(out, header, sizeof *header);
+    if (size) memcpy(out + sizeof *header, payload, size);
+    return 1;
+}
+
+static int send_queue(Run *run, Stream *stream) {
+    if (!stream->queued_bytes) return 1;
+    struct iovec parts[2] = {{stream->queue, stream->queued_bytes}};
+    stream->queued_bytes = 0;
+    return send_parts(run, stream, parts);
+}
+
+/* Sends a frame at once, behind those that are queued. */
 static int send_frame(Run *run, Stream *stream, Header *header, void *payload, size_t size) {
-    struct iovec parts[] = {{header, sizeof *header}, {payload, size}};
+    if (stream->seal != Py_None || stream->queued_bytes)
+        return queue_frame(stream, header, payload, size) < 0 ? -1 : send_queue(run, stream);
     header->length = (uint32_t)(sizeof *header + size);
-    if (stream->seal == Py_None) {
-        header->checksum = checksum_of(stream, header, payload);
-        return send_parts(run, stream, parts);
-    }
-    char *sealed = PyMem_Malloc(header->length + SEAL_BYTES);
-    if (!sealed) return succeeded(PyErr_NoMemory());
-    parts[0] = (struct iovec){sealed, SEALED_HEADER};
-    parts[1] = (struct iovec){sealed + SEALED_HEADER, size + TAG_BYTES};
-    int status = seal_frame(stream, *header, payload, size, sealed);
-    if (status == 1) status = send_parts(run, stream, parts);
-    PyMem_Free(sealed);
-    return status;
+    header->checksum = checksum_of(stream, header, payload);
+    return send_parts(run, stream, (struct iovec[]){{header, sizeof *header}, {payload, size}});
 }
 
 static void return_streams(Run *run) {
     for (Stream *stream = run->streams; stream < run->streams + run->stream_count; stream++) {
         if (!stream->lease) continue;
         PyBuffer_Release(&stream->buffer);
+        PyMem_Free(stream->queue);
         if (stream->ciphers) return_seal(stream);
         if (!PyErr_Occurred() && (stream->unsent || (stream->unsent = PyBytes_FromString(""))))
             succeeded(PyObject_CallMethod(run->side, "return_stream", "ikkkOk", stream->fd,
@@ -283,6 +306,8 @@ static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(
             if (!status)
                 status = append_new(left, Py_BuildValue("iI", events[i].data.fd, events[i].events));
         }
+        for (int i = 0; i < run->stream_count && !PyErr_Occurred(); i++) send_queue(run, &run->streams[i]);
+        if (PyErr_Occurred()) break;
         now = now_ns();
         until = Py_MIN(until, now + RUN_NS);
         if (!count || now >= until) break;

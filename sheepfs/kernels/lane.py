@@ -85,6 +85,7 @@ class Stream:
         self.fd = fd
         self.owner, self._buffer, self._session, self._seal, self.last_request = lease
         self.received_bytes = self.start = self.end = 0
+        self._queue: list[Buffer] = []
         self.unsent = b""
         """What the socket has not taken. Nothing more may be sent behind it."""
 
@@ -123,16 +124,26 @@ class Stream:
         return bytes(frame)
 
     def send(self, op: int, request: int, payload: Buffer, **fields: int) -> None:
-        """Send a frame. If the socket fails or is full, Python gets the rest."""
+        """Send a frame at once, behind those that are queued."""
+        self.queue(op, request, payload, **fields)
+        self.send_queue()
+
+    def queue(self, op: int, request: int, payload: Buffer, **fields: int) -> None:
+        """Add a frame to those that share one system call at the end of the round."""
         if self._seal:
             parts = self._seal.seal(wire.encode(0, op, request, b"", **fields), payload)
         else:
             parts = wire.encode(self._session, op, request, payload, **fields), payload
-        frame, sent = b"".join(parts), 0
-        if not self.unsent:
+        self._queue += parts
+
+    def send_queue(self) -> None:
+        """Send the queued frames. If the socket fails or is full, Python gets the rest."""
+        frames, sent = b"".join(self._queue), 0
+        self._queue.clear()
+        if frames and not self.unsent:
             with suppress(OSError):
-                sent = os.write(self.fd, frame)
-        self.unsent += frame[sent:]
+                sent = os.write(self.fd, frames)
+        self.unsent += frames[sent:]
 
 
 class Run:
@@ -156,6 +167,8 @@ class Run:
         while events := epoll.poll(max(until - monotonic(), 0), ROUND):
             until = min(until, monotonic() + RUN_S)
             left = [(fd, mask) for fd, mask in events if mask != select.EPOLLIN or not serve(fd)]
+            for each in filter(None, self._streams.values()):
+                each.send_queue()
             is_full = any(each and each.unsent for each in self._streams.values())
             if left or is_full or self.is_ending or monotonic() >= until:
                 break
