@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import bench_workloads, ceph, vm_profile
-from benchmarks.virtio_disk import SLOTS, Operation, virtio_disk
+from benchmarks.virtio_disk import SLOTS, Operation, flush_all, virtio_disk
 from benchmarks.workload_runs import Run
 from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import in_soak
@@ -49,7 +49,7 @@ def test_requests_move_the_right_bytes_through_several_laps_of_the_ring(disk, tm
         offsets = range(start, start + SLOTS * 4096, 4096)
         written += in_each_slot(disk, Operation.WRITE, offsets)
         assert in_each_slot(disk, Operation.READ, reversed(offsets))[::-1] == written[-SLOTS:]
-    disk.flush()
+    flush_all([disk])
     assert (tmp_path / "image").read_bytes() == b"".join(written)
     assert len(set(written)) == SLOTS
 
@@ -60,7 +60,7 @@ def test_a_failed_request_and_a_dead_qemu_end_the_benchmark(disk, tmp_path):
         disk.wait()
     ManagedProcess("qemu", tmp_path, []).kill()
     with pytest.raises(StartError, match="QEMU has ended"):
-        disk.flush()
+        flush_all([disk])
 
 
 def test_a_commit_is_a_write_and_a_flush_and_each_run_ends_with_a_flush(disk, monkeypatch):
@@ -71,10 +71,10 @@ def test_a_commit_is_a_write_and_a_flush_and_each_run_ends_with_a_flush(disk, mo
         submit(slot, operation, *where)
 
     monkeypatch.setattr(disk, "submit", counting)
-    commits = len(vm_profile.drive(disk, JOBS["commits"], MIB, 0.01))
+    commits = len(vm_profile.drive([disk], JOBS["commits"], MIB, 0.01))
     assert sent == {Operation.WRITE: commits, Operation.FLUSH: commits + 1}
     sent.clear()
-    assert len(vm_profile.drive(disk, JOBS["writes"], MIB, 0)) == 32
+    assert len(vm_profile.drive([disk], JOBS["writes"], MIB, 0)) == 32
     assert sent == {Operation.WRITE: 32, Operation.FLUSH: 1}
 
 
@@ -89,7 +89,7 @@ def test_the_profile_has_its_own_defaults_and_jobs(capsys):
 def test_the_mean_covers_the_twelve_plain_jobs():
     jobs = [
         bench_workloads.summary(job, [[Run(rate, 1, 0, 0, 0), Run(1, 1, 0, 0, 0)]])
-        for job, rate in zip(vm_profile.JOBS, [2] * 12 + [99] * 2, strict=True)
+        for job, rate in zip(vm_profile.JOBS, [2] * 12 + [99] * 4, strict=True)
     ]
     printed = bench_workloads.table({"others": [{"name": "Ceph"}], "jobs": jobs, "peak_mib": []})
     assert "mean of the first 12 jobs: 2.00 times Ceph" in printed
@@ -109,7 +109,7 @@ def test_one_node_is_local_to_one_mount_and_each_program_has_a_memory_limit(tmp_
         site.full()
         views = []
         for mount, process in site.mounts.items():
-            vm_profile.drive(site.through_qemu(mount / "full.raw"), JOBS["writes"], 8 * MIB, 0)
+            vm_profile.drive([site.through_qemu(mount / "full.raw")], JOBS["writes"], 8 * MIB, 0)
             views.append(Path(f"/proc/{process.pid}/maps").read_text().count("sheepfs-view-"))
         assert views == [1, 0]
         programs = [*site.nodes.values(), *site.mounts.values()]

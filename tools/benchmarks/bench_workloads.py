@@ -2,6 +2,8 @@
 
 --profile vm measures what a VM gets: through QEMU, with encrypted links, on a full disk that is
 far larger than the caches. It needs root.
+--profile capped measures the ceiling of a host with many cores: 16 disks through QEMU, while each
+thread of the mount and the nodes may use a tenth of a core. It needs root too.
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
 --beside-ceph and --beside-file can be added to any of them.
 A run in which the hypervisor took the processors away is repeated. After a job's turns, one more
@@ -11,14 +13,16 @@ run counts the Python calls in the event loops of the mount and the nodes.
 from __future__ import annotations
 
 import argparse
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import geometric_mean, median
 from typing import Any
 
-from benchmarks import ceph, other_version, postgres, vm_profile
+from benchmarks import capped_profile, ceph, other_version, postgres, vm_profile
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.vm_profile import VmJob
 from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
@@ -38,10 +42,6 @@ from sheepfs.units import format_size, parse_count, parse_duration, parse_size
 MOST_STEAL = 0.05
 ATTEMPTS = 4
 FIO_DISK_BYTES = 512 << 20
-JOBS: dict[str, Sequence[Workload | VmJob]] = {
-    "fio": (*WORKLOADS, *ON_REQUEST),
-    "vm": vm_profile.JOBS,
-}
 NOT_COUNTED = {"calls": None, "idle_calls": None}
 COLUMNS = (
     ("rate", "requests/s", ",.0f"),
@@ -53,6 +53,56 @@ COLUMNS = (
     ("calls", "Python calls per request", ",.1f"),
     ("idle_calls", "of them also when idle", ",.1f"),
 )
+CAPPED_COLUMNS = (
+    ("rate", "requests/s", ",.0f"),
+    ("processor_us", "processor µs per request", ",.0f"),
+    ("mount_us", "in the mount", ",.0f"),
+    ("mount_loop_us", "in its loop", ",.0f"),
+    ("nodes_us", "in the nodes", ",.0f"),
+    ("nodes_loop_us", "in their loops", ",.0f"),
+    ("mount_busiest", "mount's busiest thread", ".1%"),
+    ("nodes_busiest", "nodes' busiest thread", ".1%"),
+    ("calls", "Python calls per request", ",.1f"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """What --profile chooses.
+
+    Attributes:
+        on_request: further jobs, which run only if --only names them.
+        unequal: what differs between sheepfs and Ceph.
+        doubts: returns the reasons not to believe a run.
+    """
+
+    jobs: Sequence[Workload | VmJob]
+    testbed: type[Testbed]
+    disk_bytes: int
+    unequal: Sequence[str]
+    on_request: Sequence[Workload | VmJob] = ()
+    columns: Sequence[tuple[str, str, str]] = COLUMNS
+    doubts: Callable[[Run], list[str]] = lambda run: []
+
+    @property
+    def by_name(self) -> dict[str, Workload | VmJob]:
+        """All jobs, in the order in which they run."""
+        return {job.name: job for job in (*self.jobs, *self.on_request)}
+
+
+PROFILES = {
+    "fio": Profile(WORKLOADS, Testbed, FIO_DISK_BYTES, ceph.UNEQUAL, ON_REQUEST),
+    "vm": Profile(vm_profile.JOBS, vm_profile.Site, vm_profile.DISK_BYTES, ceph.UNEQUAL_IN_QEMU),
+    "capped": Profile(
+        capped_profile.JOBS,
+        capped_profile.CappedSite,
+        capped_profile.DISK_BYTES,
+        ceph.UNEQUAL_WITH_CAPS,
+        on_request=[capped_profile.REMOTE_READS],
+        columns=CAPPED_COLUMNS,
+        doubts=capped_profile.doubts,
+    ),
+}
 
 
 def undisturbed(run: Callable[[], Run], attempts: int = ATTEMPTS) -> Run:
@@ -68,6 +118,7 @@ def summary(
     workload: Workload | VmJob,
     turns: Sequence[Sequence[Run]],
     counts: Sequence[dict[str, Any]] = (),
+    profile: Profile = PROFILES["fio"],
 ) -> dict[str, Any]:
     """Return medians over the turns, and the counts of calls; either may be missing.
 
@@ -81,7 +132,9 @@ def summary(
             name: median(values) if values and None not in values else None
             for name, values in columns.items()
         }
-        return medians | (counts[side] if counts else NOT_COUNTED)
+        doubts = Counter(doubt for turn in turns for doubt in profile.doubts(turn[side]))
+        in_words = [f"in {times} of {len(turns)} turns, {doubt}" for doubt, times in doubts.items()]
+        return medians | {"doubts": in_words} | (counts[side] if counts else NOT_COUNTED)
 
     others = [
         figures(side) | {"ratios": sorted(turn[0].rate / turn[side].rate for turn in turns)}
@@ -112,6 +165,8 @@ def _in_mean(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 def _one_copy_bytes(arguments: argparse.Namespace, spread_bytes: int) -> int:
     if arguments.profile == "vm":
         return vm_profile.data_bytes(arguments.size)
+    if arguments.profile == "capped":
+        return int(capped_profile.DISKS * arguments.size)
     return data_bytes(arguments.size, spread_bytes)
 
 
@@ -119,8 +174,8 @@ def _testbeds(
     arguments: argparse.Namespace, directory: Path
 ) -> tuple[list[Testbed], list[dict[str, Any]]]:
     """Return all systems, ours first, and a description of each other one."""
-    is_vm = arguments.profile == "vm"
-    kind = vm_profile.Site if is_vm else Testbed
+    profile = PROFILES[arguments.profile]
+    kind = profile.testbed
     sizes = (arguments.size, arguments.spread)
     testbeds = [kind(directory / "ours", *sizes, None, arguments.encrypted, arguments.nodes)]
     others: list[dict[str, Any]] = []
@@ -129,10 +184,11 @@ def _testbeds(
         others.append({"name": beside})
     if arguments.beside_ceph:
         room = _one_copy_bytes(arguments, arguments.spread)
-        cache = vm_profile.CACHE_BYTES if is_vm else None
-        testbeds.append(peer := ceph.Ceph(directory / "ceph", *sizes, arguments.nodes, room, cache))
-        unequal = ceph.UNEQUAL_IN_QEMU if is_vm else ceph.UNEQUAL
-        others.append({"name": f"Ceph {peer.version()}", "unequal": unequal})
+        cache = None if arguments.profile == "fio" else vm_profile.CACHE_BYTES
+        caches_data = arguments.profile != "capped"
+        peer = ceph.Ceph(directory / "ceph", *sizes, arguments.nodes, room, cache, caches_data)
+        testbeds.append(peer)
+        others.append({"name": f"Ceph {peer.version()}", "unequal": profile.unequal})
     if arguments.beside_file:
         testbeds.append(LocalFiles(directory / "files", *sizes))
         others.append({"name": "a local file"})
@@ -142,7 +198,8 @@ def _testbeds(
 def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start the clusters, and run each job in turns."""
     testbeds, others = _testbeds(arguments, directory)
-    chosen = [one for one in JOBS[arguments.profile] if one.name in arguments.only]
+    jobs = PROFILES[arguments.profile].by_name
+    chosen = [job for name, job in jobs.items() if name in arguments.only]
     rows = []
     with ExitStack() as stack:
         for testbed in testbeds:
@@ -180,7 +237,9 @@ def _measure_job(
     def once(testbed: Testbed, counts_calls: bool = False) -> Tally:
         tally = Tally(counts_calls)
         if isinstance(workload, VmJob):
-            vm_profile.run_job(workload, testbed, arguments.runtime, tally)
+            is_capped = arguments.profile == "capped"
+            run_job = capped_profile.run_job if is_capped else vm_profile.run_job
+            run_job(workload, testbed, arguments.runtime, tally)
         else:
             job = run_pgbench if workload is PGBENCH else run_fio
             job(workload, testbed, arguments.runtime, tally)
@@ -206,7 +265,7 @@ def _measure_job(
     if isinstance(workload, Workload):
         for testbed in testbeds:
             testbed.detach_all()
-    return summary(workload, turns, counts)
+    return summary(workload, turns, counts, PROFILES[arguments.profile])
 
 
 def _ratios_in_words(rows: Sequence[dict[str, Any]], others: Sequence[dict[str, Any]]) -> str:
@@ -215,6 +274,16 @@ def _ratios_in_words(rows: Sequence[dict[str, Any]], others: Sequence[dict[str, 
         f"{mean:.2f} times {other['name']}"
         for number, other in enumerate(others)
         if (mean := mean_ratio([row["others"][number] for row in rows]))
+    )
+
+
+def _doubts_in_words(rows: Sequence[dict[str, Any]], others: Sequence[dict[str, Any]]) -> str:
+    names = ["this version", *(other["name"] for other in others)]
+    return "\n".join(
+        f"- {row['job']}, {name}: {'; '.join(side['doubts'])}."
+        for row in rows
+        for name, side in zip(names, [row, *row["others"]], strict=True)
+        if side["doubts"]
     )
 
 
@@ -248,13 +317,15 @@ def table(results: dict[str, Any]) -> str:
     """Return the results as a Markdown table, ready for docs/reference/performance.md."""
     others = results["others"]
     has_ratios = any(row["ratios"] for row in results["jobs"])
-    titles = ["job", *(title for _, title, _ in COLUMNS)]
+    columns = PROFILES[results.get("profile", "fio")].columns
+    titles = ["job", *(title for _, title, _ in columns)]
     titles += [f"× {other['name']} (lowest, highest)" for other in others if has_ratios]  # noqa: RUF001
     lines = [titles, ["---"] * len(titles)]
     for row in results["jobs"]:
-        cells = [row["job"] + " ~" * row["disturbed"]]
         sides = [row, *row["others"]]
-        cells += [_cell([side[key] for side in sides], form) for key, _, form in COLUMNS]
+        is_doubted = any(side["doubts"] for side in sides)
+        cells = [row["job"] + " ~" * row["disturbed"] + " ?" * is_doubted]
+        cells += [_cell([side[key] for side in sides], form) for key, _, form in columns]
         cells += [
             f"{median(ratios):.2f} ({ratios[0]:.2f}, {ratios[-1]:.2f})"
             for other in row["others"]
@@ -275,6 +346,8 @@ def table(results: dict[str, Any]) -> str:
     text += f"\n\nPeak memory: {daemon} MiB in a daemon, {mount} MiB in a mount."
     if any(row["disturbed"] for row in results["jobs"]):
         text += f"\n\n~ In all attempts at a run the hypervisor took over {MOST_STEAL:.0%}."
+    if doubts := _doubts_in_words(results["jobs"], others):
+        text += f"\n\n? Do not take these rates for ceilings:\n\n{doubts}"
     for other in others:
         if unequal := other.get("unequal"):
             text += f"\n\nWhat is unequal between sheepfs and {other['name']}:\n"
@@ -297,7 +370,7 @@ def build_parser() -> argparse.ArgumentParser:
     beside("--beside-plain", action="store_true", help="compare --encrypted with no encryption")
     add("--beside-ceph", action="store_true", help="compare with a throw-away Ceph from Debian")
     add("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
-    add("--profile", choices=JOBS, default="fio", help="which set of jobs (default fio)")
+    add("--profile", choices=PROFILES, default="fio", help="which set of jobs (default fio)")
     add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")
     add(
         "--only",
@@ -305,7 +378,8 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="JOB",
         help=f"of: {', '.join(names)}. Two more run only if they are named: reads, and pgbench,"
         " which needs root and installs Debian's postgresql. With --profile vm: "
-        + ", ".join(job.name for job in vm_profile.JOBS),
+        f"{', '.join(job.name for job in vm_profile.JOBS)}. With --profile capped: "
+        f"{', '.join(job.name for job in capped_profile.JOBS)}, and remote-reads if it is named",
     )
     add("--turns", type=turns, default="3", metavar="N", help="runs of each job (default 3)")
     add(
@@ -326,7 +400,7 @@ def build_parser() -> argparse.ArgumentParser:
     calls("--calls-only", action="store_true", help="count Python calls, and measure no rates")
     calls("--no-calls", action="store_true", help="leave out the run that counts Python calls")
     add("--nodes", type=nodes, default="3", metavar="N", help="for the three copies (default 3)")
-    add("--size", type=size, help="of a full disk (default 512M; with --profile vm, 8G)")
+    add("--size", type=size, help="of a full disk (default 512M; vm: 8G; capped: 16M)")
     add("--spread", type=size, default="64G", help="of the large, thin disk (default 64G)")
     add("--directory", help="for the clusters' data (default: the temporary one)")
     add("--json", action="store_true", help="print JSON instead of a table")
@@ -338,16 +412,18 @@ def parse(
 ) -> argparse.Namespace:
     """Parse a command line, and fill in the defaults that depend on the profile."""
     arguments = parser.parse_args(words)
-    is_vm, jobs = arguments.profile == "vm", JOBS[arguments.profile]
-    arguments.size = arguments.size or (vm_profile.DISK_BYTES if is_vm else FIO_DISK_BYTES)
-    arguments.encrypted |= is_vm
-    arguments.only = arguments.only or [job.name for job in jobs if job not in ON_REQUEST]
-    names = [job.name for job in jobs]
+    profile, uses_qemu = PROFILES[arguments.profile], arguments.profile != "fio"
+    arguments.size = arguments.size or profile.disk_bytes
+    arguments.encrypted |= uses_qemu
+    arguments.only = arguments.only or [job.name for job in profile.jobs]
+    names = list(profile.by_name)
     for name in arguments.only:
         if name not in names:
             parser.error(f"--profile {arguments.profile} has no job {name}: try {', '.join(names)}")
-    if is_vm and arguments.beside_spread:
-        parser.error("--profile vm has no spread disk, so it cannot run with --beside-spread")
+    if uses_qemu and arguments.beside_spread:
+        parser.error(f"--beside-spread needs a spread disk: --profile {arguments.profile} has none")
+    if arguments.profile == "capped" and arguments.beside_file:
+        parser.error("--profile capped cannot run with --beside-file: a file has no threads to cap")
     return arguments
 
 

@@ -41,12 +41,20 @@ UNEQUAL = (
     ' "16 writes, then fsync", because it would absorb much of a short run without flushes.',
     *_ALWAYS_UNEQUAL,
 )
-UNEQUAL_IN_QEMU = (
+_THROUGH_QEMU = (
     "QEMU reaches Ceph through its rbd driver, and sheepfs through FUSE.",
     "Only sheepfs encrypts between hosts. By default, Ceph does not.",
     "Processor time leaves out QEMU, and so Ceph's client. It includes the mount of sheepfs.",
     "sheepfs may acknowledge any write from its cache, while cache=none turns librbd's cache off."
     " Each run includes a final flush.",
+)
+UNEQUAL_WITH_CAPS = (
+    *_THROUGH_QEMU,
+    "QEMU is not capped, so neither is Ceph's client. The mount of sheepfs is.",
+    *_ALWAYS_UNEQUAL,
+)
+UNEQUAL_IN_QEMU = (
+    *_THROUGH_QEMU,
     "An OSD's cache has about the size of a node's page cache. Its other memory is not limited.",
     *_ALWAYS_UNEQUAL,
 )
@@ -99,6 +107,7 @@ class Ceph(Testbed):
     Args:
         data_bytes: how much one copy of all disks may take.
         cache_bytes: of each OSD. Without it, an OSD sizes its cache to take 2 GiB in all.
+        caches_data: False keeps only metadata in that cache.
     """
 
     runs_python = False
@@ -111,6 +120,7 @@ class Ceph(Testbed):
         osds: int,
         data_bytes: int,
         cache_bytes: int | None = None,
+        caches_data: bool = True,
     ) -> None:
         super().__init__(directory, size_bytes, spread_bytes, node_count=osds)
         self._osd_bytes = (data_bytes + SPARE_BYTES) // MIB * MIB
@@ -119,6 +129,8 @@ class Ceph(Testbed):
             if cache_bytes
             else f"osd_memory_target = {2 << 30}"
         )
+        if not caches_data:
+            self._memory_settings += "\nbluestore_default_buffered_read = false"
         self._file = self.directory / "ceph.conf"
         self.fio_env = {"CEPH_CONF": str(self._file), "CEPH_ARGS": ""}
         self.env = self.fio_env | {
@@ -221,6 +233,9 @@ class Ceph(Testbed):
 
     def snapshot(self, path: Path) -> None:
         self._call("rbd", "snap", "create", f"{path.name}@t{next(self._numbers)}")
+
+    def evict_data(self) -> None:
+        """Do nothing: without `caches_data`, every read needs the drive."""
 
     def evict(self) -> None:
         """Drop BlueStore's own cache; its data is never in the page cache."""

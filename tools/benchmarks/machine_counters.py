@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 SECTOR = 512
+_PF_KTHREAD = 0x200000
 
 
 class Counters(NamedTuple):
@@ -67,6 +69,39 @@ def read_counters(directory: Path) -> Counters:
 def processor_s(pid: int) -> float:
     """Return the processor time of all threads, ended ones included (clock_getcpuclockid(3))."""
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def thread_ids(pid: int) -> list[int]:
+    """Return the threads of a process; none if it has ended."""
+    try:
+        return [int(thread.name) for thread in Path(f"/proc/{pid}/task").iterdir()]
+    except FileNotFoundError:
+        return []
+
+
+def threads_s(pid: int) -> dict[int, float]:
+    """Return the processor time of each living thread, by its id."""
+    times = {}
+    for thread in thread_ids(pid):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            ran_ns = Path(f"/proc/{pid}/task/{thread}/schedstat").read_text().split()[0]
+            times[thread] = int(ran_ns) / 1e9
+    return times
+
+
+def foreign_s() -> float:
+    """Return the processor time of all programs but this one and its children.
+
+    The kernel's threads are left out, because they do our I/O. Source: proc_pid_stat(5).
+    """
+    ticks = 0
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
+            parent, flags = int(fields[1]), int(fields[6])
+            if os.getpid() not in (int(process.name), parent) and not flags & _PF_KTHREAD:
+                ticks += sum(map(int, fields[11:15]))  # With those of its ended children.
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def syscalls(pid: int) -> int:

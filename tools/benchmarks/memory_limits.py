@@ -10,18 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from sheepctl.quickstart.processes import StartError, wait_for
-
-ROOT = Path("/sys/fs/cgroup")
+from benchmarks.control_groups import ROOT, group_of, remove_group
+from sheepctl.quickstart.processes import StartError
 
 
 def _parent_and_setting() -> tuple[Path, str]:
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, controllers, path = line.split(":", 2)
-        if "memory" in controllers.split(","):
-            return ROOT / "memory" / path.lstrip("/"), "memory.limit_in_bytes"
-    # In version 2, only the root may have both processes and children with limits.
-    return ROOT, "memory.max"
+    ours = group_of("memory")
+    return (ours.path, "memory.limit_in_bytes") if ours.version == 1 else (ROOT, "memory.max")
 
 
 @contextmanager
@@ -39,12 +34,4 @@ def limited_memory(limit_bytes: int) -> Iterator[list[str]]:
         (group / setting).write_text(str(limit_bytes))
         yield ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs")]
     finally:
-        wait_for(lambda: _remove(group), 30, f"the programs in {group} to end")
-
-
-def _remove(group: Path) -> bool:
-    try:
-        group.rmdir()
-    except OSError:
-        return False
-    return True
+        remove_group(group)

@@ -62,9 +62,15 @@ class _Message(IntEnum):
 
 
 class VirtioDisk:
-    """One queue of requests. `cleanup` closes what it opens."""
+    """One queue of requests. `cleanup` closes what it opens.
 
-    def __init__(self, connection: socket.socket, qemu: ManagedProcess, cleanup: ExitStack) -> None:
+    Args:
+        slots: how many will be used. Only their buffers take memory.
+    """
+
+    def __init__(
+        self, connection: socket.socket, qemu: ManagedProcess, cleanup: ExitStack, slots: int
+    ) -> None:
         self._connection, self._qemu = connection, qemu
         memory_fd = os.memfd_create("guest")
         self._kick, self._call = os.eventfd(0, os.EFD_NONBLOCK), os.eventfd(0, os.EFD_NONBLOCK)
@@ -72,16 +78,14 @@ class VirtioDisk:
             cleanup.callback(os.close, fd)
         os.ftruncate(memory_fd, _MEMORY_BYTES)
         self._memory = memoryview(mmap.mmap(memory_fd, _MEMORY_BYTES))
-        self._memory[_BUFFERS:] = os.urandom(SLOTS * LARGEST_REQUEST)
+        for slot in range(slots):
+            self.buffer(slot)[:] = os.urandom(LARGEST_REQUEST)
         # Both rings begin with their flags and their index, of 16 bits each.
         self._available = self._memory[_AVAILABLE:_USED].cast("H")
         self._used = self._memory[_USED:_HEADERS].cast("H")
         self._submitted = self._completed = 0
         self._barrier = threading.Lock()
         self._barrier.acquire()
-        self._events = select.poll()
-        self._events.register(self._call, select.POLLIN)
-        self._events.register(connection, select.POLLIN)
         self._set_up_queue(memory_fd)
 
     def _set_up_queue(self, memory_fd: int) -> None:
@@ -113,7 +117,7 @@ class VirtioDisk:
         return self._memory[start : start + LARGEST_REQUEST]
 
     def submit(self, slot: int, operation: Operation, offset: int = 0, size: int = 0) -> None:
-        """Queue a request in a free slot. QEMU sees it at the next `wait`."""
+        """Queue a request in a free slot. QEMU sees it at the next `send` or `wait`."""
         memory, first, header = self._memory, _CHAIN * slot, _HEADERS + slot * _HEADER.size
         _HEADER.pack_into(memory, header, operation, offset // SECTOR)
         memory[_STATUSES + slot] = _NO_STATUS
@@ -128,14 +132,27 @@ class VirtioDisk:
 
     def wait(self) -> list[int]:
         """Send the queued requests, wait until any request is complete, and return those slots."""
+        self.send()
+        return Completions([self]).wait()[self]
+
+    def send(self) -> None:
+        """Tell QEMU of the queued requests."""
         if self._available[1] != self._submitted:
             self._order_memory()
             self._available[1] = self._submitted
             os.eventfd_write(self._kick, 1)
-        while (end := self._used[1]) == self._completed:
-            if self._events.poll(1000 * PATIENCE_S) != [(self._call, select.POLLIN)]:
-                raise self._failure(f"QEMU has ended, or completed nothing for {PATIENCE_S} s")
-            os.eventfd_read(self._call)
+
+    @property
+    def descriptors(self) -> tuple[int, int]:
+        """The first becomes readable when a request is complete, the second when QEMU ends."""
+        return self._call, self._connection.fileno()
+
+    def collect(self, readable: int) -> list[int]:
+        """Return the slots that are complete, after one of `descriptors` became readable."""
+        if readable != self._call:
+            raise self._failure("QEMU has ended")
+        os.eventfd_read(self._call)
+        end = self._used[1]
         self._order_memory()
         slots = []
         while self._completed != end:
@@ -146,11 +163,6 @@ class VirtioDisk:
             slots.append(slot)
         return slots
 
-    def flush(self) -> None:
-        """Make all writes durable. No request may be in flight."""
-        self.submit(0, Operation.FLUSH)
-        self.wait()
-
     def _order_memory(self) -> None:
         """Act as a memory barrier, which Python lacks: arm64 could reorder a ring and its index."""
         self._barrier.release()
@@ -160,9 +172,40 @@ class VirtioDisk:
         return StartError(f"{self._qemu.name}: {what}{self._qemu.last_words()}")
 
 
+class Completions:
+    """Waits for several disks at once."""
+
+    def __init__(self, disks: Sequence[VirtioDisk]) -> None:
+        self._disks = {fd: disk for disk in disks for fd in disk.descriptors}
+        self._events = select.poll()
+        for fd in self._disks:
+            self._events.register(fd, select.POLLIN)
+
+    def wait(self) -> dict[VirtioDisk, list[int]]:
+        """Wait until any request is complete, and return each disk's complete slots."""
+        done: dict[VirtioDisk, list[int]] = {}
+        while not done:
+            if not (events := self._events.poll(1000 * PATIENCE_S)):
+                raise StartError(f"QEMU has completed no request for {PATIENCE_S} s")
+            for fd, _ in events:
+                disk = self._disks[fd]
+                if slots := disk.collect(fd):
+                    done[disk] = slots
+        return done
+
+
+def flush_all(disks: Sequence[VirtioDisk]) -> None:
+    """Make all writes durable, on all disks at once. No request may be in flight."""
+    for disk in disks:
+        disk.submit(0, Operation.FLUSH)
+        disk.send()
+    for disk in disks:
+        disk.wait()
+
+
 @contextmanager
 def virtio_disk(
-    name: str, directory: Path, blockdev: str, env: dict[str, str]
+    name: str, directory: Path, blockdev: str, env: dict[str, str], slots: int = SLOTS
 ) -> Iterator[VirtioDisk]:
     """Start a QEMU that logs in `directory`. `blockdev` has the driver and its options."""
     address = f"{name}.socket"
@@ -181,4 +224,4 @@ def virtio_disk(
         short_path = f"/proc/self/fd/{folder}/{address}"
         connection = cleanup.enter_context(socket.socket(socket.AF_UNIX))
         qemu.wait_ready(lambda: connection.connect_ex(short_path) == 0, PATIENCE_S)
-        yield VirtioDisk(connection, qemu, cleanup)
+        yield VirtioDisk(connection, qemu, cleanup, slots)

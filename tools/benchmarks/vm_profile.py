@@ -10,17 +10,17 @@ import random
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, replace
 from itertools import count
-from threading import Event
+from pathlib import Path
 
 from benchmarks.fio_jobs import MIB
 from benchmarks.memory_limits import limited_memory
 from benchmarks.own_directory import say
-from benchmarks.virtio_disk import Operation, VirtioDisk
+from benchmarks.repeating import repeating
+from benchmarks.virtio_disk import Completions, Operation, VirtioDisk, flush_all
 from benchmarks.workload_runs import WARM_UP, Tally
 from benchmarks.workloads import Testbed
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -36,6 +36,7 @@ QUIET_PAUSE_S = 0.5
 class Site(Testbed):
     """A cluster whose first node is on the host of the near mount. Memory is scarce."""
 
+    limits_memory = True
     _limits: ExitStack | None = None
 
     def address(self, name: str) -> str:
@@ -53,7 +54,7 @@ class Site(Testbed):
 
     def enter(self, name: str) -> list[str]:
         words = super().enter(name)
-        if words and self._limits is not None:
+        if words and self.limits_memory and self._limits is not None:
             return [*self._limits.enter_context(limited_memory(MEMORY_BYTES)), *words]
         return words
 
@@ -76,6 +77,7 @@ class VmJob:
         commits: each write is followed by a flush, and the two count as one request.
         is_remote: no node is on the VM's host.
         has_neighbour: a second VM reads two blocks a second.
+        is_in_mean: it counts in the geometric mean. New jobs do not, so that means stay comparable.
     """
 
     name: str
@@ -88,11 +90,12 @@ class VmJob:
     is_remote: bool = False
     has_neighbour: bool = False
     is_after_snapshot: bool = False
+    is_in_mean: bool = True
 
-    @property
-    def is_in_mean(self) -> bool:
-        """Whether it is one of the twelve plain jobs, which make up the geometric mean."""
-        return not (self.has_neighbour or self.is_after_snapshot)
+    def remote(self) -> VmJob:
+        """Return the same job for a VM whose host has no node."""
+        title = f"{self.title}, not local"
+        return replace(self, name=f"remote-{self.name}", title=title, is_remote=True)
 
 
 _WRITES = VmJob("writes", "4 KiB writes, depth 32", Operation.WRITE, 4, 32)
@@ -105,21 +108,28 @@ _READS = (
     VmJob("reads-16k", "16 KiB reads, depth 32", Operation.READ, 16, 32),
     VmJob("reads-64k", "64 KiB reads, depth 8", Operation.READ, 64, 8),
 )
+_STREAM_READS = replace(
+    _STREAM,
+    name="stream-reads",
+    title="sequential 1 MiB reads, depth 4",
+    operation=Operation.READ,
+    is_in_mean=False,
+)
 JOBS = (
     VmJob("commits", "commit of 4 KiB", Operation.WRITE, 4, 1, commits=True),
     _WRITES,
     VmJob("writes-16k", "16 KiB writes, depth 32", Operation.WRITE, 16, 32),
     _STREAM,
     *_READS,
-    *(
-        replace(job, name=f"remote-{job.name}", title=f"{job.title}, not local", is_remote=True)
-        for job in _READS
-    ),
+    *(job.remote() for job in _READS),
+    _STREAM_READS,
+    _STREAM_READS.remote(),
     replace(
         _STREAM,
         name="stream-beside",
         title=f"{_STREAM.title}, beside a nearly idle VM",
         has_neighbour=True,
+        is_in_mean=False,
     ),
     # Last, because its snapshots stay.
     replace(
@@ -127,6 +137,7 @@ JOBS = (
         name="snapshot-writes",
         title=f"{_WRITES.title}, after a snapshot",
         is_after_snapshot=True,
+        is_in_mean=False,
     ),
 )
 
@@ -145,47 +156,64 @@ def run_job(job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally) -> Non
     path = (testbed.far if job.is_remote else testbed.near) / "full.raw"
     disk = testbed.through_qemu(path)
     with _quiet_vm(testbed) if job.has_neighbour else nullcontext():
-        drive(disk, job, testbed.size_bytes, WARM_UP * runtime_s)
+        drive([disk], job, testbed.size_bytes, WARM_UP * runtime_s)
         if job.is_after_snapshot:
             testbed.snapshot(path)
-        with tally.watch(testbed, path):
-            began = time.monotonic()
-            latencies_ns = drive(disk, job, testbed.size_bytes, runtime_s)
-            tally.elapsed_s = time.monotonic() - began
-    tally.requests, tally.latencies["request"] = len(latencies_ns), Counter(latencies_ns)
+        measure_job(job, testbed, path, [disk], runtime_s, tally)
     testbed.wait_idle()
 
 
-def drive(disk: VirtioDisk, job: VmJob, disk_bytes: int, runtime_s: float) -> list[int]:
-    """Keep a job's requests in flight, then flush. Return the nanoseconds that each took."""
+def measure_job(
+    job: VmJob,
+    testbed: Testbed,
+    path: Path,
+    disks: Sequence[VirtioDisk],
+    runtime_s: float,
+    tally: Tally,
+) -> None:
+    """Run a job on disks of one mount, and fill in `tally`. `path` is that of any of the disks."""
+    with tally.watch(testbed, path):
+        began = time.monotonic()
+        latencies_ns = drive(disks, job, testbed.size_bytes, runtime_s)
+        tally.elapsed_s = time.monotonic() - began
+    tally.requests, tally.latencies["request"] = len(latencies_ns), Counter(latencies_ns)
+
+
+def drive(disks: Sequence[VirtioDisk], job: VmJob, disk_bytes: int, runtime_s: float) -> list[int]:
+    """Keep a job's requests in flight on each disk, then flush. Return their nanoseconds."""
     size = job.size_kib * 1024
-    offsets = _offsets(disk_bytes, size, job.is_sequential)
+    offsets = {disk: _offsets(disk_bytes, size, job.is_sequential) for disk in disks}
+    completions = Completions(disks)
     now = time.monotonic_ns()
     end = now + round(1e9 * runtime_s)
-    began: dict[int, int] = {}
-    needs_flush: set[int] = set()
+    began: dict[tuple[VirtioDisk, int], int] = {}
+    needs_flush: set[tuple[VirtioDisk, int]] = set()
     latencies_ns = []
 
-    def begin(slot: int) -> None:
-        began[slot] = now
-        disk.submit(slot, job.operation, next(offsets), size)
+    def begin(disk: VirtioDisk, slot: int) -> None:
+        began[disk, slot] = now
+        disk.submit(slot, job.operation, next(offsets[disk]), size)
         if job.commits:
-            needs_flush.add(slot)
+            needs_flush.add((disk, slot))
 
-    for slot in range(job.depth):
-        begin(slot)
+    for disk in disks:
+        for slot in range(job.depth):
+            begin(disk, slot)
+        disk.send()
     while began:
-        slots = disk.wait()
+        done = completions.wait()
         now = time.monotonic_ns()
-        for slot in slots:
-            if slot in needs_flush:
-                needs_flush.remove(slot)
-                disk.submit(slot, Operation.FLUSH)
-                continue
-            latencies_ns.append(now - began.pop(slot))
-            if now < end:
-                begin(slot)
-    disk.flush()
+        for disk, slots in done.items():
+            for slot in slots:
+                if (disk, slot) in needs_flush:
+                    needs_flush.remove((disk, slot))
+                    disk.submit(slot, Operation.FLUSH)
+                    continue
+                latencies_ns.append(now - began.pop((disk, slot)))
+                if now < end:
+                    begin(disk, slot)
+            disk.send()
+    flush_all(disks)
     return latencies_ns
 
 
@@ -195,21 +223,12 @@ def _offsets(disk_bytes: int, size: int, is_sequential: bool) -> Iterator[int]:
         yield (place if is_sequential else random.getrandbits(48)) % places * size
 
 
-@contextmanager
-def _quiet_vm(testbed: Testbed) -> Iterator[None]:
-    disk, is_over = testbed.through_qemu(testbed.full("quiet", OBJECT_SIZE)), Event()
+def _quiet_vm(testbed: Testbed) -> AbstractContextManager[None]:
+    disk = testbed.through_qemu(testbed.full("quiet", OBJECT_SIZE))
+    offsets = _offsets(OBJECT_SIZE, BLOCK_SIZE, is_sequential=False)
 
-    def read_now_and_then() -> None:
-        for offset in _offsets(OBJECT_SIZE, BLOCK_SIZE, is_sequential=False):
-            disk.submit(0, Operation.READ, offset, BLOCK_SIZE)
-            disk.wait()
-            if is_over.wait(QUIET_PAUSE_S):
-                return
+    def read() -> None:
+        disk.submit(0, Operation.READ, next(offsets), BLOCK_SIZE)
+        disk.wait()
 
-    with ThreadPoolExecutor(1) as thread:
-        reading = thread.submit(read_now_and_then)
-        try:
-            yield
-        finally:
-            is_over.set()
-        reading.result()
+    return repeating(read, QUIET_PAUSE_S)

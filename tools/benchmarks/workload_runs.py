@@ -12,7 +12,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
@@ -20,7 +20,14 @@ from signal import Signals
 from typing import Any, NamedTuple
 
 from benchmarks import call_counter, postgres
-from benchmarks.machine_counters import Counters, processor_s, read_counters, syscalls
+from benchmarks.machine_counters import (
+    Counters,
+    foreign_s,
+    processor_s,
+    read_counters,
+    syscalls,
+    threads_s,
+)
 from benchmarks.workloads import Testbed, Workload
 from sheepctl.quickstart.processes import ManagedProcess, StartError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -43,6 +50,10 @@ class Run(NamedTuple):
         flushes, written_kib: of the device, for each read or write; None if it has no counters.
         steal: the share of the processors' time that the hypervisor took.
         syscalls, processor_us: of all threads of the mount and the nodes, for each read or write.
+        mount_us, nodes_us: the two parts of `processor_us`. Ceph's OSDs count as nodes.
+        mount_loop_us, nodes_loop_us: what the event loops take of those parts.
+        mount_busiest, nodes_busiest: the share of a core that the busiest thread used.
+        foreign_cores: how many cores other programs used meanwhile.
     """
 
     rate: float
@@ -52,6 +63,40 @@ class Run(NamedTuple):
     steal: float
     syscalls: float | None = None
     processor_us: float | None = None
+    mount_us: float | None = None
+    nodes_us: float | None = None
+    mount_loop_us: float | None = None
+    nodes_loop_us: float | None = None
+    mount_busiest: float | None = None
+    nodes_busiest: float | None = None
+    foreign_cores: float = 0.0
+
+
+@dataclass(slots=True)
+class ProcessorTime:
+    """What the mount has used, or all nodes together."""
+
+    all_s: float = 0.0
+    loops_s: float = 0.0
+    threads_s: dict[int, float] = field(default_factory=dict)
+
+    @contextmanager
+    def watch(self, process: ManagedProcess, has_loop: bool) -> Iterator[None]:
+        """Add what a process uses meanwhile. Its event loop, if any, is its first thread."""
+        pid = pid_of(process)
+        before_s, threads_before_s = processor_s(pid), threads_s(pid)
+        yield
+        self.all_s += processor_s(pid_of(process)) - before_s
+        for thread, after_s in threads_s(pid).items():
+            used_s = after_s - threads_before_s.get(thread, 0)
+            self.threads_s[thread] = self.threads_s.get(thread, 0) + used_s
+            if has_loop and thread == pid:
+                self.loops_s += used_s
+
+    @property
+    def busiest_s(self) -> float:
+        """The most that one thread has used."""
+        return max(self.threads_s.values(), default=0)
 
 
 @dataclass(slots=True)
@@ -72,7 +117,9 @@ class Tally:
     latencies: dict[str, Counter[int]] = field(default_factory=dict)
     machine: Counters = field(default_factory=lambda: Counters(0, 0, 0, 0))
     syscalls: int = 0
-    processor_s: float = 0.0
+    mount: ProcessorTime = field(default_factory=ProcessorTime)
+    nodes: ProcessorTime = field(default_factory=ProcessorTime)
+    foreign_s: float = 0.0
     calls: dict[str, Counter[str]] = field(default_factory=dict)
     counted_s: float = 0.0
     counted: Sequence[ManagedProcess] = ()
@@ -89,15 +136,19 @@ class Tally:
     def watch(self, testbed: Testbed, disk: Path) -> Iterator[None]:
         """Add what the machine, the disk's mount and the nodes do meanwhile."""
         processes = testbed.serving(disk)
-        pids = [_pid(process) for process in processes]
+        pids = [pid_of(process) for process in processes]
         testbed.sync()
         machine = read_counters(testbed.directory)
-        syscalls_before, before_s = sum(map(syscalls, pids)), sum(map(processor_s, pids))
-        with self.count_calls(processes) if self.counts_calls else nullcontext():
+        syscalls_before, foreign_before_s = sum(map(syscalls, pids)), foreign_s()
+        with ExitStack() as watches:
+            for process in processes:
+                used = self.mount if process.name.startswith("mount") else self.nodes
+                watches.enter_context(used.watch(process, testbed.runs_python))
+            if self.counts_calls:
+                watches.enter_context(self.count_calls(processes))
             yield
-        pids = [_pid(process) for process in processes]
         self.syscalls += sum(map(syscalls, pids)) - syscalls_before
-        self.processor_s += sum(map(processor_s, pids)) - before_s
+        self.foreign_s += foreign_s() - foreign_before_s
         # Both writes that fio left unflushed and the kernel's write-back are part of the cost.
         testbed.sync()
         self.machine = self.machine.plus(read_counters(testbed.directory).since(machine))
@@ -131,7 +182,15 @@ class Tally:
             None if written is None else written / 1024 / self.requests,
             self.machine.steal,
             self.syscalls / self.requests,
-            1e6 * self.processor_s / self.requests,
+            1e6 * (self.mount.all_s + self.nodes.all_s) / self.requests,
+            # None stands for a part that this system lacks.
+            mount_us=1e6 * self.mount.all_s / self.requests or None,
+            nodes_us=1e6 * self.nodes.all_s / self.requests or None,
+            mount_loop_us=1e6 * self.mount.loops_s / self.requests or None,
+            nodes_loop_us=1e6 * self.nodes.loops_s / self.requests or None,
+            mount_busiest=self.mount.busiest_s / self.elapsed_s or None,
+            nodes_busiest=self.nodes.busiest_s / self.elapsed_s or None,
+            foreign_cores=self.foreign_s / self.elapsed_s,
         )
 
     def calls_per_request(self, idle: Tally) -> dict[str, Any]:
@@ -168,14 +227,15 @@ def _p99(bins: Counter[int]) -> int:
     return next(value for value, count in zip(values, reached, strict=True) if count >= wanted)
 
 
-def _pid(process: ManagedProcess) -> int:
+def pid_of(process: ManagedProcess) -> int:
+    """Return the id of a process that has to be running. Raises StartError."""
     if (pid := process.pid) is None:
         raise StartError(f"{process.name} has ended{process.last_words()}")
     return pid
 
 
 def _ask(processes: Sequence[ManagedProcess], number: Signals) -> list[dict[str, int]]:
-    files = [call_counter.answer_file(process.directory, _pid(process)) for process in processes]
+    files = [call_counter.answer_file(process.directory, pid_of(process)) for process in processes]
     for process, file in zip(processes, files, strict=True):
         file.unlink(missing_ok=True)
         process.signal(number)

@@ -17,7 +17,7 @@ from benchmarks import call_counter, postgres
 from benchmarks.fio_jobs import MIB, in_use
 from benchmarks.machine_counters import SECTOR, peak_mib, processor_s
 from benchmarks.own_directory import say
-from benchmarks.virtio_disk import VirtioDisk, virtio_disk
+from benchmarks.virtio_disk import SLOTS, VirtioDisk, virtio_disk
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import ManagedProcess
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -111,12 +111,14 @@ class Testbed(LocalCluster):
             self._holds.enter_context(in_use(path))
             self._attached.add(path)
 
-    def through_qemu(self, path: Path) -> VirtioDisk:
+    def through_qemu(self, path: Path, depth: int = SLOTS) -> VirtioDisk:
         """Return a disk as a VM sees it. Its QEMU runs until the other mount is used."""
         if any(other.parent != path.parent for other in self._in_qemu):
             self.detach_all()
         if path not in self._in_qemu:
-            qemu = virtio_disk(f"qemu-{path.stem}", self.run, self.blockdev(path), self.fio_env)
+            qemu = virtio_disk(
+                f"qemu-{path.stem}", self.run, self.blockdev(path), self.fio_env, depth
+            )
             self._in_qemu[path] = self._holds.enter_context(qemu)
         return self._in_qemu[path]
 
@@ -194,9 +196,12 @@ class Testbed(LocalCluster):
         """Return a disk that is written from end to end."""
         path = (mount or self.near) / f"{name}.raw"
         if not path.exists():
-            self.make(path, size_bytes or self.size_bytes)
-            self.fio([path], "--rw=write", *_LARGE.split(), "--end_fsync=1")
+            self.fill([self.make(path, size_bytes or self.size_bytes)])
         return path
+
+    def fill(self, paths: Sequence[Path]) -> None:
+        """Write disks from end to end."""
+        self.fio(paths, "--rw=write", *_LARGE.split(), "--end_fsync=1")
 
     def remote(self) -> Path:
         """Return a full disk whose mount reads as if the nodes were on other hosts."""
@@ -256,6 +261,12 @@ class Testbed(LocalCluster):
                 for name in names:
                     _evict(Path(folder, name))
 
+    def evict_data(self) -> None:
+        """Drop the nodes' data from the page cache, but not their indexes."""
+        for number in self.nodes:
+            for segment in self.node_directory(number).glob("segments/*[0-9]"):
+                _evict(segment)
+
 
 class LocalFiles(Testbed):
     """Plain files on the nodes' file system: one copy, no snapshots, and no cache."""
@@ -267,8 +278,8 @@ class LocalFiles(Testbed):
     def serving(self, disk: Path) -> list[ManagedProcess]:
         return []
 
-    def through_qemu(self, path: Path) -> VirtioDisk:
-        return super().through_qemu(self.near / path.name)
+    def through_qemu(self, path: Path, depth: int = SLOTS) -> VirtioDisk:
+        return super().through_qemu(self.near / path.name, depth)
 
     def wait_idle(self) -> None:
         pass
