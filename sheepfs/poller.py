@@ -101,6 +101,11 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         """Raise ClosedResourceError in the task that waits for a descriptor, if one does."""
         self._end(fd, outcome.Error(trio.ClosedResourceError("the descriptor was closed")))
 
+    def set_muted(self, fd: int, is_muted: bool) -> None:
+        """Ignore a descriptor while a thread reads it, or stop that. A hang-up still shows once."""
+        if fd in self._handlers:
+            self._epoll.modify(fd, select.EPOLLONESHOT if is_muted else select.EPOLLIN)
+
     def watch(self, fd: int, function: Callable[[], None]) -> None:
         """Like `call_soon`, but in each round that finds `fd` readable, until `unwatch`."""
 

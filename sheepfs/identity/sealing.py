@@ -19,6 +19,7 @@ from itertools import count
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from sheepfs import buffers
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import HEADER, HEADER_SIZE, Buffer, Header
 from sheepfs.kernels.lane import Ciphers
@@ -62,6 +63,14 @@ class PayloadKey:
             self._sealed = number, sealed
         return self._sealed
 
+    def encrypt_large(self, number: int, payload: Buffer) -> Buffer:
+        """Encrypt a payload, in any thread. The caller has taken `number` from `numbers`."""
+        nonce = number.to_bytes(12, "little")
+        if sealed := buffers.take(len(payload) + TAG_SIZE):
+            self.cipher.encrypt_into(nonce, payload, None, sealed)
+            return sealed
+        return self.cipher.encrypt(nonce, payload, None)  # Slower: it clears its memory first.
+
 
 class Seal:
     """Seals what one side of a connection sends, and opens what it gets.
@@ -71,12 +80,15 @@ class Seal:
         payloads: this side's; `peer_payloads`: key of the other's.
     """
 
+    overhead = OVERHEAD
+    """The bytes that it adds to a frame with a payload."""
+
     def __init__(
         self, sending: bytes, receiving: bytes, payloads: PayloadKey, peer_payloads: bytes
     ) -> None:
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
         self._sent, self.received = count(), 0
-        self._payloads = payloads
+        self.payloads = payloads
         self._peer_payloads = AESGCM(peer_payloads)
         self._opened = bytearray()
         """Reused buffer for decrypted payloads: allocating one for each costs more."""
@@ -87,23 +99,29 @@ class Seal:
 
     def seal(self, header: bytes, payload: Buffer) -> tuple[bytes, Buffer]:
         """Return what goes out for a header (its checksum is ignored) and its payload."""
-        number = 0
-        if payload:
-            number, payload = self._payloads.seal(header[_REQUEST], payload)
-        length = (_SEALED_HEADER + len(payload)).to_bytes(_LENGTH_SIZE, "little")
+        number, sealed = self.payloads.seal(header[_REQUEST], payload) if payload else (0, b"")
+        return self.seal_header(header, number, len(payload)), sealed
+
+    def seal_header(self, header: bytes, number: int, payload_bytes: int) -> bytes:
+        """Return the start of the next frame, whose payload is encrypted under `number`."""
+        sealed_bytes = payload_bytes + TAG_SIZE if payload_bytes else 0
+        length = (_SEALED_HEADER + sealed_bytes).to_bytes(_LENGTH_SIZE, "little")
         rest = b"".join(
             (header[_LENGTH_SIZE : _NUMBER.start], number.to_bytes(8, "little"), header[16:])
         )
         nonce = next(self._sent).to_bytes(12, "little")
-        return length + self._sending.encrypt(nonce, rest, length), payload
+        return length + self._sending.encrypt(nonce, rest, length)
 
-    def open(self, frame: memoryview) -> tuple[Header, memoryview]:
+    def open(self, frame: memoryview, into: memoryview | None = None) -> tuple[Header, memoryview]:
         """Verify a frame; return its header and its payload, valid until the next call.
+
+        Args:
+            into: memory of exactly the payload's size, in which it stays valid instead.
 
         Raises:
             ProtocolError: the frame is forged, replayed or out of order.
         """
-        header, payload = self._decrypt(frame)
+        header, payload = self._decrypt(frame, into)
         self.received += 1
         return Header._make(HEADER.unpack(header)), payload
 
@@ -113,7 +131,7 @@ class Seal:
         It stays the next frame until `skip` or `open` is called.
         """
         try:
-            return b"".join(self._decrypt(frame))
+            return b"".join(self._decrypt(frame, None))
         except ProtocolError:
             return None
 
@@ -121,7 +139,7 @@ class Seal:
         """Count the frame that `peek` has returned as received."""
         self.received += 1
 
-    def _decrypt(self, frame: memoryview) -> tuple[bytes, memoryview]:
+    def _decrypt(self, frame: memoryview, into: memoryview | None) -> tuple[bytes, memoryview]:
         nonce = self.received.to_bytes(12, "little")
         length = frame[:_LENGTH_SIZE]
         size = len(frame) - _SEALED_HEADER
@@ -130,9 +148,9 @@ class Seal:
             rest = self._receiving.decrypt(nonce, frame[_LENGTH_SIZE:_SEALED_HEADER], length)
             if size > 0:
                 number = int.from_bytes(rest[4:12], "little")
-                if len(self._opened) < size - TAG_SIZE:
+                if into is None and len(self._opened) < size - TAG_SIZE:
                     self._opened = bytearray(size - TAG_SIZE)
-                payload = memoryview(self._opened)[: max(size - TAG_SIZE, 0)]
+                payload = into or memoryview(self._opened)[: max(size - TAG_SIZE, 0)]
                 self._peer_payloads.decrypt_into(
                     number.to_bytes(12, "little"), frame[_SEALED_HEADER:], None, payload
                 )

@@ -51,6 +51,9 @@ typedef struct {
     Py_buffer buffer;
     char *queue; /* The frames that leave at the end of this round. */
     size_t queued_bytes;
+    PyObject *hand_over; /* These three are as in the twin's `StreamLease`. */
+    uint64_t handed_bytes, most_handed_bytes;
+    int prefers_threads; /* They send even if the lane could. */
     uint64_t session, last_request, received_bytes, start, end;
 } Stream;
 typedef struct {
@@ -113,8 +116,9 @@ static Stream *stream_of(Run *run, int fd, PyObject *link) {
     *stream = (Stream){.fd = fd};
     PyObject *lease = PyObject_CallMethod(run->side, "lease_stream", "iO", fd, link);
     if (lease && lease != Py_None &&
-        PyArg_ParseTuple(lease, "Ow*kOk", &stream->owner, &stream->buffer, &stream->session,
-                         &stream->seal, &stream->last_request)) {
+        PyArg_ParseTuple(lease, "Ow*kOkOkk", &stream->owner, &stream->buffer, &stream->session,
+                         &stream->seal, &stream->last_request, &stream->hand_over,
+                         &stream->handed_bytes, &stream->most_handed_bytes)) {
         stream->lease = lease;
         return stream->seal == Py_None || borrow_seal(stream) == 1 ? stream : NULL;
     }
@@ -216,7 +220,23 @@ static int receive(Run *run, Stream *stream, size_t largest, Take take) {
     return stream->start == stream->end;
 }
 
+/* Gives the sending threads a copy of frames that must not overtake theirs. 0: the caller sends. */
+static int hand_to_threads(Run *run, Stream *stream, const struct iovec parts[2]) {
+    uint64_t *handed = &stream->handed_bytes;
+    if (stream->unsent || stream->hand_over == Py_None) return 0;
+    if (*handed && take_number(PyObject_CallNoArgs(stream->hand_over), handed) < 0) return -1;
+    if (!*handed && !stream->prefers_threads) return 0;
+    PyObject *left = PyObject_CallFunction(stream->hand_over, parts[1].iov_len ? "y#y#" : "y#",
+                                           parts[0].iov_base, parts[0].iov_len, parts[1].iov_base,
+                                           parts[1].iov_len);
+    if (take_number(left, handed) < 0) return -1;
+    if (*handed > stream->most_handed_bytes) run->is_ending = 1;
+    return 1;
+}
+
 static int send_parts(Run *run, Stream *stream, struct iovec parts[2]) {
+    int status = hand_to_threads(run, stream, parts);
+    if (status) return status;
     struct msghdr message = {.msg_iov = parts, .msg_iovlen = 2};
     ssize_t result = stream->unsent ? 0 : sendmsg(stream->fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
     size_t sent = result < 0 ? 0 : (size_t)result;

@@ -56,7 +56,7 @@ class Seal(Protocol):
 
 
 class StreamLease(NamedTuple):
-    """A connection with nothing queued in either direction."""
+    """A connection with nothing queued in either direction, except for its sending threads."""
 
     owner: Any
     """In a mount, the pending requests of the link. In a node, the client."""
@@ -64,6 +64,12 @@ class StreamLease(NamedTuple):
     session: int
     seal: Seal | None
     last_request: int
+    hand_over: Callable[..., int] | None = None
+    """`Queue.put` of socket_queues.py. None: no threads send for this connection."""
+    handed_bytes: int = 0
+    """What they had yet to send. Until that is 0, the lane's frames go to them too."""
+    most_handed_bytes: int = 0
+    """The run ends when they hold more."""
 
 
 class Streams(Protocol):
@@ -83,7 +89,9 @@ class Stream:
 
     def __init__(self, fd: int, lease: StreamLease) -> None:
         self.fd = fd
-        self.owner, self._buffer, self._session, self._seal, self.last_request = lease
+        self.owner, self._buffer, self._session, self._seal, self.last_request = lease[:5]
+        self._hand_over, self._handed_bytes, self._most_handed_bytes = lease[5:8]
+        self.prefers_threads = False
         self.received_bytes = self.start = self.end = 0
         self._queue: list[Buffer] = []
         self.unsent = b""
@@ -141,9 +149,26 @@ class Stream:
         frames, sent = b"".join(self._queue), 0
         self._queue.clear()
         if frames and not self.unsent:
+            if self._hand_to_threads(frames):
+                return
             with suppress(OSError):
                 sent = os.write(self.fd, frames)
         self.unsent += frames[sent:]
+
+    def _hand_to_threads(self, frames: bytes) -> bool:
+        if self._hand_over is None:
+            return False
+        if self._handed_bytes:
+            self._handed_bytes = self._hand_over()
+        if not (self._handed_bytes or self.prefers_threads):
+            return False
+        self._handed_bytes = self._hand_over(frames)
+        return True
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so much waits to be sent that the run must end."""
+        return bool(self.unsent) or self._handed_bytes > self._most_handed_bytes
 
 
 class Run:
@@ -169,7 +194,7 @@ class Run:
             left = [(fd, mask) for fd, mask in events if mask != select.EPOLLIN or not serve(fd)]
             for each in filter(None, self._streams.values()):
                 each.send_queue()
-            is_full = any(each and each.unsent for each in self._streams.values())
+            is_full = any(each and each.is_full for each in self._streams.values())
             if left or is_full or self.is_ending or monotonic() >= until:
                 break
         for each in filter(None, self._streams.values()):

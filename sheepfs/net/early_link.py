@@ -15,6 +15,7 @@ from sheepfs.core.seen import HighestSeen
 from sheepfs.core.wire import Buffer, Unsealed
 from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import Greeting
+from sheepfs.net.large_frames import Outgoing
 from sheepfs.net.link import Link
 
 
@@ -31,6 +32,9 @@ class _Backlog:
 
     def send_prepared(self, unsealed: Unsealed, payload: Buffer = b"") -> None:
         self.frames.append(lambda real: real.send_prepared(unsealed, payload))
+
+    def send_large(self, frame: Outgoing) -> None:
+        self.frames.append(lambda real: real.send_large(frame))
 
     def transmit(self) -> bool:
         return False

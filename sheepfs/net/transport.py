@@ -18,6 +18,8 @@ import trio
 from sheepfs import poller
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels.socket_queues import Queue
+from sheepfs.net import socket_threads
 
 if TYPE_CHECKING:
     from sheepfs.identity.credentials import Identity
@@ -145,6 +147,13 @@ class TcpTransport:
         # The socket's own methods, which saves each frame two calls.
         self.read: Callable[[memoryview], int] = self._sock.recv_into
         self.write: Callable[[Sequence[Buffer]], int] = self._sock.sendmsg
+        self._queues: list[Queue] = []
+
+    def open_queue(self, receives: bool, on_failure: Callable[[int], None]) -> Queue | None:
+        """Let threads use the socket in one direction, until `close`; None if there are none."""
+        if queue := socket_threads.open_queue(self._fd, receives, on_failure):
+            self._queues.append(queue)
+        return queue
 
     async def wait_readable(self) -> None:
         """See Transport."""
@@ -163,6 +172,8 @@ class TcpTransport:
 
     def close(self) -> None:
         """See Transport."""
+        while self._queues:  # First, because the next socket may get this one's number.
+            self._queues.pop().close()
         if running := poller.current():
             running.notify_closing(self._fd)
         if self._fd >= 0:

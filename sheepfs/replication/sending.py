@@ -19,6 +19,7 @@ import trio
 from xxhash import xxh3_64_intdigest
 
 from sheepfs import poller
+from sheepfs.buffers import LARGE_BYTES
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import (
     BASE,
@@ -31,6 +32,7 @@ from sheepfs.core.wire import (
     prepare,
     prepare_writes,
 )
+from sheepfs.net.large_frames import Outgoing
 from sheepfs.net.link import Link, next_request, next_requests
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
@@ -169,14 +171,19 @@ class Sender:
         if write.base is not None:
             payload = BASE.pack(write.base.layer) + payload
         pool, pg = state.group
+        is_large = len(payload) >= LARGE_BYTES
         unsealed = prepare(
             write.op, write.flags, request, epoch, self._vdi, pool, pg, self.token,
             state.oid, write.offset, write.span, write.prev, write.version,
-            len(payload), xxh3_64_intdigest(payload) if payload else 0,
+            len(payload), xxh3_64_intdigest(payload) if payload and not is_large else 0,
         )  # fmt: skip
+        large = Outgoing(unsealed, payload) if is_large else None
         for link in links:
             link.changes[request] = write
-            link.connection.send_prepared(unsealed, payload)
+            if large:
+                link.connection.send_large(large)
+            else:
+                link.connection.send_prepared(unsealed, payload)
 
     def _send_batch(
         self, writes: Iterable[ObjectWrite], to_flush: list[Link] | None = None, layer: int = 0

@@ -1,5 +1,6 @@
 """Both forms of the read lane do the same with any input, and nothing that their leases forbid."""
 
+import os
 import random
 
 import pytest
@@ -176,6 +177,27 @@ def test_the_compiled_lane_seals_without_python_and_shares_its_nonces():
             peer.unsent = b"".join(seal(header, row))
             nonces += [reply.checksum for reply, _ in peer.frames()]
         assert nonces == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_reply_goes_to_the_sending_threads_only_while_they_have_bytes(is_compiled, is_sealed):
+    module, row = kernels.compiled("node_lane") if is_compiled else node_lane, b"r" * 16
+    with NodeRig(module, is_sealed, random.Random(0)) as rig:
+        rig.shared = rig.shared._replace(start=lambda *_: 1, collect=list)
+        peer, handed, lease = next(iter(rig.peers.values())), [], rig.lease_stream
+
+        def hand_over(*parts):
+            handed.extend(parts)
+            os.writev(peer.fd, parts)
+            return left_bytes
+
+        rig.lease_stream = lambda *of: lease(*of)._replace(hand_over=hand_over, handed_bytes=9)
+        for number, left_bytes in (1, 0), (2, 9):
+            parts = encode(SESSION, Op.READS, number, row, epoch=EPOCH), row
+            peer.socket.sendmsg(peer.seal.seal(*parts) if is_sealed else parts)
+            assert [reply.request for reply, _ in rig.run()[peer]] == [number]
+            assert bool(handed) == bool(left_bytes)
 
 
 @pytest.mark.parametrize("is_compiled", [True, False])
