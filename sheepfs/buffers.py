@@ -66,9 +66,11 @@ def take(size_bytes: int) -> memoryview | None:
     return memoryview(loan).cast("B")[MOST_BYTES - size_bytes :]
 
 
-def keep(data: memoryview) -> memoryview:
+def keep(data: Buffer) -> memoryview:
     """Return a handler's payload in memory that stays valid; copy it only if necessary."""
-    return data if isinstance(data.obj, _Loan) else memoryview(bytes(data))
+    if isinstance(data, memoryview) and isinstance(data.obj, _Loan):
+        return data
+    return memoryview(bytes(data))
 
 
 def note_checksums(data: memoryview, checksums: bytes) -> None:

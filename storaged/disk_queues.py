@@ -18,7 +18,7 @@ from functools import partial
 from operator import itemgetter
 from typing import NamedTuple
 
-from sheepfs import kernels
+from sheepfs import buffers, kernels
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import HEADER, HEADER_SIZE, MAX_READS, MAX_WRITES, READS_ROW, Header, Op
@@ -189,7 +189,7 @@ class DiskQueues:
     ) -> None:  # fmt: skip
         """Queue a request. With a `preload`, it also waits until those reads have ended."""
         client = self._client
-        kept, received_ns = memoryview(bytes(payload)), client.received_ns
+        kept, received_ns = buffers.keep(payload), client.received_ns
         held_bytes = _WAITING_BYTES + len(kept) + _reply_bytes(header, kept)
         held_bytes += preload.held_bytes if preload else 0
         oids = _objects(header, kept, writes) if lane is disk.changes else set()

@@ -122,6 +122,7 @@ typedef struct {
     PyObject *pages[PAGES]; /* Owned. */
     u64 *old, *checksums;   /* Of each block: its private address and its new checksum, or 0. */
     Py_buffer staging;      /* Its `obj` is NULL if there is none. */
+    const byte *digests;    /* Of all blocks, or NULL if they have yet to be computed. */
 } Write;
 
 static PyObject *find_page(const Write *write, const byte *slot) {
@@ -148,6 +149,7 @@ static const byte *find_slot(Write *write, const Record *record, size_t block) {
 /* Copies a block past the processor's caches. Usually only the drive reads the copy, and caching
    it would evict the interpreter's code and data. `end_staging` must follow. */
 static void stage(char *to, const char *from) {
+    if (to == from) return;
 #ifdef __SSE2__
     if ((uintptr_t)to % sizeof(__m128i) == 0) {
         for (size_t at = 0; at < BLOCK; at += sizeof(__m128i))
@@ -172,7 +174,9 @@ static int is_plain(Write *write, const Record *record) {
     for (size_t i = 0; i < write->count; i++)
         if (has(record->shared, record->head[SHARED], write->first + i)) return 0;
     for (size_t i = 0, block = write->first; i < write->count; i++, block++) {
-        u64 checksum = write->checksums[i] = XXH3_64bits(write->data + i * BLOCK, BLOCK);
+        u64 checksum = write->checksums[i] = write->digests
+                                                 ? get64(write->digests + 8 * i)
+                                                 : XXH3_64bits(write->data + i * BLOCK, BLOCK);
         if (!checksum) return 0;
         if (checksum == zeros_digest) {
             if (write->freed == Py_None || memcmp(write->data + i * BLOCK, zeros, BLOCK)) return 0;
@@ -266,19 +270,21 @@ static PyObject *store(PyObject *Py_UNUSED(module), PyObject *args) {
     Write write = {.old = old, .checksums = checksums};
     Record record;
     PyObject *value, *staging = Py_None, *result = NULL;
-    Py_ssize_t first;
+    Py_ssize_t first, digest_bytes = 0;
     Py_buffer data;
-    if (!PyArg_ParseTuple(args, "SKKny*K(O!O!O)(O!O!O!O)|O:store", &value, &write.version,
+    if (!PyArg_ParseTuple(args, "SKKny*K(O!O!O)(O!O!O!O)|Oz#:store", &value, &write.version,
                           &write.now, &first, &data, &write.layer, &PyDict_Type, &write.unwritten,
                           &PyDict_Type, &write.cached, &write.load, &PyList_Type, &write.pool,
                           &PyDict_Type, &write.blocks, &PyList_Type, &write.taken, &write.freed,
-                          &staging))
+                          &staging, &write.digests, &digest_bytes))
         return NULL;
     write.first = (size_t)first;
     write.count = (size_t)data.len / BLOCK;
     write.data = data.buf;
     if (first < 0 || data.len % BLOCK || first > BLOCKS - data.len / BLOCK)
         invalid("range");
+    else if (write.digests && (size_t)digest_bytes != 8 * write.count)
+        invalid("digests");
     else if (staging != Py_None && (PyObject_GetBuffer(staging, &write.staging, PyBUF_WRITABLE) ||
                                     write.staging.len < data.len))
         invalid("staging");
@@ -289,6 +295,22 @@ static PyObject *store(PyObject *Py_UNUSED(module), PyObject *args) {
     PyBuffer_Release(&write.staging);
     PyBuffer_Release(&data);
     return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}
+
+static PyObject *digests_of(PyObject *Py_UNUSED(module), PyObject *blocks) {
+    Py_buffer data;
+    if (PyObject_GetBuffer(blocks, &data, PyBUF_SIMPLE)) return NULL;
+    Py_ssize_t count = data.len / BLOCK;
+    PyObject *digests = PyBytes_FromStringAndSize(NULL, 8 * count);
+    if (digests) {
+        byte *into = bytes_of(digests);
+        Py_BEGIN_ALLOW_THREADS
+        for (Py_ssize_t i = 0; i < count; i++)
+            put64(into + 8 * i, XXH3_64bits((byte *)data.buf + i * BLOCK, BLOCK));
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&data);
+    return digests;
 }
 
 static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -446,6 +468,7 @@ static PyObject *write_blocks(PyObject *Py_UNUSED(module), PyObject *args) {
 
 static PyMethodDef methods[] = {
     {"store", store, METH_VARARGS, NULL},
+    {"digests_of", digests_of, METH_O, NULL},
     {"locate", locate, METH_VARARGS, NULL},
     {"forget", forget, METH_VARARGS, NULL},
     {"surplus", surplus, METH_VARARGS, NULL},

@@ -17,6 +17,7 @@ from typing import NamedTuple, TypeVarTuple
 
 import trio
 
+from sheepfs import buffers
 from sheepfs.core.errors import RecoveringError, SheepError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header
@@ -38,7 +39,7 @@ class Request(NamedTuple):
 
     client: Client
     header: Header
-    payload: bytes
+    payload: Buffer
     received_ns: int
 
 
@@ -73,7 +74,7 @@ class Requests:
         """Hold a request's object, and carry out the request after its release."""
         self.hold(header.oid)
         client.hold(HEADER_SIZE + len(payload))
-        request = Request(client, header, bytes(payload), client.received_ns)
+        request = Request(client, header, buffers.keep(payload), client.received_ns)
         self.waiting[header.oid].append(request)
 
     async def until_free(self, oid: int) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeAlias
 
-from sheepfs import kernels
+from sheepfs import buffers, kernels
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -38,6 +38,7 @@ from storaged.store.segments.record import (
 Fields: TypeAlias = tuple[int, int, Buffer | int, int, int, int]
 """Those of a `Write`."""
 _store = kernels.pick(block_writes.store)
+_DIGEST_OF_ZEROS = block_writes.digests_of(bytes(BLOCK_SIZE))
 _IDS = data_object(1, 0)
 _PLAIN = map_object(0, 0)
 """Below this, `layer_of` needs no call."""
@@ -152,8 +153,11 @@ def save_large(draft: Draft, record: Record, version: int, first: int, data: Buf
     pages = state.cache.unwritten, state.cache.pages, state.cache.get
     addresses = state.data.pool, draft.bypassing, draft.taken, draft.freed
     now, layer = int(state.clock()), layer_of(record.name)
-    staging = state.staging.take(len(data))
-    if new := _store(record.encode(), version, now, first, data, layer, pages, addresses, staging):
+    old, digests = record.encode(), buffers.checksums_of(data)
+    # The buffer that a thread has received it in can go to the drive, unless it has holes.
+    is_staged = digests and _DIGEST_OF_ZEROS not in digests
+    staging = memoryview(data) if is_staged else state.staging.take(len(data))
+    if new := _store(old, version, now, first, data, layer, pages, addresses, staging, digests):
         if draft.taken:
             draft.new_blocks = len(draft.taken)
             draft.staged = staging and staging[: draft.new_blocks * BLOCK_SIZE]
