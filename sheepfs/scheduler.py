@@ -160,7 +160,7 @@ class Turn:
         if lane.in_flight >= NARROW_WINDOW or lane.in_flight >= lane.limit:
             lane.party.note_full_window(lane.scheduler.now())
         if lane.party.gives_way and lane.in_flight > SMALL_COST:
-            lane.scheduler.fresh[self] = lane.scheduler.now()
+            lane.scheduler.fresh[self] = lane.scheduler.shared_at = lane.scheduler.now()
 
     def end(self, part: int | None = None) -> None:
         """Give back all of its room, or the cost of the `part` of a batch that is done."""
@@ -326,6 +326,8 @@ class Scheduler:
         self.rank_at = self._ranked_at = self.now()
         self.fresh: dict[Turn, float] = {}
         """The turns in the shared window, and when each began; the oldest first."""
+        self.shared_at = -inf
+        """When a turn last entered the shared window."""
         self.is_full = False
         """A lane waits for the shared window, so new requests may not take what becomes free."""
         self._backlogged: dict[Lane, None] = {}
@@ -387,6 +389,11 @@ class Scheduler:
         if disks + min(background, SHARED_WINDOW // 2) < SHARED_WINDOW:
             return now
         return next(iter(self.fresh.values())) + FRESH_S
+
+    def needs_pause(self, party: Party) -> bool:
+        """Return whether `pause_for_flush` may make a disk's flush faster."""
+        is_quiet = self.is_contended and party.used < self._quiet_use
+        return is_quiet and self.now() < self.shared_at + ACTIVE_S
 
     def pause_for_flush(self, party: Party, done: Callable[[_T], None]) -> Callable[[_T], None]:
         """Close the shared window to busy disks while a quieter one flushes.

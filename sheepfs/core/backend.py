@@ -124,6 +124,12 @@ class OpenVolume(Protocol):
     def lease_reads(self) -> tuple[Any, Any] | None:
         """Return the `MapLease` and `ObjectLease` for one run of the read lane, or refuse."""
 
+    def lease_commits(self) -> Any:
+        """Return the `DiskLease` for one run of the commit lane, or None."""
+
+    def note_lane_writes(self) -> None:
+        """A run has written under that lease."""
+
     def write(self, offset: int, data: bytes, done: Done) -> None:
         """Write; acknowledged when every current member of the PGs accepted it (I7)."""
 

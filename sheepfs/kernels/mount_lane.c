@@ -11,6 +11,8 @@ enum { FIRST_ID, FIRST_PLACE, POOL, CAPACITY };
 enum { OBJECT = 4 << 20, PAGE_ENTRIES = 512 };
 #define FIBONACCI UINT64_C(0x9E3779B97F4A7C15)
 
+#include "mount_commits.h"
+
 typedef struct {
     uint64_t fh;
     int is_large;
@@ -42,6 +44,7 @@ typedef struct {
     Py_ssize_t taken, answered, left_bytes;
     Disk disks[MOST_LEASES];
     Frame frames[BURST];
+    Commits commits;
 } Mount;
 
 static PyObject *append_name, *replicas_name, *early_name, *fd_name, *describe_layer;
@@ -296,7 +299,19 @@ static Py_ssize_t next_request(Mount *mount) {
     return length;
 }
 
+static int answer_change(Run *run, uint64_t unique, const void *data, size_t size) {
+    return answer_kernel((Mount *)run, unique, data, size);
+}
+
+static int take_change(Mount *mount, Py_ssize_t length) {
+    if (length > mount->buffer.len) return 0;
+    int status = take_commit_request(&mount->commits, mount->buffer.buf, (size_t)length);
+    mount->taken += status == 1;
+    return status;
+}
+
 static int take_burst(Mount *mount) {
+    Py_ssize_t taken = mount->taken;
     int64_t began_ns = now_ns();
     int most = mount->is_lone ? 1 : BURST;
     mount->frame_count = mount->is_lone = 0;
@@ -304,6 +319,7 @@ static int take_burst(Mount *mount) {
         Py_ssize_t length = next_request(mount);
         if (!length) break;
         int status = length < 0 ? -1 : take_read(mount, (size_t)length);
+        if (!status) status = take_change(mount, length);
         if (status < 0) return -1;
         if (!status) mount->left_bytes = length;
     }
@@ -312,7 +328,7 @@ static int take_burst(Mount *mount) {
         if (frame->read_count && send_reads(mount, frame, began_ns) < 0) return -1;
     }
     /* If the device has failed, Python meets the same error. */
-    return mount->frame_count && !mount->left_bytes;
+    return mount->taken > taken && !mount->left_bytes;
 }
 
 /* Copies the reads of a flight that a reply serves, and returns how many they are.
@@ -351,6 +367,7 @@ static int end_flight(Mount *mount, uint64_t number, PyObject *packed) {
 
 static int take_reply(Run *run, Stream *stream, const Header *header, const char *frame) {
     Mount *mount = (Mount *)run;
+    if (header->op == (OP_ACKS | REPLY)) return take_acks(&mount->commits, stream, header, frame + sizeof *header);
     uint64_t served = header->version, its[LEFT + 1];
     uint64_t size = (uint64_t)__builtin_popcountll(served) * BLOCK;
     if (header->op != (READS | REPLY) || header->status || header->prev || !served ||
@@ -405,7 +422,7 @@ static int collect_local(Mount *mount, int fd) {
 static int serve_descriptor(Run *run, int fd) {
     Mount *mount = (Mount *)run;
     if (fd == mount->device) return take_burst(mount);
-    if (PyDict_Size(mount->flights) <= 0) return missing();
+    if (!mount->commits.lease && PyDict_Size(mount->flights) <= 0) return missing();
     Stream *stream = stream_of(run, fd, Py_None);
     if (stream) return receive(run, stream, MAX_READS * BLOCK, take_reply);
     return PyErr_Occurred() ? -1 : collect_local(mount, fd);
@@ -413,16 +430,20 @@ static int serve_descriptor(Run *run, int fd) {
 
 static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
     Mount mount; /* Not cleared as a whole: most runs use little of it. */
-    PyObject *epoll;
+    PyObject *epoll, *commits = Py_None;
     double timeout_s;
-    if (!PyArg_ParseTuple(args, "OdO(iw*OOOOO):serve", &epoll, &timeout_s, &mount.run.side,
+    if (!PyArg_ParseTuple(args, "OdO(iw*OOOOO)|O:serve", &epoll, &timeout_s, &mount.run.side,
                           &mount.device, &mount.buffer, &mount.receive, &mount.forget,
-                          &mount.numbers, &mount.flights, &mount.done))
+                          &mount.numbers, &mount.flights, &mount.done, &commits))
         return NULL;
     mount.taken = mount.answered = mount.left_bytes = mount.disk_count = mount.is_lone = 0;
-    PyObject *events = PyIter_Check(mount.numbers)
-                           ? loop(&mount.run, epoll, timeout_s, serve_descriptor, -1)
-                           : PyErr_Format(PyExc_TypeError, "numbers must be an iterator");
+    mount.commits.run = &mount.run;
+    mount.commits.answer = answer_change;
+    mount.commits.numbers = mount.numbers;
+    if (begin_commits(&mount.commits, commits) && !PyIter_Check(mount.numbers))
+        PyErr_SetString(PyExc_TypeError, "numbers must be an iterator");
+    PyObject *events = is_sound() ? loop(&mount.run, epoll, timeout_s, serve_descriptor, -1) : NULL;
+    end_commits(&mount.commits);
     for (int i = 0; i < mount.disk_count; i++) Py_XDECREF(mount.disks[i].lease);
     PyBuffer_Release(&mount.buffer);
     return events ? Py_BuildValue("Nnnn", events, mount.taken, mount.answered, mount.left_bytes) : NULL;
@@ -437,7 +458,7 @@ PyMODINIT_FUNC PyInit__mount_lane(void) {
     PyObject *twin = PyImport_ImportModule("sheepfs.kernels.mount_lane");
     describe_layer = twin ? PyObject_GetAttrString(twin, "describe_layer") : NULL;
     Py_XDECREF(twin);
-    if (!describe_layer || !(append_name = PyUnicode_InternFromString("append")) ||
+    if (!describe_layer || !make_commit_names() || !(append_name = PyUnicode_InternFromString("append")) ||
         !(replicas_name = PyUnicode_InternFromString("replicas")) ||
         !(early_name = PyUnicode_InternFromString("early")) ||
         !(read_local_name = PyUnicode_InternFromString("read_local")) ||

@@ -43,6 +43,7 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
+from sheepfs.kernels import mount_commits
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
 from sheepfs.kernels.local_blocks import Ranges, Served
 
@@ -158,14 +159,19 @@ def are_large(reads: bytes) -> bool:
 
 
 def serve(
-    epoll: select.epoll, timeout_s: float, side: Side, shared: Shared, /
+    epoll: select.epoll,
+    timeout_s: float,
+    side: Side,
+    shared: Shared,
+    commits: mount_commits.Shared | None = None,
+    /,
 ) -> tuple[Events, int, int, int]:
-    """Make one run.
+    """Make one run. With `commits`, it takes writes and flushes too.
 
     Returns the events that are left to Python, how many requests were taken, how many replies the
     kernel has accepted, and the size of a request that is left in the buffer (or 0).
     """
-    mount = _Mount(side, shared)
+    mount = _Mount(side, shared, commits)
     events = mount.run.loop(epoll, timeout_s, mount.serve)
     return events, mount.taken, mount.answered, mount.left_bytes
 
@@ -206,8 +212,11 @@ class _Frame(NamedTuple):
 
 
 class _Mount:
-    def __init__(self, side: Side, shared: Shared) -> None:
+    def __init__(self, side: Side, shared: Shared, commits: mount_commits.Shared | None) -> None:
         self.run = Run(side)
+        self._commits = None
+        if commits:
+            self._commits = mount_commits.Commits(self.run, commits, shared.numbers, self._reply)
         self.taken = self.answered = self.left_bytes = 0
         self._side, self._shared = side, shared
         self._disks: dict[tuple[int, bool], _Disk | None] = {}
@@ -218,7 +227,7 @@ class _Mount:
     def serve(self, fd: int) -> bool:
         if fd == self._shared.device:
             return self._take_burst()
-        if not self._shared.flights:
+        if not (self._shared.flights or self._commits):
             return False
         if stream := self.run.stream(fd):
             return stream.receive(MAX_READS * BLOCK_SIZE, self._take_reply)
@@ -236,14 +245,14 @@ class _Mount:
     def _take_burst(self) -> bool:
         device, buffer, receive = self._shared[:3]
         frames: list[_Frame] = []
-        began_ns = monotonic_ns()
+        began_ns, taken = monotonic_ns(), self.taken
         most = 1 if self._is_lone else BURST
         self._is_lone = False
         for _ in range(most):
             length = None
             with suppress(OSError):
                 length = receive() if receive else os.readv(device, (buffer,))
-            if not length or not self._take_read(length, frames):
+            if not length or not (self._take_read(length, frames) or self._take_change(length)):
                 self.left_bytes = length or 0
                 break
         for frame in frames:
@@ -251,7 +260,12 @@ class _Mount:
                 self._read_local(frame, node, began_ns)
             if frame.reads:
                 self._send(frame, node, began_ns)
-        return bool(frames) and not self.left_bytes
+        return self.taken > taken and not self.left_bytes
+
+    def _take_change(self, length: int) -> bool:
+        is_taken = bool(self._commits and self._commits.take_request(self._shared.buffer[:length]))
+        self.taken += is_taken
+        return is_taken
 
     def _read_local(self, frame: _Frame, node: Any, began_ns: int) -> None:
         """Leave in the frame only the reads that need the node."""
@@ -332,6 +346,8 @@ class _Mount:
         return _Frame(disk, link, stream, [])
 
     def _take_reply(self, stream: Stream, header: Header, frame: bytes) -> bool:
+        if self._commits and header.op == Op.ACKS | REPLY:
+            return self._commits.take_acks(stream, header, frame[HEADER_SIZE:])
         shared, served, count = self._shared, header.version, header.version.bit_count()
         flight = shared.flights.get(header.request)
         if (
@@ -371,10 +387,13 @@ class _Mount:
     def _answer_kernel(self, disk: _Disk, served: Mapping[int, Buffer], began_ns: int) -> None:
         shared, size = self._shared, sum(map(len, served.values()))
         for unique, data in served.items():
-            with suppress(OSError):  # The request was interrupted, or the mount is gone.
-                os.write(shared.device, _REPLY.pack(_REPLY.size + len(data), unique) + data)
-                self.answered += 1
-            if shared.forget:
-                shared.forget(unique)
+            self._reply(unique, data)
         disk.room += len(served) * REQUEST_COST + size
         shared.done.append((disk.fh, len(served), size, monotonic_ns() - began_ns))
+
+    def _reply(self, unique: int, data: Buffer) -> None:
+        with suppress(OSError):  # The request was interrupted, or the mount is gone.
+            os.write(self._shared.device, _REPLY.pack(_REPLY.size + len(data), unique) + data)
+            self.answered += 1
+        if self._shared.forget:
+            self._shared.forget(unique)

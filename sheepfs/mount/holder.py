@@ -135,11 +135,16 @@ class Holder:
         changes = self.changes
 
         def flushed(code: int) -> None:
-            if not code and changes > self._flushed:
-                self._flushed, self._quiet_since = changes, self._now()
+            if not code:
+                self.note_flushed(changes)
             done(code)
 
         self._volume.flush(flushed)
+
+    def note_flushed(self, changes: int) -> None:
+        """A program's flush has made so many `changes` durable."""
+        if changes > self._flushed:
+            self._flushed, self._quiet_since = changes, self._now()
 
     # -- getting the disk -------------------------------------------------------------------
 

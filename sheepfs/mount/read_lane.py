@@ -21,6 +21,7 @@ from sheepfs.kernels import mount_lane
 from sheepfs.kernels.lane import Events, StreamLease
 from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, LOCAL, READ, READS, FileLease
+from sheepfs.mount.commit_lane import CommitLane
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle
 from sheepfs.mount.lanes import LARGE
@@ -68,6 +69,7 @@ class ReadLane:
         """Local flights whose data has come during this run, until the run answers them."""
         self._adopted: dict[int, tuple[Link | None, Handle, Turn]] = {}
         """The flights that have outlasted a run."""
+        self.commits = CommitLane(poller, files, requests, self._links)
         self.switch = LaneSwitch(poller, self._run, self._forget_sources)
 
     def lease_disk(self, fh: int, is_large: bool) -> FileLease | None:
@@ -117,10 +119,13 @@ class ReadLane:
         self._nodes.clear()
 
     def _run(self, timeout_s: float, _: int) -> Events:
-        events, taken, answered, left_bytes = _serve(self._epoll, timeout_s, self, self._shared)
+        events, taken, answered, left_bytes = _serve(
+            self._epoll, timeout_s, self, self._shared, self.commits.shared
+        )
         replies = len(self._shared.done)
         if taken or replies:
             self._settle()
+        replies += self.commits.settle()
         while self._ended:
             self._poller.call_soon(partial(self._answer_local, *self._ended.pop(), ()))
         self._on_run(taken, answered, left_bytes)

@@ -121,12 +121,16 @@ class StalledRequests:
         abandoned, or it might never end: a synchronous write that is held keeps repeats out."""
         self._is_ticking = False
 
-    def run(self, request: Request) -> None:
-        """Carry out a request, or take it as a repeat; either way it gets one reply."""
+    def run(self, request: Request, ticks: int = 0) -> None:
+        """Carry out a request, or take it as a repeat; either way it gets one reply.
+
+        Args:
+            ticks: how long it has already waited in the commit lane.
+        """
         if request.handle.node.id in self.stalls:
             self._nursery.start_soon(self._run_in_stall, request)
         else:
-            self._begin(request)
+            self._begin(request, min(ticks, SLOW_TICKS - 1))
 
     def hold(self, vdi: int, start: Callable[[], None]) -> None:
         """Call `start` as soon as the disk has no abandoned request."""
@@ -147,13 +151,13 @@ class StalledRequests:
 
     # -- the work -------------------------------------------------------------------------------
 
-    def _begin(self, request: Request) -> None:
+    def _begin(self, request: Request, ticks: int = 0) -> None:
         handle = request.handle
         request.changes = handle.node.holder.changes + (request.zeroing is not None)
         if handle.fh in self._late:
             self._late.remove(handle.fh)
         elif self._callers:
-            self._ages[request] = 0
+            self._ages[request] = ticks
             if not self._is_ticking:
                 self._tick_later()
         request.work(request, partial(self._ended, request))

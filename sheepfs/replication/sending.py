@@ -63,6 +63,8 @@ class Sender:
     Attributes:
         token: of the attach.
         under_way: the writes in flight, in the order of the versions.
+        gathered: those of them that wait to share a frame. The commit lane adds to them too.
+        routes: the links to all members of the groups that were written under the present map.
         makers: the nodes that have made an object, and refused nothing for lack of room since.
             Their word that they have room says nothing of inodes and descriptors.
     """
@@ -74,12 +76,12 @@ class Sender:
         self._vdi = vdi
         self.token = token
         self._parked: dict[ObjectWrite, None] = {}
-        self._routes: dict[Group, list[Link]] = {}
+        self.routes: dict[Group, list[Link]] = {}
         self._shared_routes: dict[frozenset[Link], list[Link]] = {}
         """Groups with the same members have the same list."""
         self._retry = trio.Event()
-        self._gathered: dict[ObjectWrite, None] = {}
-        self._gathered_bytes = 0
+        self.gathered: dict[ObjectWrite, None] = {}
+        self.gathered_bytes = 0
         self._gathers_all = False
         self._is_awaited = False
         """An uncached write is among those gathered."""
@@ -100,13 +102,13 @@ class Sender:
             elif self._gathers_all and write.op == _WRITE and 0 < write.span <= LARGEST_ROW:
                 self._is_awaited = True
             else:
-                if self._gathered:
+                if self.gathered:
                     self.send_gathered()
                 self._send_one(write)
                 continue
-            self._gathered[write] = None
-            self._gathered_bytes += write.span
-            if len(self._gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
+            self.gathered[write] = None
+            self.gathered_bytes += write.span
+            if len(self.gathered) >= BATCH_WRITES or self.gathered_bytes >= BATCH_BYTES:
                 self.send_gathered()
 
     @contextmanager
@@ -133,8 +135,8 @@ class Sender:
 
     def send_gathered(self) -> None:
         """Send the gathered writes now, in one frame for each node."""
-        gathered, self._gathered = self._gathered, {}
-        self._gathered_bytes, self._is_awaited = 0, False
+        gathered, self.gathered = self.gathered, {}
+        self.gathered_bytes, self._is_awaited = 0, False
         if gathered:
             self._send_batch(gathered)
 
@@ -144,9 +146,9 @@ class Sender:
         Args:
             is_behind: it covers unanswered writes too, and goes with those that are gathered.
         """
-        if is_behind and self._gathered:
-            gathered, self._gathered = self._gathered, {}
-            self._gathered_bytes, self._is_awaited = 0, False
+        if is_behind and self.gathered:
+            gathered, self.gathered = self.gathered, {}
+            self.gathered_bytes, self._is_awaited = 0, False
             links = links.copy()
             request = self._send_batch(gathered, links, layer)
         else:
@@ -209,7 +211,7 @@ class Sender:
 
     def _pack(self, writes: Iterable[ObjectWrite]) -> list[_Run]:
         """Number and encode writes, or park them; neighbours with the same members form a run."""
-        routes, epoch, vdi, token = self._routes, self._router.map.epoch, self._vdi, self.token
+        routes, epoch, vdi, token = self.routes, self._router.map.epoch, self._vdi, self.token
         runs: list[_Run] = []
         links: Sequence[Link] = ()
         for write, request in zip(writes, next_requests(), strict=False):
@@ -237,13 +239,13 @@ class Sender:
     def _links_for(self, write: ObjectWrite) -> Sequence[Link]:
         """Return where to send a write; if that is nowhere, park it."""
         group = write.state.group
-        links = self._routes.get(group) or self._route(group)
+        links = self.routes.get(group) or self._route(group)
         if links is None:
             self.park(write)
             return ()
         for link in links:
             if link.lost:
-                del self._routes[group]
+                del self.routes[group]
                 return self._links_for(write)  # It may only have been idle: dial at once.
         return links
 
@@ -257,12 +259,12 @@ class Sender:
         links = list(filter(None, map(self._router.established, members)))
         if len(links) < len(members):
             return None
-        links = self._routes[group] = self._shared_routes.setdefault(frozenset(links), links)
+        links = self.routes[group] = self._shared_routes.setdefault(frozenset(links), links)
         return links
 
     def has_room(self, group: Group) -> bool:
         """Return whether all members of a group are linked and far from full."""
-        links = self._routes.get(group) or self._route(group)
+        links = self.routes.get(group) or self._route(group)
         if links is None:
             return False
         for link in links:  # noqa: SIM110 (a generator takes three times as long)
@@ -272,19 +274,19 @@ class Sender:
 
     def is_nearly_full(self, group: Group) -> bool:
         """Return whether a member of a group has said that it has little room."""
-        links = self._routes.get(group) or self._route(group) or ()
+        links = self.routes.get(group) or self._route(group) or ()
         return any(link.is_nearly_full for link in links)
 
     def can_make(self, group: Group) -> bool:
         """Return whether `has_room` can be trusted for a new object."""
-        for link in self._routes.get(group) or self._route(group) or ():
+        for link in self.routes.get(group) or self._route(group) or ():
             if link.node not in self.makers or link.unreported_bytes > MOST_UNREPORTED_BYTES:
                 return False
         return True
 
     def count_with_room(self, states: Sequence[ObjectState]) -> int:
         """Return for how many of the first objects `has_room` holds."""
-        routes = self._routes
+        routes = self.routes
         checked: Sequence[Link] = ()
         for count, state in enumerate(states):
             if routes.get(state.group) is not checked:
@@ -295,7 +297,7 @@ class Sender:
 
     def forget_routes(self) -> None:
         """Invalidate the cached links of all groups."""
-        self._routes.clear()
+        self.routes.clear()
         self._shared_routes.clear()
 
     def take_back(self, write: ObjectWrite) -> None:
@@ -305,7 +307,7 @@ class Sender:
             del self.under_way[write]
             write.state.writes.remove(write)
         self._parked.pop(write, None)
-        self._gathered.pop(write, None)
+        self.gathered.pop(write, None)
 
     def park(self, write: ObjectWrite) -> None:
         """Send a write again a little later, or as soon as the map or a link changes."""
@@ -330,10 +332,10 @@ class Sender:
         self._send_again([write for write in self.under_way if is_stale(write)])
 
     def _send_again(self, writes: list[ObjectWrite]) -> None:
-        for write in sorted({*writes, *self._gathered}, key=_by_version):
+        for write in sorted({*writes, *self.gathered}, key=_by_version):
             if write in self.under_way:
                 self._parked.pop(write, None)
-                self._gathered.pop(write, None)
+                self.gathered.pop(write, None)
                 self._send_one(write)
 
     async def run(self) -> None:

@@ -80,6 +80,7 @@ class Unflushed:
     Attributes:
         groups: groups with complete changes that were not flushed.
         layers: layers of their objects; `ALL_LAYERS` stands for any.
+        additions: how often anything but a program's write has called for a flush.
         losses: how often every member that had accepted unflushed changes of a group was lost.
         housekeeping_losses: the same, but also counting groups that had only housekeeping.
         lost: the groups of losses that are not repaired yet.
@@ -99,6 +100,7 @@ class Unflushed:
     ) -> None:
         self.groups: set[Group] = set()
         self.layers: set[int] = set()
+        self.additions = 0
         self._begun = 0
         self.covered = 0
         """The last flush that succeeded, as numbered by `_begun`; see `ObjectState.flush`."""
@@ -183,6 +185,7 @@ class Unflushed:
         self.layers.add(ALL_LAYERS)
 
     def _add_housekeeping(self, groups: set[Group]) -> None:
+        self.additions += 1
         self._housekeeping |= groups - self.groups
         self.groups |= groups
 
@@ -202,6 +205,18 @@ class Unflushed:
         if self._is_watched and len(self.groups) == len(self._housekeeping) and not self.lost:
             self._is_watched = False
             self.on_unflushed(False)
+
+    def has_only_writes_of(self, layer: int) -> bool:
+        """Return whether no flush runs, and the next has no loss to report and no other layer."""
+        is_flushing = self._flushing or self._ahead
+        return self._intact and not (is_flushing or self._housekeeping) and self.layers <= {layer}
+
+    def note_all_durable(self) -> None:
+        """The commit lane has flushed all changes. Only while `has_only_writes_of` holds."""
+        self.groups.clear()
+        self.layers.clear()
+        self._begun += 1
+        self._succeeded(self._begun)
 
     def watch_losses(self, since: int, intact: Callable[[int], None]) -> None:
         """Start watching for lost writes, as the new holder.
@@ -428,6 +443,7 @@ class Unflushed:
 
     def _give_back(self, groups: set[Group], layers: set[int]) -> None:
         """Have the next flush cover groups with writes."""
+        self.additions += 1
         self.groups |= groups
         self._housekeeping -= groups
         self.layers |= layers

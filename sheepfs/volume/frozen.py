@@ -90,6 +90,12 @@ class FrozenVolume:
         """See `OpenVolume`."""
         return self._reads.lease(trio.current_time() + _LEASE_S, self.record.size, ())
 
+    def lease_commits(self) -> None:
+        """Refuse."""
+
+    def note_lane_writes(self) -> None:
+        """See `OpenVolume`."""
+
     def write(self, offset: int, data: bytes, done: Done) -> None:
         """Refuse with EROFS."""
         done(ReadOnlyError.errno)

@@ -70,7 +70,7 @@ class WriteBack:
         self._replicator = replicator
         self._cache = cache
         self._flusher = flusher
-        self._under_way: dict[ObjectWrite, None] = {}
+        self.under_way: dict[ObjectWrite, None] = {}
         """The writes that are not complete, in their order."""
         self._waiting: deque[_Waiting] = deque()
         self._untold: dict[ObjectWrite, _Untold] = {}
@@ -112,7 +112,7 @@ class WriteBack:
                 self._most_ahead = CONTENDED_AHEAD_COST // (REQUEST_COST + largest)
             else:
                 self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // largest)
-            told = min(taken, max(self._most_ahead - len(self._under_way), 0))
+            told = min(taken, max(self._most_ahead - len(self.under_way), 0))
             writes = self._track(zip(places, states, offsets, data, strict=False), firsts)
             for index in range(told, taken):
                 self._untold[writes[index]] = done, first + index
@@ -126,8 +126,12 @@ class WriteBack:
             done(first, first + told, 0)
         return taken
 
+    def is_awaited(self) -> bool:
+        """Return whether a request waits for the writes that are not complete."""
+        return bool(self._waiting or self._untold)
+
     def _track(self, rows: Iterable[_Row], firsts: Container[int]) -> list[ObjectWrite]:
-        owner, under_way = self._replicator, self._under_way
+        owner, under_way = self._replicator, self.under_way
         writes: list[ObjectWrite] = []
         for place, state, offset, data in rows:
             within, length = offset % OBJECT_SIZE, len(data)
@@ -141,7 +145,7 @@ class WriteBack:
 
     def _ended(self, writes: list[ObjectWrite], code: int) -> None:
         """All of them leave the cache before anybody is told, who might change their bytes."""
-        under_way, untold, first_writes = self._under_way, self._untold, self._first_writes
+        under_way, untold, first_writes = self.under_way, self._untold, self._first_writes
         changes = first_writes.end(writes, code) if first_writes.pending else ()
         if code == errno.ECANCELED:
             code = 0  # A discard has replaced it.
@@ -212,7 +216,7 @@ class WriteBack:
         after_writes = partial(self._flush_after_writes, done)
         # New objects are durable then, but the map has yet to name them.
         flushed = (lambda code: after_writes()) if self._first_writes.pending else done
-        ahead = self._under_way
+        ahead = self.under_way
         if not (ahead and self._flusher.flush_directly(flushed, after_writes, ahead)):
             after_writes()
 
@@ -236,14 +240,14 @@ class WriteBack:
 
     def when_complete(self, begin: Callable[[], None]) -> None:
         """Call `begin` once all writes are complete that were acknowledged until now."""
-        if self._under_way:
+        if self.under_way:
             self._replicator.sender.send_gathered()
-            self._waiting.append(_Waiting(next(reversed(self._under_way)).number, begin))
+            self._waiting.append(_Waiting(next(reversed(self.under_way)).number, begin))
         else:
             begin()
 
     def _begin_waiting(self) -> None:
-        waiting, under_way = self._waiting, self._under_way
+        waiting, under_way = self._waiting, self.under_way
         while waiting and not (under_way and next(iter(under_way)).number <= waiting[0].last):
             waiting.popleft().begin()
 

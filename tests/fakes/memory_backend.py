@@ -240,6 +240,9 @@ class MemoryVolume:
     def count_drives(self) -> int:
         return 1
 
+    def lease_commits(self) -> None:
+        return None
+
     def lease_reads(self) -> None:
         return None
 

@@ -57,7 +57,7 @@ async def test_replicas_that_differ_are_resynced_first(tmp_path, tasks, node, ho
     async with forgotten(tmp_path) as (cluster, mount, oid):
         replicator, probe = mount.held.replicator, cluster.nodes[node].probe
         if how == "newer":
-            replicator._sequence += 1
+            replicator.last_version += 1
             probe.write(oid, BLOCK, b"n" * BLOCK, replicator.last_version)
         else:
             probe.delete(oid)

@@ -27,6 +27,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, to_errno
 from sheepfs.journal import Journal, create_file
+from sheepfs.kernels import mount_commits
 from sheepfs.kernels.mount_lane import Shared
 from sheepfs.mount import bursts, protocol
 from sheepfs.mount.file_requests import Requests
@@ -86,11 +87,11 @@ class _Device:
 
     def __init__(self, process: _Process, host: SimHost, requests: Requests) -> None:
         self._process = process
-        self._poller = SimPoller(host)
+        self._poller = SimPoller(host, process._nursery)
         self._unread: deque[_Request] = deque()
         self._last: _Request
-        # A request that does not fit is no read, and Python takes it from `_unread`.
-        buffer = memoryview(bytearray(protocol.WRITE_DATA))
+        # The lanes refuse a request that does not fit, and Python takes it from `_unread`.
+        buffer = memoryview(bytearray(protocol.WRITE_DATA + mount_commits.LARGEST))
         shared = Shared(DEVICE, buffer, None, None, next_requests(), {}, [])
         self.lane = ReadLane(self._poller, shared, process.handles.by_fh, requests, self._after_run)
         host.descriptors[DEVICE] = self
@@ -165,6 +166,8 @@ class _Process(Replies):
                     self.device.lane.switch.turn_on()
                 requests.read_gathered()
                 return
+            if request.op == Op.FSYNC and self.device and not self._later:
+                self.device.lane.switch.turn_on()
             if request.op == Op.WRITE:
                 # Four of five writes take the way of a burst.
                 if request.unique % 5 and requests.gather_write(request.unique, message, size):

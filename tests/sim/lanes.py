@@ -20,8 +20,9 @@ from unittest.mock import patch
 
 import trio
 
-from sheepfs.kernels import lane, mount_lane, node_lane
+from sheepfs.kernels import lane, mount_commits, mount_lane, node_lane
 from sheepfs.kernels.block_reads import read_blocks
+from sheepfs.mount import commit_lane
 from sheepfs.mount import read_lane as mount_side
 from sheepfs.net import lane_switch
 from sheepfs.poller import Handler, Poller, Wait
@@ -38,6 +39,7 @@ EXPECTED = tuple(
     for event in ("replies", "adoptions", "handovers")
 )
 """A handover is an adopted request that Python has to finish."""
+EXPECTED += ("mount lane writes", "mount lane commits", "mount lane commits given up")
 RING_BATCHES = 8
 """So few that a ring is sometimes full."""
 
@@ -47,8 +49,9 @@ class SimPoller:
 
     replace_wait = Poller.replace_wait
 
-    def __init__(self, host: SimHost) -> None:
+    def __init__(self, host: SimHost, nursery: trio.Nursery | None = None) -> None:
         self.epoll = self
+        self._nursery = nursery
         self._host = host
         self._wait: Wait = self.poll
         self._events: lane.Events = []
@@ -57,6 +60,14 @@ class SimPoller:
     def poll(self, timeout_s: float, most: int) -> lane.Events:
         events, self._events = self._events, []
         return events
+
+    def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
+        async def later() -> None:
+            await trio.sleep(delay_s)
+            function()
+
+        if not self._nursery.cancel_scope.cancel_called:
+            self._nursery.start_soon(later)
 
     def offer(self, fd: int) -> bool:
         """Make a run if the lane is on; return False if the descriptor's handler is needed."""
@@ -164,6 +175,23 @@ def _counting(seen: Counter[str], side: str, owner: type, hand_over: str) -> dic
     return {"_settle": settling, hand_over: giving}
 
 
+def _counting_commits(seen: Counter[str]) -> dict[str, Any]:
+    """The same for a mount's `CommitLane`."""
+    settle, flush = commit_lane.CommitLane.settle, commit_lane.CommitLane._flush
+
+    def settling(self: Any) -> int:
+        for _, lease in self._leased:
+            seen["mount lane writes"] += len(lease.written)
+            seen["mount lane commits"] += sum(not size for size, _ in lease.done)
+        return settle(self)
+
+    def flushing(*arguments: Any) -> None:
+        seen["mount lane commits given up"] += 1
+        flush(*arguments)
+
+    return {"settle": settling, "_flush": flushing}
+
+
 @contextmanager
 def installed(world: World, seen: Counter[str]) -> Iterator[None]:
     """Give lanes to the mounts and nodes that start in the block, and count `EXPECTED`."""
@@ -192,6 +220,9 @@ def installed(world: World, seen: Counter[str]) -> Iterator[None]:
         lane: {"os": _Os(), "monotonic": now_s},
         lane_switch: {"monotonic": now_s},
         mount_lane: {"os": _Os(), "monotonic_ns": now_ns},
+        mount_commits: {"monotonic_ns": now_ns},
+        commit_lane: {"monotonic_ns": now_ns},
+        commit_lane.CommitLane: _counting_commits(seen),
         reading: {"monotonic_ns": now_ns},
         mount_side: {"_serve": mount_lane.serve},
         mount_side.ReadLane: _counting(seen, "mount", mount_side.ReadLane, "_take_over"),

@@ -127,7 +127,7 @@ def test_an_attach_outlasts_its_sequence_numbers(monkeypatch):
     async def story(world, cold):
         async with cold.attached() as volume:
             replicator = volume.attached.replicator
-            replicator._sequence |= (1 << 40) - 1
+            replicator.last_version |= (1 << 40) - 1
             await cold.until("it has reserved", lambda: volume.record.reserved_generation)
             await cold.write_to(volume, 0, noise(1))
         async with cold.attached() as volume:
