@@ -8,8 +8,9 @@ from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from kernels.lane_rigs import EPOCH, LAYER, SESSION, TOKEN, Peer, Rig, drain
 from mount.tapped import request
+
+from kernels.lane_rigs import EPOCH, LAYER, SESSION, TOKEN, Peer, Rig, drain
 from sheepfs.core import wire
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, index_of

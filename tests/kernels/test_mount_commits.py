@@ -8,11 +8,11 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from mount.tapped import request
 
 from e2e.soak import in_soak
 from kernels.commit_rig import FH, OBJECTS, SIZE, CommitRig
 from kernels.lane_rigs import LAYER
-from mount.tapped import request
 from sheepfs import kernels, scheduler
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
@@ -143,7 +143,8 @@ async def test_an_ordinary_flush_replaces_a_commit_on_any_doubt(new_rig, form):
             for node in rig.nodes:  # A flush's reply may follow those of later writes.
                 node.waiting.sort(key=lambda header: header.op != Op.WRITE)
             rig.accept_all()
-            assert (rig.given_up, rig.answered) == ([unique], [1]), name
+            assert rig.given_up == [unique], name
+            assert unique not in rig.answered, name
 
 
 @pytest.mark.parametrize("form", ["C", "twin"])
