@@ -349,6 +349,10 @@ static int take_write(Commits *commits, const struct fuse_in_header *asked, cons
     if (length <= sizeof write) return 0;
     memcpy(&write, body, sizeof write);
     if (length != sizeof write + write.size || write.flags & O_APPEND) return 0;
+    if (write.flags & O_DSYNC) {
+        const File *synchronous = file_of(commits, write.fh);
+        if (!synchronous || !synchronous->may_flush) return 0;
+    }
     File *file = cache_write(commits, write.fh, write.offset, body + sizeof write, write.size);
     if (!file) return 0;
     if (write.flags & O_DSYNC) return flush_file(commits, file, asked, write.size, began_ns);

@@ -139,6 +139,8 @@ class Commits:
             offset, size, flags = _WRITE.unpack_from(request)
             if len(request) != _WRITE.size + size or flags & os.O_APPEND:
                 return False
+            if flags & os.O_DSYNC and not ((file := self._lease(fh)) and file.may_flush):
+                return False
             if not (file := self._cache(fh, offset, request[_WRITE.size :])):
                 return False
             if not flags & os.O_DSYNC:

@@ -35,6 +35,8 @@ SLOW_TICKS = 2
 """At this tick of its life, a commit becomes a request that may be abandoned to free QEMU."""
 LAST_TICK = 10
 """At this one, an ordinary flush takes its place."""
+REST_TICKS = 40
+"""For so long, Python flushes a disk whose commit was that slow, or overlapped other writes."""
 _AHEAD_COST = MOST_AHEAD * (REQUEST_COST + BLOCK_SIZE)
 
 
@@ -95,6 +97,8 @@ class CommitLane:
         """Commits that only Python may finish, and what ends their requests."""
         self._gathering: dict[Sender, Any] = {}
         """Senders for which the lane has gathered writes -> their first one at the last tick."""
+        self._resting: dict[int, int] = {}
+        """Open files whose flushes are left to Python -> for how many more ticks."""
         self._is_ticking = False
 
     # -- runs -----------------------------------------------------------------------------------
@@ -106,15 +110,21 @@ class CommitLane:
         if not (disk := self._lease_disk(handle)):
             return None
         node, throttle = handle.node, handle.node.volume.throttle
-        may_flush = not node.lanes.writes.scheduler.needs_pause(node.lanes.party)
+        most_cost = _most_cost(node) if disk.cache.is_used else 0
         admit = throttle.admit if throttle else None
-        lease = FileLease(_most_cost(node), may_flush, admit, [], [], disk)
+        lease = FileLease(most_cost, self._may_flush(handle), admit, [], [], disk)
         self._leased.append((node, lease))
         self.shared.files[disk.replicator] = fh
         self._gathering.setdefault(disk.sender)
         if not self._is_ticking:
             self._tick_later()
         return lease
+
+    def _may_flush(self, handle: Handle) -> bool:
+        if handle.fh in self._resting or handle.fh in self._requests.stalled.late:
+            return False
+        lanes = handle.node.lanes
+        return not lanes.writes.scheduler.needs_pause(lanes.party)
 
     def _lease_disk(self, handle: Handle) -> mount_commits.DiskLease | None:
         if not handle.may_change or handle.fh in self._requests.unreported:
@@ -157,6 +167,8 @@ class CommitLane:
             return
         handle = self._files.get(commit.fh)
         disk = self._lease_disk(handle) if handle else None
+        if disk and commit.version != disk.replicator.last_version:
+            self._resting[commit.fh] = REST_TICKS
         if not (handle and disk and mount_commits.has_succeeded(commit, disk)):
             self._flush(commit, answer)
             return
@@ -205,7 +217,8 @@ class CommitLane:
                 meter.errors += 1
             else:
                 meter.add(monotonic_ns() - commit.began_ns, commit.size)
-        return answer(code)
+        # A kept error is for the file's next fsync, even if a write has got it too.
+        return answer(code) and not commit.size
 
     # -- the timer ------------------------------------------------------------------------------
 
@@ -221,12 +234,14 @@ class CommitLane:
             if commit.ticks == SLOW_TICKS and commit in self.shared.flights:
                 self._adopt(commit)
             elif commit.ticks == LAST_TICK:
+                self._resting[commit.fh] = REST_TICKS
                 self.give_up(commit)
+        self._resting = {fh: ticks - 1 for fh, ticks in self._resting.items() if ticks > 1}
         self._send_unflushed()
         for replicator in [each for each in self.shared.files if not each.sender.under_way]:
             del self.shared.files[replicator]
         self._is_ticking = False
-        if self.shared.flights or self._slow or self.shared.files:
+        if self.shared.flights or self._slow or self._resting or self.shared.files:
             self._tick_later()
 
     def _send_unflushed(self) -> None:

@@ -116,7 +116,7 @@ class StalledRequests:
         self._now = trio.lowlevel.current_clock().current_time
         self._ages: dict[Request, int] = {}
         """Requests that run and may yet be abandoned -> their age in ticks."""
-        self._late: set[int] = set()
+        self.late: set[int] = set()
         """Open files whose repeat came too late for its result. Their next request is not
         abandoned, or it might never end: a synchronous write that is held keeps repeats out."""
         self._is_ticking = False
@@ -142,7 +142,7 @@ class StalledRequests:
 
     def release(self, fh: int) -> None:
         """A file was closed, so nobody will repeat its request."""
-        self._late.discard(fh)
+        self.late.discard(fh)
         if self._callers:
             self._callers.forget(fh)
         for stall in self.stalls.values():
@@ -154,8 +154,8 @@ class StalledRequests:
     def _begin(self, request: Request, ticks: int = 0) -> None:
         handle = request.handle
         request.changes = handle.node.holder.changes + (request.zeroing is not None)
-        if handle.fh in self._late:
-            self._late.remove(handle.fh)
+        if handle.fh in self.late:
+            self.late.remove(handle.fh)
         elif self._callers:
             self._ages[request] = ticks
             if not self._is_ticking:
@@ -214,7 +214,7 @@ class StalledRequests:
             stall.ticks += stall.code is not None
             if stall.ticks == KEEP_TICKS:
                 if stall.request.handle.fh in self._handles.by_fh:
-                    self._late.add(stall.request.handle.fh)
+                    self.late.add(stall.request.handle.fh)
                 self._end(stall)
         self._is_ticking = False
         if self._ages or self.stalls:

@@ -148,7 +148,7 @@ class CommitRig(Rig):
             holder=Mock(changes=0),
         )  # fmt: skip
         self.requests = SimpleNamespace(
-            stalled=SimpleNamespace(stalls={}, run=run), unreported={}, is_closed=False,
+            stalled=SimpleNamespace(stalls={}, late=set(), run=run), unreported={}, is_closed=False,
             sync=lambda unique, fh, answer: self.given_up.append(unique), end_change=end_change,
         )  # fmt: skip
         self.files = {FH: SimpleNamespace(fh=FH, node=self.node, may_change=True)}

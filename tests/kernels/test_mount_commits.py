@@ -185,6 +185,25 @@ async def test_a_slow_commit_needs_no_second_flush(rig):
     assert (rig.answered, rig.given_up, rig.node.traffic.flush.count) == ([1, unique], [], 1)
 
 
+async def test_overlapping_synchronous_writes_are_left_to_python_for_a_while(rig):
+    first = rig.write(0, BLOCK, os.O_DSYNC)
+    second = rig.write(0, BLOCK, os.O_DSYNC)
+    rig.accept_all()
+    assert (rig.given_up, rig.answered) == ([first], [second])
+    rig.write(0, BLOCK, os.O_DSYNC)
+    assert not rig.lane.shared.flights
+    for _ in range(commit_lane.REST_TICKS):
+        rig.lane._tick()
+    rig.write(0, BLOCK, os.O_DSYNC)
+    assert rig.lane.shared.flights
+
+
+async def test_the_late_repeat_of_an_abandoned_flush_is_left_to_python(rig):
+    rig.write(0, BLOCK)
+    rig.requests.stalled.late.add(FH)
+    assert rig.flush() in rig.given_up
+
+
 def damaged_request(rng):
     op = rng.choice([protocol.Op.WRITE, protocol.Op.FSYNC])
     message = bytearray(request(op, 2**40, FH, *plain_write(rng)))
@@ -208,6 +227,7 @@ def random_step(rig, rng):
             rig.replicator.sender.send_parked()
         case 11:
             rig.lane._tick()
+            rig.lane._resting.clear()
         case 12:
             rig.kernel.send(damaged_request(rng))
         case 13:

@@ -213,7 +213,7 @@ async def test_closing_its_file_ends_an_abandoned_discard(slow_disk, autojump_cl
         disk.send(Op.RELEASE, bytes(16))
         await trio.sleep(1)
         assert not disk.handle.node.holder.in_flight
-        assert not disk.tap._requests._stalled.stalls
+        assert not disk.tap._requests.stalled.stalls
 
 
 async def test_repeats_are_paced_unless_writes_want_the_lock(slow_disk, autojump_clock):
