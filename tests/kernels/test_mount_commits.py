@@ -194,6 +194,7 @@ async def test_overlapping_synchronous_writes_are_left_to_python_for_a_while(rig
     assert not rig.lane.shared.flights
     for _ in range(commit_lane.REST_TICKS):
         rig.lane._tick()
+    rig.accept_all()
     rig.write(0, BLOCK, os.O_DSYNC)
     assert rig.lane.shared.flights
 
@@ -214,7 +215,7 @@ def damaged_request(rng):
 def random_step(rig, rng):
     """Return the number of a flush, if the step is one."""
     node = rng.choice(rig.nodes)
-    match rng.randrange(20):
+    match rng.randrange(26):
         case 0 | 1 | 2 | 3:
             rig.write(*plain_write(rng))
         case 4:
@@ -236,6 +237,7 @@ def random_step(rig, rng):
         case 14 | 15 | 16:
             node.accept(rng.randrange(4))
         case _:
+            rig.replicator.sender.send_parked()
             rig.accept_all()
     rig.run()
     return None
