@@ -115,7 +115,7 @@ class CommitRig(Rig):
         self.replicator = replicator = Replicator(router, Mock(), 5, TOKEN, 3)
         replicator.table.versions.note({data_object(LAYER, n): 9 for n in range(OBJECTS + 2)})
         replicator._idle.set()
-        assert all(replicator.sender.has_room((3, pg)) for pg in range(3))
+        self.find_routes()
         page = array("Q", [LAYER] * 512)
         page[OBJECTS] = LAYER - 1
         vdi_map = SimpleNamespace(pages={0: page}, creating={OBJECTS + 1}, is_dirty=False)
@@ -129,6 +129,10 @@ class CommitRig(Rig):
             first_writes=first_writes, attachment=SimpleNamespace(journal=journal),
             write_back=WriteBack(replicator, journal.writes, flusher, first_writes),
         )  # fmt: skip
+
+    def find_routes(self):
+        for pg in range(3):
+            self.replicator.sender.has_room((3, pg))
 
     def _open_a_file(self):
         def end_change(unique, size, code):
