@@ -3,6 +3,6 @@
 from harness import costs
 
 
-def test_all_tests_are_measured_and_fit_the_budgets():
+def test_all_tests_together_fit_the_budgets():
     problems = costs.problems(costs.read_table(), costs.count_functions())
     assert not problems, "\n".join(problems)

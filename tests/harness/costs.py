@@ -23,6 +23,8 @@ RESULTS = ROOT / ".cache/test-results/costs.json"
 QUICK_BUDGET_S = 378
 GATE_BUDGET_S = 1890
 """They are 0.6 and 3 times the 630 s that plain `tools/test` cost in the release 64228979."""
+NEW_TEST_S = 0.2
+"""What a test function counts for until it is measured."""
 REFERENCE_S = 0.0074
 """What the work in `slowness` takes on the reference machine, with all its processors busy."""
 HEADER = """\
@@ -91,15 +93,17 @@ def totals(table):
 
 
 def problems(table, functions):
-    found = [
-        f"`{command}` costs {cost_s:.0f} s, over its budget of {budget_s} s:"
-        " make tests cheaper, delete redundant ones, or move some to the soak"
-        for command, (cost_s, budget_s) in totals(table).items()
+    """Return the budgets that are exceeded, if each unmeasured test counts as a cheap one."""
+    new = sum(max(n - table.get(file, Row()).functions, 0) for file, n in functions.items())
+    estimated = table | {"unmeasured": Row(quick_s=new * NEW_TEST_S)}
+    advice = "make tests cheaper, delete redundant ones, or move some to the soak"
+    if new:
+        advice = f"run `tools/test-costs --new`, since that has an estimate for {new} new tests"
+    return [
+        f"`{command}` costs {cost_s:.0f} s, over its budget of {budget_s} s: {advice}"
+        for command, (cost_s, budget_s) in totals(estimated).items()
         if cost_s > budget_s
     ]
-    if files := unmeasured(table, functions):
-        found.append(f"Run `tools/test-costs --new` to measure the new tests in {', '.join(files)}")
-    return found
 
 
 def renewed(table, functions, results, paths=("tests",)):

@@ -54,15 +54,18 @@ def run_pytest(directory, source, *arguments):
 @pytest.mark.parametrize(
     ("table", "complaint"),
     [
-        ({}, A),
-        ({A: Row(1, 1, 1)}, A),
+        ({A: Row(costs.QUICK_BUDGET_S, 0, 1)}, "test-costs --new"),
         ({A: Row(costs.QUICK_BUDGET_S + 1, 0, 2)}, "`tools/test` costs"),
         ({A: Row(1, costs.GATE_BUDGET_S, 2)}, "`tools/test --all` costs"),
     ],
 )
-def test_a_new_file_a_new_test_and_an_exceeded_budget_are_problems(table, complaint):
+def test_an_exceeded_budget_is_a_problem(table, complaint):
     (problem,) = costs.problems(table, {A: 2})
     assert complaint in problem
+
+
+def test_new_tests_within_the_budget_are_no_problem():
+    assert not costs.problems({A: Row(1, 1, 1)}, {A: 2, B: 5})
 
 
 def test_only_named_files_are_renewed_and_in_reference_seconds():
