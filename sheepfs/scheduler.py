@@ -246,6 +246,18 @@ class Lane:
             window = max(SMALL_COST, int(share) if is_open else 0)
         return window - self.in_flight
 
+    def unhindered_cost(self) -> int:
+        """Return the cost up to which a node's commit lane may carry out a frame without a turn.
+
+        0: the party has yet to be ranked, its frame might wait, or its flush would pause others.
+        """
+        scheduler, party = self.scheduler, self.party
+        if self.waiting or self.in_flight or scheduler.now() < self.rests_until:
+            return 0
+        if party not in scheduler.active or scheduler.needs_pause(party):
+            return 0
+        return SMALL_COST if party.gives_way else WIDE_WINDOW
+
     def charge(self, cost: int) -> None:
         """Charge for work that was started within `room`."""
         scheduler, party = self.scheduler, self.party

@@ -145,6 +145,10 @@ class DiskQueues:
         """Return where a disk's reads wait for their turn."""
         return (self._disks.get(vdi) or self._add_disk(vdi)).reads
 
+    def change_queue(self, vdi: int) -> Lane:
+        """Return where a disk's changes wait for their turn."""
+        return (self._disks.get(vdi) or self._add_disk(vdi)).changes
+
     def pause_for_flush(self, vdi: int, answer: _Answer) -> _Answer:
         """See `Scheduler.pause_for_flush`."""
         scheduler = self._sharing.scheduler

@@ -7,7 +7,8 @@ Always holds:
 - Only the node writes, and it never waits for a reader.
 - An entry counts only while the table has its position, and that is not below the shelf's oldest.
   So a reader checks both again after it has used the entry.
-- kernels/local_blocks.c has the same numbers. A change of them, or of slots, needs a new `LAYOUT`.
+- kernels/local_blocks.c and node_view.h have the same numbers. A change of them, or of slots,
+  needs a new `LAYOUT`.
 Source: docs/internals/segments.md.
 """
 

@@ -56,8 +56,9 @@ typedef struct {
     int prefers_threads; /* They send even if the lane could. */
     uint64_t session, last_request, received_bytes, start, end;
 } Stream;
-typedef struct {
+typedef struct Run {
     PyObject *side;
+    int (*end_round)(struct Run *); /* If `serve` sets it, it is called before each round's send. */
     int is_ending, stream_count;
     Stream streams[MOST_LEASES];
 } Run;
@@ -308,6 +309,7 @@ static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(
     PyObject *left = fd < 0 ? NULL : PyList_New(0);
     int64_t now = now_ns(), until = now + (int64_t)(Py_MAX(0, Py_MIN(timeout_s, 3600)) * 1e9);
     run->is_ending = run->stream_count = 0;
+    run->end_round = NULL;
     while (left && !run->is_ending) {
         struct epoll_event events[ROUND];
         Py_BEGIN_ALLOW_THREADS
@@ -326,6 +328,7 @@ static PyObject *loop(Run *run, PyObject *epoll, double timeout_s, int (*serve)(
             if (!status)
                 status = append_new(left, Py_BuildValue("iI", events[i].data.fd, events[i].events));
         }
+        if (run->end_round && !PyErr_Occurred()) run->end_round(run);
         for (int i = 0; i < run->stream_count && !PyErr_Occurred(); i++) send_queue(run, &run->streams[i]);
         if (PyErr_Occurred()) break;
         now = now_ns();

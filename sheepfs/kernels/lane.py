@@ -176,6 +176,8 @@ class Run:
 
     def __init__(self, side: Streams) -> None:
         self.is_ending = False
+        self.end_round: Callable[[], None] = lambda: None
+        """Is called after each round, before the queued frames are sent."""
         self._side = side
         self._streams: dict[int, Stream | None] = {}
 
@@ -192,10 +194,12 @@ class Run:
         while events := epoll.poll(max(until - monotonic(), 0), ROUND):
             until = min(until, monotonic() + RUN_S)
             left = [(fd, mask) for fd, mask in events if mask != select.EPOLLIN or not serve(fd)]
+            self.is_ending |= bool(left)
+            self.end_round()
             for each in filter(None, self._streams.values()):
                 each.send_queue()
             is_full = any(each and each.is_full for each in self._streams.values())
-            if left or is_full or self.is_ending or monotonic() >= until:
+            if is_full or self.is_ending or monotonic() >= until:
                 break
         for each in filter(None, self._streams.values()):
             self._side.return_stream(

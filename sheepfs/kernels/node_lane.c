@@ -1,5 +1,6 @@
-/* The node's side of the read lane. See the twin, node_lane.py, and lane.h for the results. */
+/* The node's runs, and its side of the read lane. See the twin, node_lane.py, and lane.h for the results. */
 #include "lane.h"
+#include "node_commits.h"
 
 enum { BURST = 256, MOST_SHOWN = 64 };
 enum { FD, VDI, REQUEST, BEGAN_NS, LEFT, CLIENT, FRAME, DATA };
@@ -18,6 +19,7 @@ typedef struct {
     size_t burst, shown;
     PyObject *start, *collect, *tickets, *flights, *done, *returned, *reports;
     Disk disks[MOST_LEASES];
+    Commits commits;
 } Node;
 
 /* Returns a client's disk if Python leases it; else NULL, perhaps with an exception. */
@@ -189,10 +191,14 @@ static int report(Node *node, int fd, const Header *header, const char *rows, si
 static int take(Run *run, Stream *stream, const Header *header, const char *frame) {
     Node *node = (Node *)run;
     size_t size = header->length - sizeof *header;
-    if (header->op != READS || header->flags & ~(FLAG_READER | FLAG_SHOW)) return 0;
+    if (header->request <= stream->last_request || stream->unsent || node->burst >= BURST) return 0;
+    if (header->op != READS) {
+        node->burst++;
+        return node->commits.side ? take_commit(&node->commits, stream, header, frame) : 0;
+    }
+    if (header->flags & ~(FLAG_READER | FLAG_SHOW)) return 0;
     if (header->span && !(header->flags & FLAG_SHOW)) return 0;
     if (!size || size % sizeof(Row) || size > MAX_READS * sizeof(Row)) return 0;
-    if (header->request <= stream->last_request || stream->unsent || node->burst >= BURST) return 0;
     Disk *disk = disk_of(node, stream->fd, header->vdi);
     if (!disk || disk->room <= 0) return missing();
     if (header->epoch != disk->epoch || (header->token && header->token < disk->least_token)) return 0;
@@ -202,27 +208,37 @@ static int take(Run *run, Stream *stream, const Header *header, const char *fram
     return status == 1 ? collect(node) : status;
 }
 
+static int end_round(Run *run) { return end_commit_round(&((Node *)run)->commits); }
+
 static int serve_descriptor(Run *run, int fd) {
     Node *node = (Node *)run;
+    Commits *commits = &node->commits;
+    run->end_round = end_round;
+    if (fd == commits->bell) return hear_bell(commits);
     if (fd == node->ring) return collect(node);
     node->burst = 0;
     Stream *stream = stream_of(run, fd, Py_None);
-    return stream ? receive(run, stream, MAX_READS * sizeof(Row), take) : missing();
+    if (!stream) return missing();
+    if (!commits->side) return receive(run, stream, MAX_READS * sizeof(Row), take);
+    int status = receive(run, stream, LARGEST_PAYLOAD, take);
+    return status < 0 || end_batch(commits, stream) < 0 ? -1 : status;
 }
 
 static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
     Node node; /* Not cleared as a whole: most runs use little of it. */
-    PyObject *epoll;
+    PyObject *epoll, *commits;
     double timeout_s;
-    if (!PyArg_ParseTuple(args, "OdO(iOOOOOOO):serve", &epoll, &timeout_s, &node.run.side, &node.ring,
+    if (!PyArg_ParseTuple(args, "OdO(iOOOOOOOO):serve", &epoll, &timeout_s, &node.run.side, &node.ring,
                           &node.start, &node.collect, &node.tickets, &node.flights, &node.done,
-                          &node.returned, &node.reports))
+                          &node.returned, &node.reports, &commits) ||
+        begin_commits(&node.commits, &node.run, commits) < 0)
         return NULL;
     if (!PyIter_Check(node.tickets)) return PyErr_Format(PyExc_TypeError, "tickets must be an iterator");
     node.disk_count = 0;
     node.shown = 0;
     PyObject *events = loop(&node.run, epoll, timeout_s, serve_descriptor, node.ring);
     for (int i = 0; i < node.disk_count; i++) Py_XDECREF(node.disks[i].lease);
+    end_commits(&node.commits);
     return events;
 }
 

@@ -1,7 +1,9 @@
 """The node's side of the read lane: from READS to io_uring, and back. The twin of node_lane.c.
 
+The same runs carry writes and flushes, through node_commits.py.
+
 Always holds:
-- A request is taken only if it has the lease's epoch and no older token, and if each of its blocks
+- A READS is taken only if it has the lease's epoch and no older token, and if each of its blocks
   lies in a file. The first other frame ends the run.
 - Only blocks that the ring has verified are sent (I11), and only to the client that asked.
 - Cached reads are answered at once, without waiting for the others of their request. A read that
@@ -27,10 +29,12 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
+from sheepfs.kernels import node_commits
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
 
 BURST = 256
-"""The blocks that one client may begin in a round. Python takes the rest, between other work."""
+"""The blocks to read, and the other frames, that one client may begin in a round. Python takes the
+rest, between other work."""
 MOST_SHOWN = 64
 """A run ends after so many reads with FLAG_SHOW, so that Python soon has shown their objects."""
 FD, VDI, REQUEST, BEGAN_NS, LEFT, CLIENT, FRAME, DATA = range(8)
@@ -60,6 +64,7 @@ class Shared(NamedTuple):
     """What outlasts a run. The first three are of a `block_reads.Ring`, which Python uses too."""
 
     ring: int
+    """-1 in a node without io_uring, which leases no disk for reads."""
     start: Callable[[bytes, bytearray, object], int | None]
     collect: Callable[[], list[tuple[Any, int]]]
     tickets: Iterator[int]
@@ -71,6 +76,7 @@ class Shared(NamedTuple):
     """Gets the results of `collect` that Python has to finish."""
     reports: list[tuple[int, int, int, bytes]]
     """Gets the descriptor, disk, `span` and rows of each request with FLAG_SHOW."""
+    commits: node_commits.Shared | None = None
 
 
 def serve(epoll: select.epoll, timeout_s: float, side: Side, shared: Shared, /) -> Events:
@@ -117,13 +123,25 @@ class _Node:
         self._side, self._shared = side, shared
         self._disks: dict[tuple[int, int], _Disk | None] = {}
         self._burst = self._shown = 0
+        self._commits = None
+        if shared.commits:
+            self._commits = node_commits.Commits(self.run, shared.commits)
+            self.run.end_round = self._commits.end_round
 
     def serve(self, fd: int) -> bool:
+        if self._commits and fd == self._commits.bell:
+            return self._commits.hear_bell()
         if fd == self._shared.ring:
             self._collect()
             return True
         stream, self._burst = self.run.stream(fd), 0
-        return stream is not None and stream.receive(MAX_READS * READS_ROW.size, self._take)
+        if stream is None:
+            return False
+        if self._commits is None:
+            return stream.receive(MAX_READS * READS_ROW.size, self._take)
+        is_served = stream.receive(node_commits.LARGEST_PAYLOAD, self._take)
+        self._commits.end_batch(stream)
+        return is_served
 
     def _disk(self, fd: int, vdi: int) -> _Disk | None:
         if (fd, vdi) not in self._disks and len(self._disks) < MOST_LEASES:
@@ -132,13 +150,17 @@ class _Node:
         return self._disks.get((fd, vdi))
 
     def _take(self, stream: Stream, header: Header, frame: bytes) -> bool:
+        if header.request <= stream.last_request or stream.unsent or self._burst >= BURST:
+            return False
+        if header.op != Op.READS:
+            self._burst += 1
+            return self._commits is not None and self._commits.take(stream, header, frame)
         shared, began_ns = self._shared, monotonic_ns()
         count, rest = divmod(len(frame) - HEADER_SIZE, READS_ROW.size)
         if (
-            header.op != Op.READS or header.flags & ~(FLAG_READER | FLAG_SHOW)
+            header.flags & ~(FLAG_READER | FLAG_SHOW)
             or (header.span and not header.flags & FLAG_SHOW)
-            or rest or not 0 < count <= MAX_READS or header.request <= stream.last_request
-            or stream.unsent or self._burst >= BURST
+            or rest or not 0 < count <= MAX_READS
             or not (disk := self._disk(stream.fd, header.vdi)) or disk.room <= 0
             or header.epoch != disk.epoch or 0 < header.token < disk.least_token
         ):  # fmt: skip

@@ -1,8 +1,10 @@
 """What the read lane may do in a node, and the accounts of what it has done.
 
+Its runs also carry the commit lane (commit_lane.py).
+
 Always holds:
-- The lane serves only clients whose READS Python has accepted before, and only groups that the gate
-  has approved in the present epoch (I8).
+- The lane serves only clients whose READS or flush Python has accepted before, and only groups
+  that the gate has approved in the present epoch (I8).
 - When a run has ended, its requests in the ring are adopted before the store can go on. So their
   blocks are pinned before any could be reused (S5).
 Source: docs/internals/read-lane.md.
@@ -17,7 +19,7 @@ from typing import Any, NamedTuple
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.traffic import Meter
-from sheepfs.core.wire import HEADER_SIZE
+from sheepfs.core.wire import HEADER_SIZE, Op
 from sheepfs.kernels import node_lane
 from sheepfs.kernels.block_reads import Ring
 from sheepfs.kernels.lane import Events, StreamLease
@@ -26,9 +28,12 @@ from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.poller import Poller
 from sheepfs.scheduler import REQUEST_COST, Turn
 from storaged.client import Client
+from storaged.replica.commit_lane import CommitLane
 from storaged.replica.replica import Replica
 
 _COST = REQUEST_COST + BLOCK_SIZE
+_READS = int(Op.READS)
+_NO_RING: tuple[int, Any, Any] = -1, None, None
 _count_requests = kernels.pick(node_lane.count_requests)
 _serve = kernels.pick(node_lane.serve)
 
@@ -44,6 +49,7 @@ class ReadLane:
     """The `node_lane.Side` of a node.
 
     Args:
+        ring: without one, the runs carry only commits.
         meter: returns where this node's reads are counted.
         finish: takes a result of the ring that the lane has collected, but could not answer.
     """
@@ -52,7 +58,7 @@ class ReadLane:
         self,
         poller: Poller,
         replica: Replica,
-        ring: Ring,
+        ring: Ring | None,
         meter: Callable[[], Meter],
         finish: Callable[[Any, int], None],
     ) -> None:
@@ -60,9 +66,12 @@ class ReadLane:
         self._replica = replica
         self._meter = meter
         self._finish = finish
-        self._shared = node_lane.Shared(
-            ring.fileno(), ring.start, ring.collect, count(), {}, [], [], []
-        )
+        self._commits = commits = None
+        if lender := replica.store.fast.lender:
+            self._commits = CommitLane(replica, lender)
+            commits, replica.durability.on_flush = self._commits.shared, self.invite
+        of_ring = _NO_RING if ring is None else (ring.fileno(), ring.start, ring.collect)
+        self._shared = node_lane.Shared(*of_ring, count(), {}, [], [], [], commits)
         self._clients: dict[int, Client] = {}
         """Those that the lane serves, by descriptor."""
         self._adopted: dict[int, Adopted] = {}
@@ -70,13 +79,16 @@ class ReadLane:
         self.switch = LaneSwitch(poller, self._run, self._clients.clear)
 
     def invite(self, client: Client) -> None:
-        """Let the lane take a client's next READS."""
+        """Let the lane take a client's next requests."""
         self.switch.turn_on()
-        if self.switch.is_on:
+        # A flush may have waited, and its descriptor may belong to another client by now.
+        if self.switch.is_on and not client.connection.closed:
             self._clients[client.connection.fd] = client
 
     def lease_disk(self, fd: int, vdi: int) -> DiskLease | None:
         """See `node_lane.Side`."""
+        if self._shared.ring < 0 or _READS not in self._clients[fd].handlers:
+            return None
         if (room := self._clients[fd].queues.read_queue(vdi).room()) is None:
             return None
         replica, gate = self._replica, self._replica.gate
@@ -87,7 +99,7 @@ class ReadLane:
     def lease_stream(self, fd: int, link: None) -> StreamLease | None:
         """See `lane.Streams`."""
         client = self._clients.get(fd)
-        if client is None or client.has_unsent_acks:
+        if client is None or (self._commits is None and client.has_unsent_acks):
             return None
         return client.connection.lend(client, client.last_request)
 
@@ -113,9 +125,13 @@ class ReadLane:
             return self._epoll.poll(timeout_s, most_events)
         shared = self._shared
         events = _serve(self._epoll, timeout_s, self, shared)
-        replies = len(shared.done)
-        if replies or len(shared.flights) != len(self._adopted):
+        replies, commits = len(shared.done), self._commits
+        if commits and commits.lease:  # First, because the store must not go on while it is lent.
+            replies += commits.settle(commits.lease)
+        if shared.done or len(shared.flights) != len(self._adopted):
             self._settle()
+        if commits and commits.lease:
+            commits.go_on()
         if shared.reports:
             self._take_reports()
         while shared.returned:

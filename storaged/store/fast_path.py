@@ -23,6 +23,7 @@ from storaged.store.segments.cache import RecentMisses as RecentMisses
 from storaged.store.segments.edges import Edge as Edge
 from storaged.store.segments.edges import Edges as Edges
 from storaged.store.segments.edges import LoadedEdges as LoadedEdges
+from storaged.store.segments.lending import Lender as Lender
 from storaged.store.segments.store import SegmentStore
 from storaged.store.streams import Streams
 
@@ -89,6 +90,8 @@ class FastPath:
         """Call back when the earlier changes of some layers are durable."""
         self.append = segments.append
         """Start one write to the log for all commits that were told not to start their own."""
+        self.lender = None if self._space.copies_on_write else segments.lender
+        """Lets the commit lane accept and log writes. None: this store has no direct appends."""
         self.is_flushing = segments.is_flushing
         """Return whether flushes have to wait for the drive at this moment."""
         self.place_finder = segments.place_finder

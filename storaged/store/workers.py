@@ -26,7 +26,8 @@ class Workers(Protocol):
     def begin_write(self) -> None: ...
     def end_write(self) -> None: ...
     @property
-    def is_writing(self) -> bool: ...
+    def is_writing(self) -> int:
+        """How many writes and syncs are under way."""
 
 
 class Inline:

@@ -143,10 +143,10 @@ class Host:
 
 @asynccontextmanager
 async def reading(path, monkeypatch, side, has_view=False):
-    turn_on = LaneSwitch.turn_on
+    turn_on, host = LaneSwitch.turn_on, None
 
     def only_one_side(switch):
-        if switch is (host.tap._lane if side == "mount" else host.reads._lane).switch:
+        if host and switch is (host.tap._lane if side == "mount" else host.reads._lane).switch:
             turn_on(switch)
 
     def count_run(switch, replies):

@@ -108,7 +108,7 @@ async def test_the_reply_to_a_copy_waits_for_no_flush_behind_it(tmp_path, monkey
         holder.flush()
         await wait_until(lambda: flush.called)
         client, _, _ = flush.call_args.args
-        assert not client._acks
+        assert not client.acks
         await wait_until(lambda: list(holder.statuses.values()) == [Status.OK, None])
 
 

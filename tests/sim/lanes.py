@@ -9,6 +9,7 @@ Source: docs/internals/simulation.md.
 
 from __future__ import annotations
 
+import errno
 import select
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -20,18 +21,22 @@ from unittest.mock import patch
 
 import trio
 
-from sheepfs.kernels import lane, mount_commits, mount_lane, node_lane
+from sheepfs.kernels import lane, mount_commits, mount_lane, node_commits, node_lane
 from sheepfs.kernels.block_reads import read_blocks
 from sheepfs.mount import commit_lane
 from sheepfs.mount import read_lane as mount_side
 from sheepfs.net import lane_switch
 from sheepfs.poller import Handler, Poller, Wait
 from sheepfs.volume import reading
+from sim.direct_appends import SimWriter
 from sim.machine import HOST, ProcessDisk
 from sim.network import DEVICE, SimHost
 from sim.world import SimNode, World
 from storaged.replica import batched_reads
 from storaged.replica import read_lane as node_side
+from storaged.replica.commit_lane import CommitLane
+from storaged.store import opening, store
+from storaged.store.segments import journal
 
 EXPECTED = tuple(
     f"{side} lane {event}"
@@ -40,6 +45,7 @@ EXPECTED = tuple(
 )
 """A handover is an adopted request that Python has to finish."""
 EXPECTED += ("mount lane writes", "mount lane commits", "mount lane commits given up")
+EXPECTED += "node lane writes", "node lane flushes"
 RING_BATCHES = 8
 """So few that a ring is sometimes full."""
 
@@ -197,13 +203,27 @@ def installed(world: World, seen: Counter[str]) -> Iterator[None]:
     """Give lanes to the mounts and nodes that start in the block, and count `EXPECTED`."""
 
     def open_ring() -> SimRing:
+        """The third node has no io_uring, so that reading in threads stays tested."""
+        if HOST.get().name == "n3":
+            raise OSError(errno.ENOSYS, "this host has no io_uring")
         return SimRing(next(node for node in world.nodes if node.host is HOST.get()))
 
+    def open_writer(disk: Any) -> SimWriter | None:
+        """The second node has no direct I/O, and so no commit lane."""
+        node = next((node for node in world.nodes if node.host is HOST.get()), None)
+        if node is None or node.process is not disk or node.host.name == "n2":
+            return None
+        writers[node.host] = SimWriter(node)
+        return writers[node.host]
+
+    def count_commits(self: CommitLane, lease: Any, settle: Any = CommitLane.settle) -> int:
+        seen["node lane writes"] += len(self.shared.written)
+        seen["node lane flushes"] += len(self.shared.flushed)
+        return settle(self, lease)
+
     def node_poller() -> SimPoller | None:
-        """The third node has no io_uring, so that reading in threads stays tested."""
         host = HOST.get()
-        has_ring = host.name != "n3" and any(node.host is host for node in world.nodes)
-        return SimPoller(host) if has_ring else None
+        return SimPoller(host) if any(node.host is host for node in world.nodes) else None
 
     def now_s() -> float:
         return world.network.now
@@ -214,6 +234,11 @@ def installed(world: World, seen: Counter[str]) -> Iterator[None]:
     poller = SimpleNamespace(
         current=node_poller,
         while_readable=lambda fd, handler: HOST.get().descriptors[fd].while_readable(handler),
+    )
+    writers: dict[SimHost, SimWriter] = {}
+    stores_poller = SimpleNamespace(
+        sleep_until=store.poller.sleep_until,
+        while_readable=lambda fd, handler: writers[HOST.get()].while_readable(handler),
     )
     replaced: dict[Any, dict[str, Any]] = {
         world: {"has_lanes": True},
@@ -230,6 +255,11 @@ def installed(world: World, seen: Counter[str]) -> Iterator[None]:
         node_side: {"_serve": node_lane.serve},
         node_side.ReadLane: _counting(seen, "node", node_side.ReadLane, "hand_over"),
         batched_reads: {"FileDisk": ProcessDisk, "_Ring": open_ring, "poller": poller},
+        node_commits: {"perf_counter_ns": now_ns},
+        CommitLane: {"settle": count_commits},
+        opening: {"_direct_writer": open_writer},
+        store: {"poller": stores_poller},
+        journal: {"has_direct_io": lambda fd: False},
     }
     with ExitStack() as stack:
         for owner, values in replaced.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from sheepfs.kernels import node_commits
 from sheepfs.mount.read_lane import ReadLane as MountLane
 from sheepfs.replication.object_reader import ObjectReader
 from sim.planted_packs import Put, edit
@@ -39,3 +40,9 @@ def lease_to_any_token(put: Put) -> None:
 def adopt_without_pinning(put: Put) -> None:
     """A node overwrites or reuses a block that its lane has asked the drive for."""
     edit(put, NodeLane, "_settle", "self._replica.store.fast.pin()", "lambda: None")
+
+
+@bug
+def answer_flushes_before_their_append(put: Put) -> None:
+    """A node's lane acknowledges a flush whose rows are only in memory."""
+    edit(put, node_commits.Commits, "_answer_flushes", "end > log.durable", "False")

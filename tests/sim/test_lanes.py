@@ -97,7 +97,20 @@ async def a_block_that_is_rewritten_under_a_read(reader, monkeypatch):
     await reader.expect(b"n")
 
 
+async def a_commit_on_a_hung_drive(reader, monkeypatch):
+    for letter in b"b", b"c":
+        await commit(reader.file, letter)
+    before = reader.seen["node lane writes"]
+    async with trio.open_nursery() as nursery:
+        with reader.world.threads.hanging("n1"):
+            nursery.start_soon(commit, reader.file, b"n")
+            await trio.sleep(0.3)
+            assert reader.seen["node lane writes"] > before
+            assert nursery.child_tasks, "flushed without the drive"
+
+
 STORIES = {
+    "answer_flushes_before_their_append": (a_commit_on_a_hung_drive, "without the drive"),
     "lease_objects_with_cached_writes": (a_cached_write, "AssertionError: stale data"),
     "drop_adopted_reads_with_their_link": (a_lost_link, "TooSlowError"),
     "lease_to_any_token": (a_fenced_reader, "AssertionError: stale data"),

@@ -62,7 +62,7 @@ class Admission:
         self._decided = partial(getattr, self, "decided")
         self.is_stopped = False
         """Nothing is retried any more: those who waited, and their nursery, are gone."""
-        self._is_short = False
+        self.is_short = False
         """A row waits for room in the log or a pool, which no later one may take from it."""
         self._trials = _Trials([], deque(), 0)
         self._at_hand: Loaded = {}
@@ -75,7 +75,7 @@ class Admission:
     def write(self, rows: Iterable[plain_writes.Fields]) -> int:
         """Accept writes until one is unusual, or would wait or be refused; return how many."""
         state = self._state
-        if self._is_short or state.files.health.failed:
+        if self.is_short or state.files.health.failed:
             return 0
         state.cache.at_hand = self._at_hand
         try:
@@ -102,7 +102,7 @@ class Admission:
             raise self._not_ready(row, partial(self._after, wait, row.name))
         state.cache.at_hand = self._at_hand
         try:
-            if not self._is_short:
+            if not self.is_short:
                 PLANS[type(row)](draft := Draft(state), row)
                 self._journal.accept(draft)
                 return
@@ -227,7 +227,7 @@ class Admission:
                 yield from state.cache.each(self._look_up, rows[:_MOST_ROWS], loaded)
                 yield self._decided, turn
             while ahead := rows[(done := len(results)) : done + _MOST_ROWS]:
-                self._is_short = False
+                self.is_short = False
                 try:
                     results += [None] * self._accept_some(ahead, plans, loaded, bool(retries))
                     has_made_room = False
@@ -237,17 +237,17 @@ class Admission:
                         lambda row: plans[type(row)](Draft(state), row), ahead, loaded
                     )
                 except BacklogError:
-                    self._is_short = True
+                    self.is_short = True
                     yield from self._journal.relief()
                 except SheepError as error:
                     if isinstance(error, NoSpaceError) and not has_made_room:
-                        self._is_short = has_made_room = True
+                        self.is_short = has_made_room = True
                         yield from self._checkpoints.make_room()
                     elif isinstance(error, NoBlocksError) and borrow and borrower < done:
-                        self._is_short, borrower = True, done
+                        self.is_short, borrower = True, done
                         yield from self._checkpoints.lend(error.count, borrow)
                     elif isinstance(error, UnallocatedError) and allocated_for < done:
-                        self._is_short, allocated_for = True, done
+                        self.is_short, allocated_for = True, done
                         yield from state.unallocated.allocate(state.tasks, error.addresses, borrow)
                     else:
                         results.append(error)

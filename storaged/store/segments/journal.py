@@ -21,6 +21,7 @@ from sheepfs.core.errors import NoSpaceError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, is_map_object, place_of
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_writes
+from sheepfs.kernels.node_commits import BUSY, IDLE, WRITING, Flush, Log
 from storaged.store.direct_writer import MOST_BYTES, DirectWriter, has_direct_io
 from storaged.store.rows import SHELF
 from storaged.store.segments import uncached
@@ -121,6 +122,9 @@ class Journal:
         self._room = 0
         """The bytes that the last measured draft leaves in the log."""
         self._place_until = tail
+        self._lane_flushes: list[Flush] = []
+        self._answer_lane: Callable[[int, SheepError | None], None] = lambda durable, error: None
+        self._is_lent = False
         state.tasks.serve(self._stream_forever())
         state.tasks.serve(self._place_forever())
 
@@ -174,6 +178,7 @@ class Journal:
             if place_of(borrower) == state.surveyed:
                 state.newcomers.add(borrower)
         if draft.taken or draft.freed:
+            self._take_from_pools(draft)
             self._accept_space(draft)
         self._unplaced += len(draft.logged)
         if not (draft.bypassing or self._held):
@@ -218,12 +223,15 @@ class Journal:
             self._enter(each.draft, each.size)
             self._held_bytes -= each.size + _SPARE_BYTES
 
-    def _accept_space(self, draft: Draft) -> None:
+    def _take_from_pools(self, draft: Draft) -> None:
         state = self._state
         state.data.take(draft.new_blocks, draft.from_gaps)
         del state.tables.pool[len(state.tables.pool) - len(draft.pages) :]
         state.cache.unwritten |= draft.bypassing
         state.cache.unwritten |= draft.pages
+
+    def _accept_space(self, draft: Draft) -> None:
+        state = self._state
         if draft.spills:
             self._cache_pages(draft)
         for address in draft.freed:
@@ -283,8 +291,9 @@ class Journal:
             yield Suspend(lambda done: self._watchers.append((end, done)))
 
     def _after_flushes(self) -> Task[None]:
-        if self._flushes:
-            yield Suspend(lambda done: self._flushes.append((self._flushes[-1][0], done)))
+        ends = [waiting[-1][0] for waiting in (self._flushes, self._lane_flushes) if waiting]
+        if self._flushes or max(ends, default=0) > self.durable:
+            yield Suspend(lambda done: self._flushes.append((max(ends), done)))
 
     def commit(
         self,
@@ -329,6 +338,7 @@ class Journal:
 
     def drain(self) -> int:
         """Have all accepted rows put in place soon; return what `placed` reaches then."""
+        assert not self._is_lent, "a run of the commit lane has failed, so the head is unknown"
         self._release_until(self._bypassed)
         return self.place_soon()
 
@@ -371,10 +381,14 @@ class Journal:
             state.tasks.run(self._append_beside(), self._appended)
         return True
 
+    def encode_open(self, position: int) -> bytes:
+        """Return the open append as it would lie at this position of the log."""
+        payload = self._open.encode() if self._open.puts else b""
+        return self._ring.encode(position, payload, self._open.logged.values())
+
     def _seal(self) -> None:
+        append = self.encode_open(self.head)
         effects, self._open, self._open_bytes, self._is_due = self._open, _NOTHING, 0, False
-        payload = effects.encode() if effects.puts else b""
-        append = self._ring.encode(self.head, payload, effects.logged.values())
         self._sealed.append((append, self._needed))
         self.head += len(append) // BLOCK_SIZE
         assert self.head - self.tail <= self._ring.size, "the log would overwrite its tail (S7)"
@@ -385,7 +399,7 @@ class Journal:
 
     def is_flushing(self) -> bool:
         """Return whether a flush waits, or an append is under way that the next would wait for."""
-        return self._is_appending or bool(self._flushes)
+        return self._is_appending or bool(self._flushes or self._lane_flushes)
 
     def append(self) -> None:
         """Start the next append, if one is wanted and the log is idle."""
@@ -435,6 +449,8 @@ class Journal:
             self._is_appending = False
             if self._sealed or self._is_due:
                 self.append()
+        if self._lane_flushes:
+            self._answer_lane(self.durable, error)
         for waiting in (self._flushes, self._watchers):
             while waiting and (error or waiting[0][0] <= self.durable):
                 waiting.popleft()[1](error)
@@ -486,6 +502,98 @@ class Journal:
         _forget(self._state.cache.unwritten, blocks)
         self._unplaced -= count
         assert self._unplaced >= 0, "more blocks were put in place than were accepted"
+
+    # -- for the commit lane (lending.py) -----------------------------------------------------
+
+    def share_flushes(
+        self, flushes: list[Flush], answer: Callable[[int, SheepError | None], None]
+    ) -> None:
+        """Watch the lane's flushes. Between runs, `answer` gets `durable`, or the log's error."""
+        self._lane_flushes, self._answer_lane = flushes, answer
+
+    def lend(self) -> tuple[Log, Effects] | None:
+        """Return the log's numbers and the open append, for a run to change until `take_back`."""
+        state = self._state
+        if self._held or state.unallocated.masks or not self._direct:
+            return None
+        if self._flushes or self._watchers or len(self._sealed) > self._is_direct:
+            status = BUSY  # Callbacks wait for the append, or a thread writes it.
+        else:
+            status = WRITING if self._is_direct else IDLE
+        other_writes = state.tasks.workers.is_writing - self._is_direct
+        may_start = self._needed <= self._streamed and not other_writes
+        log = Log(
+            self.head, self.durable, self.confirmed, self._rows_end, self._open_bytes,
+            self._is_due, status, may_start, *self._room_for_run(),
+        )  # fmt: skip
+        if self._open is _NOTHING:
+            self._open = Effects()
+        self._is_lent = True
+        self._unplaced -= len(self._open.logged)  # `take_back` counts them anew.
+        return log, self._open
+
+    def _room_for_run(self) -> tuple[int, int]:
+        """Return the bytes of the log, and the blocks and pages, that rows may take unchecked.
+
+        Within both, `measure` would refuse no row (S7), and `write_delay_s` would delay none.
+        """
+        state, sizes, write_back = self._state, self._state.sizes, self.write_back
+        log = int(sizes.log * (1 + THROTTLE_FROM_S) / 2) - (self.head - self.tail)
+        log_bytes = min(log, sizes.log // 2) * BLOCK_SIZE - self._open_bytes - _SPARE_BYTES
+        requests = THROTTLE_FROM_S / write_back.request_s - write_back.backlog
+        blocks = min(
+            # Only half, because write-back cannot start before the run has ended.
+            int(requests / 2) - len(self._open.logged),
+            int(THROTTLE_FROM_S * sizes.unplaced) - self._unplaced,
+            4 * sizes.pool - len(state.freed),
+            sizes.pool // 16,
+            sizes.append,
+        )
+        pages = blocks + state.index.root.pages_for(len(state.index.changes) + blocks)
+        return log_bytes, blocks if len(state.tables.pool) - pages >= sizes.pool // 4 else 0
+
+    def take_back(
+        self, log: Log, accepted: Draft, sealed: list[tuple[int, dict[int, bytes]]]
+    ) -> None:
+        """Do what a run has left out of `accept`, `_seal`, `append` and `_appended`."""
+        state, workers = self._state, self._state.tasks.workers
+        if accepted.puts:
+            self.accepted += 1
+            if self._audit:
+                self._audit.accepts(accepted)
+            state.on_accept(accepted.puts, accepted.versions)
+            if accepted.taken:
+                self._accept_space(accepted)
+        self._unplaced += len(self._open.logged)
+        for end, blocks in sealed:
+            if blocks:
+                self._unplaced += len(blocks)
+                self.write_back.add(end, blocks)
+        if log.durable > self.durable:
+            if not self._is_direct:
+                workers.begin_write()  # It has begun and ended in the run, and shows progress too.
+            workers.end_write()
+            self._sealed.clear()
+            self._is_appending = self._is_direct = False
+        self.head, self.durable, self.confirmed = log.head, log.durable, log.confirmed
+        self._rows_end, self._open_bytes = log.rows_end, log.open_bytes
+        self._is_due, self._is_lent = bool(log.is_due), False
+        assert self.head - self.tail <= self._ring.size, "the log has overwritten its tail (S7)"
+        if self._direct and log.state == WRITING and not self._is_direct:
+            append = self._direct.adopt((self.head - self.durable) * BLOCK_SIZE)
+            self._sealed.append((append, self._needed))
+            self._is_appending = self._is_direct = True
+            workers.begin_write()  # So that a hang is noticed (I12).
+        if self._open_bytes >= state.sizes.append * BLOCK_SIZE:
+            self._seal()
+
+    def go_on(self) -> bool:
+        """Answer and start what a run has left; return whether the caller has to `append`."""
+        if self._lane_flushes:
+            self._answer_lane(self.durable, self._state.files.health.failed)
+        if self._should_place():
+            self._state.tasks.go_on()
+        return not self._is_appending and (self._is_due or bool(self._sealed))
 
 
 def _pages_to_leave(draft: Draft, pool: int) -> int:

@@ -35,6 +35,7 @@ from storaged.store.segments.defragmenter import Defragmenter
 from storaged.store.segments.files import TABLES, Files, refuse_loss
 from storaged.store.segments.journal import Journal
 from storaged.store.segments.kin import Kin
+from storaged.store.segments.lending import Lender
 from storaged.store.segments.manifest import Manifests
 from storaged.store.segments.pairs import even_out, restore_pairs
 from storaged.store.segments.planning import PLANS
@@ -286,6 +287,9 @@ class SegmentStore(StoreReader):
         self.breaks_in = partial(lookup.breaks_in, state)
         self.cold_pages = ColdPages(state)
         self.write_misses = state.write_misses
+        self.lender = None
+        if direct and direct.is_attached:
+            self.lender = Lender(state, self._journal, self._admission, self._view, direct, nonce)
 
     def open_view(self) -> View:
         """Return what lets mounts on this host read the files. Raises OSError."""

@@ -13,6 +13,7 @@ import fcntl
 import mmap
 import os
 import secrets
+from array import array
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
@@ -22,6 +23,7 @@ from sheepfs.core import segment_view as layout
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.segment_view import BUSY, BUSY_SIZE, ENTRY, PLACED_SIZE, WAYS, positions_in
+from sheepfs.kernels.node_commits import ViewLease
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.keys import KEY, RECORD
 from storaged.store.segments.lookup import slots_in
@@ -36,11 +38,12 @@ class _Shelf:
         self._memory = memory
         self._words = words
         self._place = place
-        self._head = place.size
+        self.head = array("Q", [place.size])
+        """Has the position of the next entry. The commit lane changes it too."""
         self.clear()
 
     def clear(self) -> None:
-        self._words[self._place.oldest] = self._head
+        self._words[self._place.oldest] = self.head[0]
 
     def among(self, keys: Iterable[int]) -> list[int]:
         """Return those keys that have an entry."""
@@ -56,11 +59,11 @@ class _Shelf:
         """Add or replace an entry, in place of the oldest ones; None removes it."""
         words, (oldest, table, buckets, ring, size), position = self._words, self._place, 0
         if content is not None:
-            length, position = ENTRY.size + len(content), self._head
+            length, position = ENTRY.size + len(content), self.head[0]
             if position % size + length > size:
                 position += -position % size
-            self._head = position + length
-            words[oldest] = max(words[oldest], self._head - size)
+            self.head[0] = position + length
+            words[oldest] = max(words[oldest], position + length - size)
             start = ring + position % size
             self._memory[start : start + length] = ENTRY.pack(key, len(content)) + content
         at = table + key % buckets * 2 * WAYS
@@ -105,6 +108,7 @@ class View:
         self._records = _Shelf(self._memory, self._words, layout.RECORDS)
         self._pages = _Shelf(self._memory, self._words, layout.PAGES)
         self._marks = 0
+        self.lease = ViewLease(self._publish, self._memory, self._records.head)
 
     def close(self) -> None:
         """End it for all readers."""
@@ -160,10 +164,20 @@ class View:
         self, puts: Mapping[bytes, bytes], pages: Mapping[int, bytes], *blocks: Iterable[int]
     ) -> None:
         """Take the effects of accepted rows, with the addresses that they are going to write."""
-        memory, addresses = self._memory, list(chain(pages, *blocks))
-        for address in addresses:
+        addresses = list(chain(*blocks))
+        self._marks += len(pages) + len(addresses)
+        self._publish(puts, pages, addresses)
+
+    def count_marks(self, count: int) -> None:
+        """Note how many addresses the commit lane has marked as busy."""
+        self._marks += count
+
+    def _publish(
+        self, puts: Mapping[bytes, bytes], pages: Mapping[int, bytes], blocks: Iterable[int]
+    ) -> None:
+        memory = self._memory
+        for address in chain(pages, blocks):
             memory[BUSY + address % BUSY_SIZE] = 1
-        self._marks += len(addresses)
         # As a number, the key of an object's record is its id, and every other key is larger.
         shown = self._records.among(map(int.from_bytes, puts))
         if pages:
