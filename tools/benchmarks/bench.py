@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 
-from benchmarks import bench_beside
+from benchmarks import bench_beside, debian_limits
 from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, lay_out
 from sheepfs.core.errors import UsageError
 from sheepfs.units import parse_size
@@ -41,6 +41,8 @@ SUBCOMMANDS = (
     "restarts",
     "vms",
 )
+WITH_DEBIANS_LIMITS = ("workloads", "neighbours", "recovery", "copying", "cold", "restarts")
+"""These measure the traffic between the mounts and nodes of a cluster of their own."""
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench catalog` what very many disks cost,"
@@ -87,6 +89,8 @@ def table(results: Sequence[Result]) -> str:
 def main() -> int:
     """Entry point."""
     if sys.argv[1:] and sys.argv[1] in SUBCOMMANDS:
+        if sys.argv[1] in WITH_DEBIANS_LIMITS:
+            debian_limits.apply()
         return int(import_module(f"benchmarks.bench_{sys.argv.pop(1)}").main())
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__, epilog=EPILOG)
     parser.add_argument("file", type=Path, help="the file to measure; ITS CONTENT IS OVERWRITTEN")

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import ClassVar
 
-from benchmarks import call_counter, postgres
+from benchmarks import call_counter, debian_limits, postgres
 from benchmarks.fio_jobs import MIB, in_use
 from benchmarks.machine_counters import SECTOR, peak_mib, processor_s
 from benchmarks.own_directory import say
@@ -86,7 +86,9 @@ class Testbed(LocalCluster):
     def enter(self, name: str) -> list[str]:
         if not name.startswith(("node", "mount")):
             return []
-        patches = _WITHOUT_LOCAL_READS if name == "mount2" else ""
+        patches = debian_limits.PRELUDE
+        if name == "mount2":
+            patches += _WITHOUT_LOCAL_READS
         if self.always_encrypts(name):
             patches += _ENCRYPTING
         return [sys.executable, "-c", call_counter.PRELUDE + patches + _THEN_RUN]
