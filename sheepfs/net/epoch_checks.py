@@ -23,7 +23,7 @@ import trio
 from sheepfs.core.errors import FencedError, SheepError, Status
 from sheepfs.core.wire import FLAG_READER, Header, Op
 from sheepfs.net.epoch_proofs import Group, take_mark
-from sheepfs.net.link import Link, next_request
+from sheepfs.net.link import Answer, Link, next_request
 from sheepfs.net.router import Router
 
 log = logging.getLogger(__name__)
@@ -103,9 +103,8 @@ async def ask_group(
 
     Raises FencedError: the VDI has a later token.
     """
-    pool, pg = group
-    known = router.map.pools[pool][pg]
-    links = [link for node in known.sync if (link := router.link(node))]
+    members = len(router.map.pools[group[0]][group[1]].sync)
+    links = _links_to_ask(router, group)
     statuses: list[int] = []
     newer: list[tuple[Link, bytes, int]] = []
     answered = trio.Event()
@@ -117,17 +116,54 @@ async def ask_group(
         if len(statuses) == len(links) or newer or Status.FENCED in statuses:
             answered.set()
 
-    if not links or router.map.mark(pool, pg).nodes:
+    if not links:
         return False
-    # Not the map's epoch: a member that lacks a later change of other groups would refuse that.
-    fields = {"epoch": known.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
-    flags = FLAG_READER if token else 0
-    for link in links:
-        link.request(Op.STAT, next_request(), answer, b"", flags=flags, oid=absent, **fields)
+    _ask_each(router, group, links, answer, vdi, token, absent)
     with trio.move_on_after(CALL_TIMEOUT_S):
         await answered.wait()
     if newer:
         router.feed.take(*newer[0])
     if Status.FENCED in statuses:
         raise FencedError("another mount took it over")
-    return statuses.count(Status.NOT_FOUND) == len(known.sync)
+    return statuses.count(Status.NOT_FOUND) == members
+
+
+def try_group(
+    router: Router, group: Group, vdi: int, token: int, done: Callable[[bool], None]
+) -> None:
+    """Like `ask_group`, without the cost of a task. If a member is silent, `done` may never come.
+
+    After False, `ask_group` must find out what is wrong.
+    """
+    members = len(router.map.pools[group[0]][group[1]].sync)
+    links, accepted = _links_to_ask(router, group), []
+
+    def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
+        accepted.append(header is not None and header.status == Status.NOT_FOUND)
+        if len(accepted) == members:
+            done(all(accepted))
+
+    if links and len(links) == members:
+        _ask_each(router, group, links, answer, vdi, token)
+    else:
+        done(False)
+
+
+def _links_to_ask(router: Router, group: Group) -> list[Link]:
+    """Return those to a group's `sync` members; none if only etcd can speak for the group."""
+    pool, pg = group
+    links = [link for node in router.map.pools[pool][pg].sync if (link := router.link(node))]
+    return [] if router.map.mark(pool, pg).nodes else links
+
+
+def _ask_each(
+    router: Router, group: Group, links: list[Link], answer: Answer,
+    vdi: int, token: int, absent: int = 0,
+) -> None:  # fmt: skip
+    pool, pg = group
+    known = router.map.pools[pool][pg]
+    # Not the map's epoch: a member that lacks a later change of other groups would refuse that.
+    fields = {"epoch": known.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
+    flags = FLAG_READER if token else 0
+    for link in links:
+        link.request(Op.STAT, next_request(), answer, b"", flags=flags, oid=absent, **fields)

@@ -9,17 +9,21 @@ Always holds:
 - Whoever attaches a VDI waits out the leases that its fence may have missed: the holder's if that
   has not detached, and those of other readers (stored_reads.py) if a node is out.
 - A VDI that is not read is not checked.
+- While several VDIs are read, their leases first try a *quick check* together. It asks the same
+  question of the same members. If it fails or is late, the full check follows.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
+from weakref import WeakKeyDictionary
 
 import trio
 
 from sheepfs.core.errors import FencedError
-from sheepfs.net.epoch_checks import ask_members_or_etcd
+from sheepfs.net.epoch_checks import ask_members_or_etcd, try_group
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
@@ -27,6 +31,9 @@ from sheepfs.replication.stalls import why_silent
 READ_LEASE_S = 0.5
 READER_LEASE_S = 0.2
 """Of a mount that does not hold the VDI. Shorter, because far more attaches wait for it."""
+MOST_TOGETHER = 32
+"""No further lease is renewed early once so many share a step of the event loop."""
+QUICK_CHECK_S = 0.1
 
 
 class Lease:
@@ -46,6 +53,21 @@ class Lease:
         # Renewed halfway, so that a busy disk never waits.
         self.renew_at = checked_at + self._length_s / 2
         self.ends_at = checked_at + self._length_s
+
+
+class _Renewals:
+    """What the leases of one mount share."""
+
+    def __init__(self) -> None:
+        self.used: WeakKeyDictionary[ReadLease, None] = WeakKeyDictionary()
+        """Those that the read lane has used since their last check began."""
+        self.due: list[ReadLease] = []
+        """Those whose quick checks are about to begin."""
+        self.last_vdi: int | None = None
+        """Whose read has started the latest check."""
+
+
+_renewals: WeakKeyDictionary[trio.Nursery, _Renewals] = WeakKeyDictionary()
 
 
 class ReadLease(Lease):
@@ -75,6 +97,9 @@ class ReadLease(Lease):
         self._generation = generation
         self._waiting: list[Callable[[], None]] = []
         self._is_renewing = False
+        self._is_unanswered = False
+        """A member has yet to answer the latest quick check, so another would only lose time."""
+        self._renewals = _renewals.setdefault(nursery, _Renewals())
         self.begin(since)
         replicator.watch(self)
 
@@ -85,6 +110,10 @@ class ReadLease(Lease):
             read()
         else:
             self._waiting.append(read)
+
+    def note_use(self) -> None:
+        """Note that the read lane uses the lease, so that it may be renewed along with others."""
+        self._renewals.used[self] = None
 
     @property
     def free_until(self) -> float:
@@ -109,13 +138,69 @@ class ReadLease(Lease):
         return f"a read waits: {why}, and etcd does not answer"
 
     def _renew_soon(self) -> None:
-        if not self._is_renewing:
-            self._is_renewing = True
+        if self._is_renewing:
+            return
+        renewals, vdi = self._renewals, self._replicator.vdi
+        renewals.used.pop(self, None)
+        is_alone = not renewals.used and renewals.last_vdi in (None, vdi)
+        renewals.last_vdi = vdi
+        self._is_renewing = True
+        if is_alone:
             self._nursery.start_soon(self._renew)
+            return
+        if not renewals.due:
+            self._nursery.start_soon(self._renew_together)
+        renewals.due.append(self)
+        soon = trio.current_time() + self._length_s / 4
+        for other in [each for each in renewals.used if each.renew_at < soon]:
+            del renewals.used[other]
+            is_wanted = not (other._is_renewing or other._replicator.is_over)
+            if is_wanted and len(renewals.due) < MOST_TOGETHER:
+                other._is_renewing = True
+                renewals.due.append(other)
+
+    async def _renew_together(self) -> None:
+        """Full checks would each take two tasks, and end several runs of the read lane."""
+        due, self._renewals.due = self._renewals.due, []
+        left = {lease: len(lease._waiting) for lease in due}
+        began, ended = trio.current_time(), trio.Event()
+
+        def checked(lease: ReadLease, is_accepted: bool) -> None:
+            lease._is_unanswered = False
+            if is_accepted and lease in left:
+                lease._renewed(began, left.pop(lease))
+            if not (is_accepted and left):
+                ended.set()
+
+        try:
+            for lease in due:
+                if not lease._check_quickly(partial(checked, lease)):
+                    del left[lease]
+                    self._nursery.start_soon(lease._renew)
+            with trio.move_on_after(QUICK_CHECK_S if left else 0):
+                await ended.wait()
+            for lease in left:
+                self._nursery.start_soon(lease._renew)
+        finally:
+            left.clear()  # Later answers renew nothing.
+
+    def _check_quickly(self, done: Callable[[bool], None]) -> bool:
+        """Return whether a quick check has begun."""
+        holder = self._replicator
+        if self._is_unanswered or holder.is_over:
+            return False
+        self._is_unanswered, pool = True, self._pool()
+        group = pool, holder.vdi % len(holder.router.map.pools[pool])
+        try_group(holder.router, group, holder.vdi, holder.token, done)
+        return True
 
     async def _renew(self) -> None:
         began, covered = trio.current_time(), len(self._waiting)
         await ask_members_or_etcd(self._ask_members, self._ask_etcd)
+        self._renewed(began, covered)
+
+    def _renewed(self, began: float, covered: int) -> None:
+        """End a check, which began when the first `covered` reads were waiting."""
         self.begin(began)
         self._is_renewing = False
         ready, self._waiting = self._waiting[:covered], self._waiting[covered:]
