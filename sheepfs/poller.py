@@ -51,6 +51,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
     def __init__(self) -> None:
         self._epoll = self.epoll = select.epoll()
         self._wait: Wait = self._epoll.poll
+        self.prefers_lane = False
+        """The lane gets all that it can take, even in the rounds between trio's turns."""
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
         self._soon: deque[Callable[[], object]] = deque()
@@ -180,7 +182,10 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         """See trio.abc.Instrument. Tasks that keep trio busy must not hold up the handlers."""
-        if not self._has_polled:
+        if self.prefers_lane and not self._has_polled:
+            self.serve([])  # As before any run, nothing that was left to do may be pending.
+            self.serve(self._wait(0, _ROUND))
+        elif not self._has_polled:
             self.serve(self._epoll.poll(0, _ROUND))
         self._has_polled = False
 

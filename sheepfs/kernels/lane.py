@@ -188,6 +188,11 @@ class Run:
             self._streams[fd] = None if lease is None else Stream(fd, lease)
         return self._streams.get(fd)
 
+    def prefer_threads(self, prefers: bool) -> None:
+        """Choose who sends the next frames of the streams that are leased now."""
+        for each in filter(None, self._streams.values()):
+            each.prefers_threads = prefers
+
     def loop(self, epoll: select.epoll, timeout_s: float, serve: Callable[[int], bool]) -> Events:
         """Offer readable descriptors to `serve`; return the events that it has left to Python."""
         until, left = monotonic() + timeout_s, Events()

@@ -94,7 +94,9 @@ class _DeclinedError(Exception):
     """Only the node can tell."""
 
 
-class _Batch:
+class Batch:
+    """Ranges that are read together. Their records are looked up at once."""
+
     def __init__(self, node: Node, epoch: int, ranges: Ranges) -> None:
         if node.words.nbytes != layout.SIZE:
             raise ValueError("not a view")
@@ -108,6 +110,23 @@ class _Batch:
         self._stages = dict.fromkeys(self._shown, _COLD_PAGE)
         self._slots: dict[int, list[tuple[int, int]]] = {}
         self._data: Served = {}
+
+    def read_cached(self) -> None:
+        self.advance(_COLD_PAGE, _CACHED, _CACHED)
+
+    def read_from_drive(self) -> None:
+        self.advance(_COLD, _HINT, _HINT)
+        self.advance(_COLD_PAGE, _HINT, _HINT)
+        self.advance(_COLD_PAGE, _WAIT, _HINT)
+        self.advance(_COLD, _WAIT, _WAIT)
+
+    def cold_requests(self) -> int:
+        """Return the requests to the drive that the unread ranges need, as far as is known."""
+        return sum(
+            _split([address for address, _ in self._slots[key]])[1] if stage == _COLD else 1
+            for key, stage in self._stages.items()
+            if stage != _GOOD
+        )
 
     def advance(self, stage: int, for_pages: int, for_data: int) -> None:
         """Go on with the ranges that have got as far as `stage`."""
@@ -173,8 +192,8 @@ class _Batch:
 
 def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, /) -> Ranges:
     """Move ranges to `served`, or to the result if they need a `Reader`. The rest stay."""
-    batch = _Batch(node, epoch, ranges)
-    batch.advance(_COLD_PAGE, _CACHED, _CACHED)
+    batch = Batch(node, epoch, ranges)
+    batch.read_cached()
     batch.validate()
     batch.keep_slots()
     return batch.deliver(served)
@@ -189,15 +208,15 @@ class Reader:
 
     def __init__(self, node: Node, bell: int, /) -> None:
         self._node, self._bell = node, bell
-        self._new: SimpleQueue[tuple[int, _Batch] | None] = SimpleQueue()
-        self._ended: deque[tuple[int, _Batch]] = deque()
+        self._new: SimpleQueue[tuple[int, Batch] | None] = SimpleQueue()
+        self._ended: deque[tuple[int, Batch]] = deque()
 
     def start(self, number: int, epoch: int, ranges: Ranges, /) -> int:
         """Begin a batch, and return its requests to the drive. Only `collect` may change `ranges`.
 
         A range whose page of slots is not in memory counts as one request.
         """
-        batch = _Batch(self._node, epoch, ranges)
+        batch = Batch(self._node, epoch, ranges)
         requests = batch.reuse_slots()
         self._new.put((number, batch))
         return requests
@@ -208,10 +227,7 @@ class Reader:
         The drive gets all pages of a batch at once, and then all its data.
         """
         for number, batch in iter(self._new.get, None):
-            batch.advance(_COLD, _HINT, _HINT)
-            batch.advance(_COLD_PAGE, _HINT, _HINT)
-            batch.advance(_COLD_PAGE, _WAIT, _HINT)
-            batch.advance(_COLD, _WAIT, _WAIT)
+            batch.read_from_drive()
             batch.validate()
             self._ended.append((number, batch))
             os.eventfd_write(self._bell, 1)

@@ -42,7 +42,7 @@ typedef struct {
 } File;
 typedef struct {
     Run *run;
-    int (*answer)(Run *run, uint64_t unique, const void *data, size_t size);
+    int (*answer)(Run *run, uint64_t fh, uint64_t unique, const void *data, size_t size);
     PyObject *numbers;
     PyObject *lease; /* NULL if the run takes only reads. */
     PyObject *new_write, *new_commit, *links, *files, *flights, *unsent;
@@ -100,7 +100,7 @@ static File *file_of(Commits *commits, uint64_t fh) {
 
 static void reply_to(Commits *commits, File *file, uint64_t unique, uint64_t size, uint64_t began_ns) {
     struct fuse_write_out written = {.size = (uint32_t)size};
-    if (is_sound() && commits->answer(commits->run, unique, &written, size ? sizeof written : 0) == 1)
+    if (is_sound() && commits->answer(commits->run, file->fh, unique, &written, size ? sizeof written : 0) == 1)
         append_new(file->done, tuple_of(2, (uint64_t[]){size, (uint64_t)now_ns() - began_ns}));
 }
 

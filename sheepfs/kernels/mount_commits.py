@@ -117,7 +117,11 @@ class Commits:
     """
 
     def __init__(
-        self, run: Run, shared: Shared, numbers: Iterator[int], answer: Callable[[int, bytes], None]
+        self,
+        run: Run,
+        shared: Shared,
+        numbers: Iterator[int],
+        answer: Callable[[int, int, bytes], None],
     ) -> None:
         self._run, self._shared, self._numbers, self._answer = run, shared, numbers, answer
         self._leases: dict[int, FileLease | None] = {}
@@ -144,7 +148,7 @@ class Commits:
             if not (file := self._cache(fh, offset, request[_WRITE.size :])):
                 return False
             if not flags & os.O_DSYNC:
-                self._reply(file, unique, size, began_ns)
+                self._reply(file, fh, unique, size, began_ns)
                 return True
         elif op != _FUSE_FSYNC or not (file := self._lease(fh)):
             return False
@@ -159,8 +163,8 @@ class Commits:
             self._run.is_ending = True
         return size > 0
 
-    def _reply(self, file: FileLease, unique: int, size: int, began_ns: int) -> None:
-        self._answer(unique, _WRITTEN.pack(size) if size else b"")
+    def _reply(self, file: FileLease, fh: int, unique: int, size: int, began_ns: int) -> None:
+        self._answer(fh, unique, _WRITTEN.pack(size) if size else b"")
         file.done.append((size, monotonic_ns() - began_ns))
 
     def _cache(self, fh: int, offset: int, data: memoryview) -> FileLease | None:
@@ -265,7 +269,7 @@ class Commits:
             return False
         del self._shared.flights[commit]
         file.disk.unflushed.note_all_durable()
-        self._reply(file, commit.unique, commit.size, commit.began_ns)
+        self._reply(file, commit.fh, commit.unique, commit.size, commit.began_ns)
         return True
 
 

@@ -2,9 +2,11 @@
 #include "lane.h"
 
 #include <linux/fuse.h>
+#include <sys/eventfd.h>
 #include <sys/uio.h>
 
 enum { BURST = 32, LARGE = 32 << 10, REQUEST_COST = 8 << 10, LOCAL = -1 };
+enum { STREAM_PRICE = 4, MOST_CREDIT = 32 };
 enum { FH, FD, BEGAN_NS, LEFT, ITS_READS, CALLBACK };
 enum { FIRST_ID, FIRST_PLACE, POOL, CAPACITY };
 /* As in sheepfs/core/geometry.py. */
@@ -36,6 +38,16 @@ typedef struct {
     Row rows[MAX_READS];
     Read reads[BURST];
 } Frame;
+/* The `READ` of io_threads.py. */
+typedef struct {
+    uint64_t fh, unique, offset, size, began_ns, oid;
+} ThreadRead;
+/* The twin's `Offload`, and what the run has done with it. */
+typedef struct {
+    PyObject *threads; /* NULL if the run has none. */
+    PyObject *busy, *files_of, *left;
+    int bell, crowd, is_crowded, is_muted, needs_flush;
+} Offload;
 typedef struct {
     Run run;
     int device, disk_count, frame_count, is_lone;
@@ -45,10 +57,12 @@ typedef struct {
     Disk disks[MOST_LEASES];
     Frame frames[BURST];
     Commits commits;
+    Offload offload;
 } Mount;
 
 static PyObject *append_name, *replicas_name, *early_name, *fd_name, *describe_layer;
 static PyObject *read_local_name, *collect_local_name;
+static PyObject *read_name, *reply_name, *flush_name, *collect_name;
 
 /* Returns an open file's disk if Python leases it; else NULL, perhaps with an exception. */
 static Disk *disk_of(Mount *mount, uint64_t fh, int is_large) {
@@ -106,9 +120,7 @@ static int find_row(Disk *disk, uint64_t offset, size_t blocks, Row *row) {
     uint64_t index = offset / OBJECT, layer;
     if (offset / BLOCK + blocks > disk->size / BLOCK || now_ns() > disk->until_ns) return 0;
     PyObject *page = get_by_number(disk->pages, index / PAGE_ENTRIES);
-    if (!page || contains(disk->creating, index) || contains(disk->unstored, index) ||
-        offset == disk->stream_end || contains(disk->ends, offset))
-        return missing();
+    if (!page || contains(disk->creating, index) || contains(disk->unstored, index)) return missing();
     if (take_number(PySequence_GetItem(page, index % PAGE_ENTRIES), &layer) < 0) return -1;
     if (layer != disk->layer && use_layer(disk, layer) < 0) return -1;
     if (!layer || !disk->group_count || offset >= disk->of_layer[CAPACITY]) return 0;
@@ -165,6 +177,29 @@ static void add_read(Frame *frame, Read read, Row row) {
 
 static Row first_row(const Frame *frame, const Read *read) { return frame->rows[__builtin_ctzll(read->rows)]; }
 
+static int is_random(const Mount *mount, const Disk *disk, uint64_t offset) {
+    int continues = offset == disk->stream_end || contains(disk->ends, offset);
+    PyObject *found = mount->offload.threads ? get_by_number(mount->offload.busy, disk->fh) : NULL;
+    long credit = found ? PyLong_AsLong(found) : 0;
+    if (PyErr_Occurred()) return -1;
+    if (!found) return !continues;
+    int is_stream = continues && credit < STREAM_PRICE;
+    credit = Py_MAX(-MOST_CREDIT, Py_MIN(credit + (continues ? -STREAM_PRICE : 1), MOST_CREDIT));
+    return put_by_number(mount->offload.busy, disk->fh, PyLong_FromLong(credit)) < 0 ? -1 : !is_stream;
+}
+
+/* Like `frame_for`, and finds the row of the read's first block. */
+static Frame *route_read(Mount *mount, Disk *disk, uint64_t offset, size_t blocks, Row *row) {
+    if (find_row(disk, offset, blocks, row) < 1) return NULL;
+    PyObject *group = tuple_of(2, (uint64_t[]){row->pool, row->pg});
+    PyObject *links = group ? Py_XNewRef(PyDict_GetItemWithError(disk->sources, group)) : NULL;
+    if (!links && !PyErr_Occurred()) links = PyObject_CallObject(disk->find_sources, group);
+    Frame *frame = links ? frame_for(mount, disk, links, offset / OBJECT, blocks) : NULL;
+    Py_XDECREF(group);
+    Py_XDECREF(links);
+    return frame;
+}
+
 static int take_read(Mount *mount, size_t length) {
     struct {
         struct fuse_in_header header;
@@ -177,13 +212,8 @@ static int take_read(Mount *mount, size_t length) {
     if (!blocks || blocks > MAX_READS || offset % OBJECT + size > OBJECT) return 0;
     Row row = {0};
     Disk *disk = disk_of(mount, request.read.fh, size > LARGE);
-    if (!disk || disk->room <= 0 || find_row(disk, offset, blocks, &row) < 1) return missing();
-    PyObject *group = tuple_of(2, (uint64_t[]){row.pool, row.pg});
-    PyObject *links = group ? Py_XNewRef(PyDict_GetItemWithError(disk->sources, group)) : NULL;
-    if (!links && !PyErr_Occurred()) links = PyObject_CallObject(disk->find_sources, group);
-    Frame *frame = links ? frame_for(mount, disk, links, offset / OBJECT, blocks) : NULL;
-    Py_XDECREF(group);
-    Py_XDECREF(links);
+    if (!disk || disk->room <= 0 || is_random(mount, disk, offset) < 1) return missing();
+    Frame *frame = route_read(mount, disk, offset, blocks, &row);
     /* The limits come last, because they count the read. */
     if (!frame || is_admitted(disk, size) < 1) return missing();
     if (!frame->read_count) mount->frame_count++;
@@ -202,6 +232,17 @@ static int add_flight(Mount *mount, uint64_t number, const Frame *frame, int fd,
     return put_by_number(mount->flights, number, flight) < 0 ? -1 : 1;
 }
 
+static int is_offloaded(const Mount *mount, uint64_t fh) {
+    return mount->offload.is_crowded && get_by_number(mount->offload.busy, fh);
+}
+
+/* For the result of a call that offers a request to the threads. */
+static int is_handed_over(Mount *mount, PyObject *result) {
+    int is_taken = result == Py_True;
+    mount->offload.needs_flush |= is_taken;
+    return succeeded(result) < 0 ? -1 : is_taken;
+}
+
 static int send_reads(Mount *mount, Frame *frame, int64_t began_ns) {
     const Disk *disk = frame->disk;
     uint64_t number;
@@ -215,12 +256,23 @@ static int send_reads(Mount *mount, Frame *frame, int64_t began_ns) {
         header.span = (uint32_t)unreported;
         header.flags |= FLAG_SHOW;
     }
-    if (send_frame(&mount->run, frame->stream, &header, frame->rows, frame->row_count * sizeof(Row)) < 0)
-        return -1;
+    size_t size = frame->row_count * sizeof(Row);
+    int status = is_offloaded(mount, disk->fh) ? queue_frame(frame->stream, &header, frame->rows, size)
+                                               : send_frame(&mount->run, frame->stream, &header, frame->rows, size);
+    if (status < 0) return -1;
     return add_flight(mount, number, frame, frame->stream->fd, began_ns);
 }
 
-static int answer_kernel(Mount *mount, uint64_t unique, const void *data, size_t size) {
+static int reply_in_thread(Mount *mount, uint64_t unique, const void *data, size_t size) {
+    PyObject *method = PyObject_GetAttr(mount->offload.threads, reply_name);
+    int status = method ? is_handed_over(mount, PyObject_CallFunction(method, "ky#", unique, data, size)) : -1;
+    Py_XDECREF(method);
+    return status;
+}
+
+static int answer_kernel(Mount *mount, uint64_t fh, uint64_t unique, const void *data, size_t size) {
+    int status = is_offloaded(mount, fh) ? reply_in_thread(mount, unique, data, size) : missing();
+    if (status) return status;
     struct fuse_out_header reply = {.len = (uint32_t)(sizeof reply + size), .unique = unique};
     struct iovec parts[] = {{&reply, sizeof reply}, {(void *)data, size}};
     mount->answered += writev(mount->device, parts, 2) > 0;
@@ -239,7 +291,7 @@ static int answer_served(Mount *mount, Disk *disk, PyObject *served, uint64_t be
     for (Py_ssize_t at = 0; PyDict_Next(served, &at, &key, &value); count++) {
         Py_buffer data;
         if (to_number(key, &unique) < 0 || PyObject_GetBuffer(value, &data, PyBUF_SIMPLE) < 0) return -1;
-        int status = answer_kernel(mount, unique, data.buf, (size_t)data.len);
+        int status = answer_kernel(mount, disk->fh, unique, data.buf, (size_t)data.len);
         size += (uint64_t)data.len;
         PyBuffer_Release(&data);
         if (status < 0) return -1;
@@ -286,6 +338,65 @@ static int read_local(Mount *mount, Frame *frame, int64_t began_ns) {
     return status;
 }
 
+/* Leaves in the frame only the reads that the threads do not take. */
+static int read_in_threads(Mount *mount, Frame *frame, int64_t began_ns) {
+    PyObject *files = PyObject_CallFunctionObjArgs(mount->offload.files_of, frame->node, NULL);
+    PyObject *method = files ? PyObject_GetAttr(mount->offload.threads, read_name) : NULL;
+    int status = method ? 1 : -1;
+    size_t count = frame->read_count;
+    frame->read_count = frame->row_count = 0;
+    for (const Read *read = frame->reads; status >= 0 && read < frame->reads + count; read++) {
+        Row row = first_row(frame, read);
+        ThreadRead packed = {frame->disk->fh, read->unique, read->offset, read->size, (uint64_t)began_ns, row.oid};
+        PyObject *result = PyObject_CallFunction(method, "OIy#", files, frame->disk->epoch, &packed, sizeof packed);
+        if (!(status = is_handed_over(mount, result))) add_read(frame, *read, row);
+    }
+    Py_XDECREF(files);
+    Py_XDECREF(method);
+    return status < 0 ? -1 : 1;
+}
+
+/* Returns the disk of a read that the threads have ended; else NULL, perhaps with an exception. */
+static Disk *unpack_read(Mount *mount, PyObject *packed, ThreadRead *read) {
+    if (PyBytes_Size(packed) != sizeof *read) return (Disk *)PyErr_Format(PyExc_ValueError, "not a read");
+    memcpy(read, PyBytes_AsString(packed), sizeof *read);
+    return read->size && read->size <= MAX_READS * BLOCK ? disk_of(mount, read->fh, read->size > LARGE) : NULL;
+}
+
+static int ask_node(Mount *mount, PyObject *given_back) {
+    ThreadRead read;
+    Row row = {0};
+    Disk *disk = unpack_read(mount, given_back, &read);
+    mount->frame_count = 0;
+    Frame *frame = disk ? route_read(mount, disk, read.offset, read.size / BLOCK, &row) : NULL;
+    if (!frame) {
+        mount->run.is_ending = 1;
+        return PyErr_Occurred() ? -1 : append_new(mount->offload.left, Py_NewRef(given_back));
+    }
+    add_read(frame, (Read){read.unique, read.offset, read.size, 0}, row);
+    return send_reads(mount, frame, (int64_t)read.began_ns);
+}
+
+static int collect_threads(Mount *mount) {
+    Offload *offload = &mount->offload;
+    if (!offload->is_muted && offload->bell >= 0) {
+        offload->is_muted = 1;
+        if (succeeded(PyObject_CallMethod(offload->threads, "mute", "O", Py_True)) < 0) return -1;
+    }
+    PyObject *served, *given_back, *both = PyObject_CallMethodObjArgs(offload->threads, collect_name, NULL);
+    int status = both && PyArg_ParseTuple(both, "O!O!", &PyList_Type, &served, &PyList_Type, &given_back) ? 1 : -1;
+    for (Py_ssize_t i = 0; status == 1 && i < PyList_Size(served); i++) {
+        ThreadRead read;
+        Disk *disk = unpack_read(mount, PyList_GetItem(served, i), &read);
+        if (disk) disk->room += REQUEST_COST + (int64_t)read.size;
+        else if (PyErr_Occurred()) status = -1;
+    }
+    for (Py_ssize_t i = 0; status == 1 && i < PyList_Size(given_back); i++)
+        status = ask_node(mount, PyList_GetItem(given_back, i));
+    Py_XDECREF(both);
+    return status;
+}
+
 /* Returns the size of the next request, 0 if there is none, or -1 with an exception. */
 static Py_ssize_t next_request(Mount *mount) {
     if (mount->receive == Py_None) {
@@ -299,8 +410,8 @@ static Py_ssize_t next_request(Mount *mount) {
     return length;
 }
 
-static int answer_change(Run *run, uint64_t unique, const void *data, size_t size) {
-    return answer_kernel((Mount *)run, unique, data, size);
+static int answer_change(Run *run, uint64_t fh, uint64_t unique, const void *data, size_t size) {
+    return answer_kernel((Mount *)run, fh, unique, data, size);
 }
 
 static int take_change(Mount *mount, Py_ssize_t length) {
@@ -310,23 +421,37 @@ static int take_change(Mount *mount, Py_ssize_t length) {
     return status;
 }
 
+/* The body of each request that the lane takes begins with its file handle. */
+static uint64_t fh_in_buffer(const Mount *mount) {
+    return load_number((char *)mount->buffer.buf + sizeof(struct fuse_in_header), sizeof(uint64_t));
+}
+
 static int take_burst(Mount *mount) {
+    Offload *offload = &mount->offload;
+    if (offload->threads && collect_threads(mount) < 0) return -1;
     Py_ssize_t taken = mount->taken;
     int64_t began_ns = now_ns();
-    int most = mount->is_lone ? 1 : BURST;
+    int most = mount->is_lone && !offload->threads ? 1 : BURST;
+    int has_quiet = 0;
     mount->frame_count = mount->is_lone = 0;
     for (int i = 0; i < most && !mount->left_bytes; i++) {
         Py_ssize_t length = next_request(mount);
         if (!length) break;
+        if (i + 1 == offload->crowd) offload->is_crowded = 1;
         int status = length < 0 ? -1 : take_read(mount, (size_t)length);
         if (!status) status = take_change(mount, length);
         if (status < 0) return -1;
         if (!status) mount->left_bytes = length;
+        else if (offload->threads) has_quiet |= !get_by_number(offload->busy, fh_in_buffer(mount));
     }
     for (Frame *frame = mount->frames; frame < mount->frames + mount->frame_count; frame++) {
-        if (frame->node && read_local(mount, frame, began_ns) < 0) return -1;
+        if (frame->node && is_offloaded(mount, frame->disk->fh) && read_in_threads(mount, frame, began_ns) < 0)
+            return -1;
+        if (frame->node && frame->read_count && read_local(mount, frame, began_ns) < 0) return -1;
         if (frame->read_count && send_reads(mount, frame, began_ns) < 0) return -1;
     }
+    for (int i = 0; i < mount->run.stream_count; i++)
+        mount->run.streams[i].prefers_threads = offload->is_crowded && !has_quiet;
     /* If the device has failed, Python meets the same error. */
     return mount->taken > taken && !mount->left_bytes;
 }
@@ -387,7 +512,7 @@ static int take_reply(Run *run, Stream *stream, const Header *header, const char
     if (!disk) return missing();
     const char *data = frame + sizeof *header;
     for (int i = 0; i < count; data += reads[i++].size)
-        if (answer_kernel(mount, reads[i].unique, data, reads[i].size) < 0) return -1;
+        if (answer_kernel(mount, disk->fh, reads[i].unique, data, reads[i].size) < 0) return -1;
     if (count_answers(mount, disk, (uint64_t)count, size, its[BEGAN_NS]) < 0) return -1;
     if (served != its[LEFT]) return set_number(flight, LEFT, its[LEFT] ^ served);
     return end_flight(mount, header->request, packed);
@@ -419,8 +544,9 @@ static int collect_local(Mount *mount, int fd) {
     return status;
 }
 
-static int serve_descriptor(Run *run, int fd) {
-    Mount *mount = (Mount *)run;
+static int take_from(Mount *mount, int fd) {
+    Run *run = &mount->run;
+    if (fd == mount->offload.bell) return eventfd_read(fd, &(eventfd_t){0}) ? 0 : collect_threads(mount);
     if (fd == mount->device) return take_burst(mount);
     if (!mount->commits.lease && PyDict_Size(mount->flights) <= 0) return missing();
     Stream *stream = stream_of(run, fd, Py_None);
@@ -428,13 +554,30 @@ static int serve_descriptor(Run *run, int fd) {
     return PyErr_Occurred() ? -1 : collect_local(mount, fd);
 }
 
+static int serve_descriptor(Run *run, int fd) {
+    Offload *offload = &((Mount *)run)->offload;
+    int status = take_from((Mount *)run, fd);
+    if (status < 0 || !offload->needs_flush) return status;
+    offload->needs_flush = 0;
+    return succeeded(PyObject_CallMethodObjArgs(offload->threads, flush_name, NULL)) < 0 ? -1 : status;
+}
+
+/* A converter for PyArg_ParseTuple. */
+static int to_offload(PyObject *given, void *result) {
+    Offload *offload = result;
+    return given == Py_None || PyArg_ParseTuple(given, "OiiO!OO!", &offload->threads, &offload->bell, &offload->crowd,
+                                                &PyDict_Type, &offload->busy, &offload->files_of, &PyList_Type,
+                                                &offload->left);
+}
+
 static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *args) {
     Mount mount; /* Not cleared as a whole: most runs use little of it. */
     PyObject *epoll, *commits = Py_None;
     double timeout_s;
-    if (!PyArg_ParseTuple(args, "OdO(iw*OOOOO)|O:serve", &epoll, &timeout_s, &mount.run.side,
+    mount.offload = (Offload){.bell = -1};
+    if (!PyArg_ParseTuple(args, "OdO(iw*OOOOO)|OO&:serve", &epoll, &timeout_s, &mount.run.side,
                           &mount.device, &mount.buffer, &mount.receive, &mount.forget,
-                          &mount.numbers, &mount.flights, &mount.done, &commits))
+                          &mount.numbers, &mount.flights, &mount.done, &commits, to_offload, &mount.offload))
         return NULL;
     mount.taken = mount.answered = mount.left_bytes = mount.disk_count = mount.is_lone = 0;
     mount.commits.run = &mount.run;
@@ -463,6 +606,10 @@ PyMODINIT_FUNC PyInit__mount_lane(void) {
         !(early_name = PyUnicode_InternFromString("early")) ||
         !(read_local_name = PyUnicode_InternFromString("read_local")) ||
         !(collect_local_name = PyUnicode_InternFromString("collect_local")) ||
+        !(read_name = PyUnicode_InternFromString("read")) ||
+        !(reply_name = PyUnicode_InternFromString("reply")) ||
+        !(flush_name = PyUnicode_InternFromString("flush")) ||
+        !(collect_name = PyUnicode_InternFromString("collect")) ||
         !(fd_name = PyUnicode_InternFromString("fd")))
         return NULL;
     return PyModule_Create(&module);

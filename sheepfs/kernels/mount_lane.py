@@ -43,7 +43,7 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
-from sheepfs.kernels import mount_commits
+from sheepfs.kernels import io_threads, mount_commits
 from sheepfs.kernels.lane import MOST_LEASES, Events, Run, Stream, Streams
 from sheepfs.kernels.local_blocks import Ranges, Served
 
@@ -58,8 +58,14 @@ FH, FD, BEGAN_NS, LEFT, READS, CALLBACK = range(6)
 of its unanswered rows. `CALLBACK` is None, or what Python has entered as pending for it."""
 LOCAL = -1
 """The `FD` of a flight that waits for a drive of this host."""
+STREAM_PRICE = 4
+MOST_CREDIT = 32
+"""Some random reads continue an earlier one by chance, and each would end the run. So a busy disk
+pays `STREAM_PRICE` of its credit to keep such a read in the lane. All its other reads earn 1."""
 _FUSE_READ = 15
 _REQUEST = struct.Struct("=4xIQ24xQQI20x")
+_FH = struct.Struct("=40xQ")
+"""The body of each request that the lane takes begins with its file handle."""
 _REPLY = struct.Struct("=I4xQ")
 
 
@@ -143,6 +149,22 @@ class Shared(NamedTuple):
     """Gets the file handle, the number of reads, their bytes and nanoseconds, for each reply."""
 
 
+class Offload(NamedTuple):
+    """What a run may hand to the mount's I/O threads."""
+
+    threads: io_threads.Threads
+    bell: int
+    """Their eventfd; -1 if Python must hear it, because requests wait for their reads to end."""
+    crowd: int
+    """The run uses them once it has found so many requests in one burst."""
+    busy: dict[int, int]
+    """The open files that they may work for, each with its credit (see `STREAM_PRICE`)."""
+    files_of: Callable[[Any], io_threads.Files]
+    """Takes a local node."""
+    left: list[bytes]
+    """Gets the reads that they give back, if the run cannot send them to a node."""
+
+
 @lru_cache(maxsize=4096)
 def describe_layer(layer: int) -> tuple[int, int, int, int]:
     """Return id, place and pool of a layer's first data object, and the layer's capacity in bytes.
@@ -164,6 +186,7 @@ def serve(
     side: Side,
     shared: Shared,
     commits: mount_commits.Shared | None = None,
+    offload: Offload | None = None,
     /,
 ) -> tuple[Events, int, int, int]:
     """Make one run. With `commits`, it takes writes and flushes too.
@@ -171,7 +194,7 @@ def serve(
     Returns the events that are left to Python, how many requests were taken, how many replies the
     kernel has accepted, and the size of a request that is left in the buffer (or 0).
     """
-    mount = _Mount(side, shared, commits)
+    mount = _Mount(side, shared, commits, offload)
     events = mount.run.loop(epoll, timeout_s, mount.serve)
     return events, mount.taken, mount.answered, mount.left_bytes
 
@@ -183,12 +206,12 @@ class _Disk:
 
     def object_at(self, offset: int, length: int) -> int:
         """Return the id of the object that a range may be read from, or 0."""
-        until_ns, size, pages, creating, unstored, stream_end, ends = self.map
+        until_ns, size, pages, creating, unstored, _, _ = self.map
         index = offset // OBJECT_SIZE
         page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
         if (
             page is None or offset + length > size or monotonic_ns() > until_ns
-            or index in creating or index in unstored or offset == stream_end or offset in ends
+            or index in creating or index in unstored
             or not (layer := page[index % MAP_ENTRIES_PER_BLOCK]) or offset >= capacity_of(layer)
         ):  # fmt: skip
             return 0
@@ -212,7 +235,14 @@ class _Frame(NamedTuple):
 
 
 class _Mount:
-    def __init__(self, side: Side, shared: Shared, commits: mount_commits.Shared | None) -> None:
+    def __init__(
+        self,
+        side: Side,
+        shared: Shared,
+        commits: mount_commits.Shared | None,
+        offload: Offload | None,
+    ) -> None:
+        self._offload, self._is_crowded = offload, False
         self.run = Run(side)
         self._commits = None
         if commits:
@@ -225,6 +255,16 @@ class _Mount:
         time, so the next read is sent without first asking the device for more."""
 
     def serve(self, fd: int) -> bool:
+        is_served = self._take_from(fd)
+        if self._offload:
+            self._offload.threads.flush()
+        return is_served
+
+    def _take_from(self, fd: int) -> bool:
+        if self._offload and fd == self._offload.bell:
+            os.eventfd_read(fd)
+            self._collect_threads(self._offload)
+            return True
         if fd == self._shared.device:
             return self._take_burst()
         if not (self._shared.flights or self._commits):
@@ -243,29 +283,74 @@ class _Mount:
         return self._disks.get((fh, is_large))
 
     def _take_burst(self) -> bool:
+        if self._offload:
+            self._collect_threads(self._offload)
         device, buffer, receive = self._shared[:3]
         frames: list[_Frame] = []
+        files: set[int] = set()
         began_ns, taken = monotonic_ns(), self.taken
-        most = 1 if self._is_lone else BURST
+        most = 1 if self._is_lone and not self._offload else BURST
         self._is_lone = False
-        for _ in range(most):
+        for count in range(1, most + 1):
             length = None
             with suppress(OSError):
                 length = receive() if receive else os.readv(device, (buffer,))
+            if length and self._offload and count == self._offload.crowd:
+                self._is_crowded = True
             if not length or not (self._take_read(length, frames) or self._take_change(length)):
                 self.left_bytes = length or 0
                 break
+            files.add(_FH.unpack_from(buffer)[0])
         for frame in frames:
-            if node := frame.disk.objects.local.get(frame.link):
+            node = frame.disk.objects.local.get(frame.link)
+            if node and (offload := self._offload_for(frame.disk.fh)):
+                self._read_in_threads(offload, frame, node, began_ns)
+            if node and frame.reads:
                 self._read_local(frame, node, began_ns)
             if frame.reads:
                 self._send(frame, node, began_ns)
+        self.run.prefer_threads(self._is_crowded and all(map(self._offload_for, files)))
         return self.taken > taken and not self.left_bytes
 
     def _take_change(self, length: int) -> bool:
         is_taken = bool(self._commits and self._commits.take_request(self._shared.buffer[:length]))
         self.taken += is_taken
         return is_taken
+
+    def _offload_for(self, fh: int) -> Offload | None:
+        offload = self._offload
+        return offload if offload and self._is_crowded and fh in offload.busy else None
+
+    def _read_in_threads(self, offload: Offload, frame: _Frame, node: Any, began_ns: int) -> None:
+        """Leave in the frame only the reads that the threads do not take."""
+        files, disk = offload.files_of(node), frame.disk
+        for read in frame.reads.copy():
+            packed = io_threads.READ.pack(disk.fh, *read[:3], began_ns, read.oid)
+            if offload.threads.read(files, disk.objects.epoch, packed):
+                frame.reads.remove(read)
+
+    def _collect_threads(self, offload: Offload) -> None:
+        # A run that has been woken ends soon, and Python then collects the rest.
+        offload.threads.mute(offload.bell >= 0)
+        served, given_back = offload.threads.collect()
+        for fh, _, _, size, _, _ in map(io_threads.READ.unpack, served):
+            if disk := self._disk(fh, size > LARGE):
+                disk.room += REQUEST_COST + size
+        for packed in given_back:
+            if not self._ask_node(packed):
+                offload.left.append(packed)
+                self.run.is_ending = True
+
+    def _ask_node(self, given_back: bytes) -> bool:
+        """The read has its room and is counted, but its lease may have changed."""
+        fh, unique, offset, size, began_ns, _ = io_threads.READ.unpack(given_back)
+        disk = self._disk(fh, size > LARGE)
+        if not disk or not (routed := self._route([], disk, unique, offset, size)):
+            return False
+        frame, read = routed
+        frame.reads.append(read)
+        self._send(frame, disk.objects.local.get(frame.link), began_ns)
+        return True
 
     def _read_local(self, frame: _Frame, node: Any, began_ns: int) -> None:
         """Leave in the frame only the reads that need the node."""
@@ -286,7 +371,8 @@ class _Mount:
             for start in range(read.offset, read.offset + read.size, BLOCK_SIZE)
         ]
         show, span = (FLAG_SHOW, node.take_unreported()) if node else (0, 0)
-        frame.stream.send(
+        send = frame.stream.queue if self._offload_for(frame.disk.fh) else frame.stream.send
+        send(
             Op.READS, number, b"".join(rows), epoch=objects.epoch, vdi=objects.vdi,
             token=objects.token, flags=objects.flags | show, span=span,
         )  # fmt: skip
@@ -306,29 +392,46 @@ class _Mount:
         if length < _REQUEST.size:
             return False
         op, unique, fh, offset, size = _REQUEST.unpack_from(self._shared.buffer)
-        index, within = divmod(offset, OBJECT_SIZE)
-        most = min(MAX_READS * BLOCK_SIZE, OBJECT_SIZE - within)
+        most = min(MAX_READS * BLOCK_SIZE, OBJECT_SIZE - offset % OBJECT_SIZE)
         if op != _FUSE_READ or (offset | size) % BLOCK_SIZE or not 0 < size <= most:
             return False
         disk = self._disk(fh, size > LARGE)
-        if not disk or disk.room <= 0 or not (oid := disk.object_at(offset, size)):
+        if not disk or disk.room <= 0 or not self._is_random(disk, offset):
             return False
-        objects, pool = disk.objects, pool_of(oid)
-        if not (groups := objects.pools.get(pool)):
-            return False
-        group = pool, pg_of(oid, len(groups))
-        links = objects.sources[group] if group in objects.sources else objects.find_sources(*group)
-        frame = self._frame_for(frames, disk, links, index, size // BLOCK_SIZE)
+        routed = self._route(frames, disk, unique, offset, size)
         # The limits come last, because they count the read.
-        if frame is None or (disk.admit and not disk.admit(size)):
+        if routed is None or (disk.admit and not disk.admit(size)):
             return False
+        frame, read = routed
         if not frame.reads:
             frames.append(frame)
-        frame.reads.append(_Read(unique, offset, size, oid, group))
+        frame.reads.append(read)
         disk.map.ends.append(offset + size)
         disk.room -= REQUEST_COST + size
         self.taken += 1
         return True
+
+    def _is_random(self, disk: _Disk, offset: int) -> bool:
+        continues = offset == disk.map.stream_end or offset in disk.map.ends
+        if not self._offload or (credit := self._offload.busy.get(disk.fh)) is None:
+            return not continues
+        change = -STREAM_PRICE if continues else 1
+        self._offload.busy[disk.fh] = max(-MOST_CREDIT, min(credit + change, MOST_CREDIT))
+        return not continues or credit >= STREAM_PRICE
+
+    def _route(
+        self, frames: list[_Frame], disk: _Disk, unique: int, offset: int, size: int
+    ) -> tuple[_Frame, _Read] | None:
+        """Return a read and the frame that it may join; None if its lease does not cover it."""
+        if not (oid := disk.object_at(offset, size)):
+            return None
+        objects, pool = disk.objects, pool_of(oid)
+        if not (groups := objects.pools.get(pool)):
+            return None
+        group = pool, pg_of(oid, len(groups))
+        links = objects.sources[group] if group in objects.sources else objects.find_sources(*group)
+        frame = self._frame_for(frames, disk, links, offset // OBJECT_SIZE, size // BLOCK_SIZE)
+        return (frame, _Read(unique, offset, size, oid, group)) if frame else None
 
     def _frame_for(
         self, frames: list[_Frame], disk: _Disk, links: tuple[Any, ...], index: int, blocks: int
@@ -387,11 +490,13 @@ class _Mount:
     def _answer_kernel(self, disk: _Disk, served: Mapping[int, Buffer], began_ns: int) -> None:
         shared, size = self._shared, sum(map(len, served.values()))
         for unique, data in served.items():
-            self._reply(unique, data)
+            self._reply(disk.fh, unique, data)
         disk.room += len(served) * REQUEST_COST + size
         shared.done.append((disk.fh, len(served), size, monotonic_ns() - began_ns))
 
-    def _reply(self, unique: int, data: Buffer) -> None:
+    def _reply(self, fh: int, unique: int, data: Buffer) -> None:
+        if (offload := self._offload_for(fh)) and offload.threads.reply(unique, bytes(data)):
+            return
         with suppress(OSError):  # The request was interrupted, or the mount is gone.
             os.write(self._shared.device, _REPLY.pack(_REPLY.size + len(data), unique) + data)
             self.answered += 1

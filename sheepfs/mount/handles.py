@@ -178,6 +178,8 @@ class Handles:
     def __init__(self, namespace: Namespace, nursery: trio.Nursery, journal: Journal) -> None:
         self.interrupts = Interrupts()
         self.by_fh: dict[int, Handle] = {}
+        self.on_removed: list[Callable[[int], None]] = []
+        """Are told the handle of each file that is closed or fenced."""
         self.nodes: dict[int, Node] = {}
         self.unattached: set[int] = set()
         self.processes = Processes()
@@ -315,6 +317,8 @@ class Handles:
 
     def _remove(self, handle: Handle) -> Node:
         node = self.by_fh.pop(handle.fh).node
+        for on_removed in self.on_removed:
+            on_removed(handle.fh)
         handle.may_change = False
         self._journal.change({FILES: {str(handle.fh): None}})
         node.handles -= 1

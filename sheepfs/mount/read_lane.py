@@ -24,6 +24,7 @@ from sheepfs.kernels.mount_lane import CALLBACK, FD, FH, LEFT, LOCAL, READ, READ
 from sheepfs.mount.commit_lane import CommitLane
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle
+from sheepfs.mount.io_threads import IoThreads
 from sheepfs.mount.lanes import LARGE
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import Link
@@ -32,6 +33,9 @@ from sheepfs.replication.local_segments import Answer, LocalNode
 from sheepfs.replication.read_batches import ReadsFrame
 from sheepfs.scheduler import REQUEST_COST, Turn
 
+RUN_PRICE = 8
+"""With several busy disks, a new run costs about as much as so many requests do in Python."""
+MOST_LEAD = 8 * RUN_PRICE
 _serve = kernels.pick(mount_lane.serve)
 
 
@@ -54,13 +58,17 @@ class ReadLane:
         files: dict[int, Handle],
         requests: Requests,
         on_run: Callable[[int, int, int], None],
+        threads: IoThreads | None = None,
     ) -> None:
+        self._threads = threads
         self._poller = poller
         self._epoll = poller.epoll
         self._shared = shared
         self._files = files
         self._requests = requests
         self._on_run = on_run
+        self._lead = 0
+        """The requests that recent runs have taken, less `RUN_PRICE` for each that they left."""
         self._links: dict[int, Link] = {}
         """Those that the lane has sent on, by descriptor."""
         self._nodes: dict[int, LocalNode] = {}
@@ -117,18 +125,25 @@ class ReadLane:
     def _forget_sources(self) -> None:
         self._links.clear()
         self._nodes.clear()
+        self._poller.prefers_lane = False
 
     def _run(self, timeout_s: float, _: int) -> Events:
+        offload = self._threads.offer() if self._threads else None
         events, taken, answered, left_bytes = _serve(
-            self._epoll, timeout_s, self, self._shared, self.commits.shared
+            self._epoll, timeout_s, self, self._shared, self.commits.shared, offload
         )
         replies = len(self._shared.done)
-        if taken or replies:
+        if taken or replies or offload:
             self._settle()
         replies += self.commits.settle()
+        if self._threads and offload:
+            self._threads.settle()
+            replies = max(replies, taken)  # The threads may answer after the run.
         while self._ended:
             self._poller.call_soon(partial(self._answer_local, *self._ended.pop(), ()))
         self._on_run(taken, answered, left_bytes)
+        self._lead = min(max(self._lead + taken - RUN_PRICE * bool(left_bytes), 0), MOST_LEAD)
+        self._poller.prefers_lane = bool(offload) and self._lead >= RUN_PRICE
         self.switch.count_run(replies)
         return events
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter, itemgetter
-from threading import Thread
+from threading import Event, Thread
 from time import monotonic
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
@@ -30,6 +30,7 @@ from sheepfs import kernels, poller, syscalls
 from sheepfs.core import segment_view
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import local_blocks
+from sheepfs.kernels.io_threads import BYTES, REQUESTS, TOTAL_COST, Files
 from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
@@ -93,7 +94,11 @@ class LocalNode:
         self._batches: dict[int, tuple[Ranges, Answer, int, int]] = {}
         """Those that wait for the disk, with their requests and bytes."""
         self._started = 0
-        self._is_watched = self._is_closed = False
+        self._threads_load = array("q", [0, 0, 0, 0])
+        """What the mount's I/O threads ask of its disk. Only they change it."""
+        self._reported_cost = 0
+        self._borrowers: dict[Event, Callable[[], None]] = {}
+        self._is_watched = self.is_closed = False
 
     def read(self, epoch: int, ranges: Ranges, served: Served, answer: Answer | None) -> None:
         """Move to `served` what is in memory; with `answer`, begin to read what is not.
@@ -105,8 +110,21 @@ class LocalNode:
         if self.open.wanted:
             self.open_wanted()
 
+    def lend(self, on_close: Callable[[], None]) -> Event:
+        """Keep the files open, even after `close`, until the result is set."""
+        self._borrowers[returned := Event()] = on_close
+        return returned
+
+    def files_for_threads(self) -> Files:
+        """Return what the mount's I/O threads may ask of it, beside the batches that wait now."""
+        room = DEPTH - self.waiting, MOST_BYTES - self._waiting_bytes
+        return Files(self, self.open, self._threads_load, *room, int(SAMPLE_S * 1e9))
+
     def take_unreported(self) -> int:
         """Return the `span` of a READS frame that is about to go to this node."""
+        cost = self._threads_load[TOTAL_COST] - self._reported_cost
+        self._reported_cost += cost
+        self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
         unreported, self.unreported = self.unreported & 0xFFFFFFFF, 0
         return unreported
 
@@ -136,7 +154,10 @@ class LocalNode:
 
     def start(self, epoch: int, cold: Ranges, answer: Answer) -> Ranges:
         """Read from the disk; return the ranges that are left to the node."""
-        is_full = self.waiting >= DEPTH or self._waiting_bytes >= MOST_BYTES
+        is_full = (
+            self.waiting + self._threads_load[REQUESTS] >= DEPTH
+            or self._waiting_bytes + self._threads_load[BYTES] >= MOST_BYTES
+        )
         if is_full or not (self._poller and self._find_thread(self._poller)):
             return cold
         left = {}
@@ -170,7 +191,7 @@ class LocalNode:
     def take_ended(self) -> list[Ended]:
         """Return the batches for which the `bell` has rung. The caller must answer each."""
         try:
-            count = 0 if self._is_closed else os.eventfd_read(self.bell)
+            count = 0 if self.is_closed else os.eventfd_read(self.bell)
         except BlockingIOError:  # The read lane has taken them.
             return []
         batches = []
@@ -211,16 +232,21 @@ class LocalNode:
         def close() -> None:
             for thread in filter(None, (self._opener, *self._readers)):
                 thread.join()
+            for returned in self._borrowers:
+                returned.wait()
+            self._borrowers.clear()
             _open_files.difference_update(self._files)
             for file in self._files:
                 file.close()
             os.close(self.open.lock)
             os.close(self.bell)
 
-        self._is_closed = True
+        self.is_closed = True
         if self._poller and self._readers:
             self._poller.unwatch(self.bell)
         self._queue.close()
+        for on_close in self._borrowers.values():
+            on_close()
         _start(close)
         self._give_back(self._started)
 

@@ -23,8 +23,9 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.pools import SSD, make_pool
 from sheepfs.identity.sealing import PayloadKey, Seal
-from sheepfs.kernels import mount_lane, node_lane
+from sheepfs.kernels import io_threads, mount_lane, node_lane
 from sheepfs.kernels.lane import StreamLease
+from sheepfs.mount import protocol
 
 SESSION, EPOCH, TOKEN, LAYER = 2**61 + 5, 7, 2**63 + 9, make_layer(77, 45, 3)
 POOLS = {3: range(300), make_pool(3, SSD): range(300)}
@@ -125,6 +126,7 @@ class MountRig(Rig):
     """A disk of `PLAIN` objects that the lane may read, and then eight that it may not."""
 
     PLAIN = 100
+    offload = None
 
     def __init__(self, module, is_sealed, keeps):
         super().__init__(module, is_sealed)
@@ -157,7 +159,7 @@ class MountRig(Rig):
         return None if fh == 4 else mount_lane.FileLease(room, admit, vdi_map, self.objects)
 
     def run(self):
-        events, *counts = self.module.serve(self.epoll, 0, self, self.shared)
+        events, *counts = self.module.serve(self.epoll, 0, self, self.shared, None, self.offload)
         flights = {number: flight[3:] for number, flight in self.shared.flights.items()}
         self.log.append((counts, flights, [each[:3] for each in self.shared.done]))
         self.shared.done.clear()
@@ -208,6 +210,43 @@ class LocalRig(MountRig):
         for number, _ in self._ended:
             del flights[number]
         self._fenced = None
+
+
+class ThreadedRig(LocalRig):
+    """It also plays the I/O threads, for file 1. They end each read before the next burst."""
+
+    def __init__(self, module, rng):
+        super().__init__(module, rng)
+        self.offload = mount_lane.Offload(self, -1, 2, {1: 0}, lambda node: "files", [])
+        self._taken, self._begun = [], []
+
+    def read(self, files, epoch, packed):
+        read = io_threads.Read._make(io_threads.READ.unpack(packed))
+        assert (files, epoch, read.fh) == ("files", EPOCH, 1)
+        if is_taken := self._rng.random() < 0.8:
+            self._taken.append(read)
+        return is_taken
+
+    def reply(self, unique, data):
+        self.log.append(("reply", unique))
+        os.write(self.shared.device, protocol.encode_reply(unique, data))
+        return True
+
+    def flush(self):
+        self._begun, self._taken = self._begun + self._taken, []
+
+    def mute(self, is_muted):
+        assert not is_muted
+
+    def collect(self):
+        served, given_back = [], []
+        while self._begun and self.room > 1:
+            read, into = self._begun.pop(), self._rng.choice([served, given_back])
+            into.append(io_threads.READ.pack(*read))
+            if into is served:
+                self.reply(read.unique, data_of(read.oid, read.offset % OBJECT_SIZE, read.size))
+        self.log.append((len(given_back), len(self.offload.left), self.offload.busy[1]))
+        return served, given_back
 
 
 class NodeRig(Rig):

@@ -15,6 +15,7 @@ from kernels.lane_rigs import (
     LocalRig,
     MountRig,
     NodeRig,
+    ThreadedRig,
     data_of,
     drain,
 )
@@ -70,9 +71,9 @@ def send_reply(rng, rig, number, peer, rows):
     sender.send(rng, op, number, data, version=mask, status=status, prev=mostly(rng, 0, 2))
 
 
-def fuzz_mount(module, is_sealed=False, keeps=False, has_local=False):
+def fuzz_mount(module, is_sealed=False, keeps=False, local_rig=None):
     rng, wanted, sent, answered = random.Random(1), {}, {}, 0
-    with LocalRig(module, rng) if has_local else MountRig(module, is_sealed, keeps) as rig:
+    with local_rig(module, rng) if local_rig else MountRig(module, is_sealed, keeps) as rig:
         for step in range(1200):
             rig.room = mostly(rng, 40, 0, 1, -1)
             if rig.shared.flights and rng.random() < 0.7:
@@ -134,7 +135,10 @@ def fuzz_node(module, is_sealed=False):
     return answered, rig.log
 
 
-@pytest.mark.parametrize("options", [{}, {"is_sealed": True, "keeps": True}, {"has_local": True}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"is_sealed": True, "keeps": True}, {"local_rig": LocalRig}, {"local_rig": ThreadedRig}],
+)
 def test_the_mounts_side_agrees_with_its_twin(options):
     answered, log = fuzz_mount(kernels.compiled("mount_lane"), **options)
     assert answered > 200
