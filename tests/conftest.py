@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
@@ -14,6 +15,7 @@ from hypothesis import settings
 from e2e.soak import SOAK
 from fakes.etcd_process import EtcdProcess
 from fakes.memory_etcd import FakeEtcd
+from sheepfs import buffers
 from sheepfs.net import object_lists
 from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
@@ -143,3 +145,10 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_lists, "PIECE", 2)
     monkeypatch.setattr(object_lists, "FENCES_PIECE", 2)
     monkeypatch.setattr(local, "PIECE", 2)
+
+
+@pytest.fixture
+def free_buffers():
+    """Take back the buffers for large requests that the stores of earlier tests still hold."""
+    if len(buffers._free) < buffers.COUNT * 3 // 4:
+        gc.collect()

@@ -130,7 +130,7 @@ class OpenVolume(Protocol):
     def note_lane_writes(self) -> None:
         """A run has written under that lease."""
 
-    def write(self, offset: int, data: bytes, done: Done) -> None:
+    def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Write; acknowledged when every current member of the PGs accepted it (I7)."""
 
     def write_many(self, offsets: Sequence[int], data: Sequence[Buffer], done: ManyDone) -> None:

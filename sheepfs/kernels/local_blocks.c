@@ -163,12 +163,38 @@ static void reader_dealloc(Reader *self) {
     Py_DECREF(type);
 }
 
+/* Has a batch read directly into a memoryview, if its only row is whole blocks of that size. */
+static int read_into(Batch *batch, PyObject *into) {
+    /* A view of its own, which nobody else can release while a thread fills it. */
+    PyObject *view = PyMemoryView_FromObject(into);
+    Py_buffer buffer;
+    if (!view || PyObject_GetBuffer(view, &buffer, PyBUF_WRITABLE) < 0) {
+        Py_XDECREF(view);
+        return -1;
+    }
+    Row *row = batch->rows;
+    if (batch->count == 1 && row->length == row->count * BLOCK && row->length == (size_t)buffer.len) {
+        Py_DECREF(row->data);
+        row->data = Py_NewRef(view);
+        row->bytes = buffer.buf;
+        batch->node.is_direct = 1;
+    }
+    PyBuffer_Release(&buffer);
+    Py_DECREF(view);
+    return 0;
+}
+
 static PyObject *reader_start(Reader *self, PyObject *args) {
-    PyObject *ranges;
+    PyObject *ranges, *into = Py_None;
     unsigned long long number, epoch;
-    if (!PyArg_ParseTuple(args, "KKO!:start", &number, &epoch, &PyDict_Type, &ranges)) return NULL;
+    if (!PyArg_ParseTuple(args, "KKO!|O:start", &number, &epoch, &PyDict_Type, &ranges, &into))
+        return NULL;
     Batch *batch = begin(&self->open, epoch, ranges);
     if (!batch) return NULL;
+    if (into != Py_None && read_into(batch, into) < 0) {
+        drop(batch);
+        return NULL;
+    }
     long requests = 0;
     for (Row *row = batch->rows; row < batch->rows + batch->count; row++) {
         long runs = reuse_slots(row, self->open.located);

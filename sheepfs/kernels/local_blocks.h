@@ -9,6 +9,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/mman.h>
@@ -19,6 +20,7 @@
 #define BLOCKS 1024
 #define MOST_WANTED 16
 #define MOST_RUNS 32
+#define LONG_RUN 64
 
 /* As in sheepfs/core/segment_view.py. */
 enum { EPOCH, SPAN, WAYS = 4, ENTRY = 16, SLOT = 24, PLACED = 26, PAGE_SLOTS = 170 };
@@ -44,6 +46,7 @@ typedef struct {
     const uint64_t *files;
     uint64_t file_count, span, wanted[MOST_WANTED];
     unsigned wanted_count;
+    int is_direct; /* Long runs are read past the page cache. */
 } Node;
 typedef struct {
     PyObject *key, *range, *data;
@@ -103,6 +106,18 @@ static int is_cached(uintptr_t address, size_t size) {
     return 1;
 }
 
+/* Returns 0 if it fails, as direct reads do on some file systems. */
+static int read_directly(int fd, char *out, size_t size, size_t offset) {
+    char path[32];
+    snprintf(path, sizeof path, "/proc/self/fd/%d", fd);
+    /* Not kept open: a large drive has thousands of segments. */
+    int direct = open(path, O_RDONLY | O_DIRECT | O_NOATIME | O_CLOEXEC);
+    if (direct < 0) return 0;
+    int is_read = pread(direct, out, size, (off_t)offset) == (ssize_t)size;
+    close(direct);
+    return is_read;
+}
+
 /* Reads blocks or a page with consecutive addresses. */
 static Result load(Node *node, const Slot *slots, size_t count, Mode mode, char *out) {
     uint64_t address = slots->address, block = address % node->span;
@@ -118,10 +133,12 @@ static Result load(Node *node, const Slot *slots, size_t count, Mode mode, char 
     }
     int fd = (int)node->files[2 * file];
     size_t offset = block * BLOCK, size = count * BLOCK;
-    if (mode == HINT) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
+    int is_direct = node->is_direct && count >= LONG_RUN;
+    if (mode == HINT && !is_direct) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
     if (mode == HINT || (mode == CACHED && !is_cached(mapped + offset, size))) return COLD;
     int flags = mode == WAIT ? 0 : RWF_NOWAIT;
-    if (preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size)
+    int is_read = is_direct && mode == WAIT && read_directly(fd, out, size, offset);
+    if (!is_read && preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size)
         return mode == WAIT ? DECLINED : COLD;
     for (size_t i = 0; i < count; i++)
         if (XXH3_64bits(out + i * BLOCK, BLOCK) != slots[i].checksum) return DECLINED;

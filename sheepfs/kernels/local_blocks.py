@@ -211,10 +211,16 @@ class Reader:
         self._new: SimpleQueue[tuple[int, Batch] | None] = SimpleQueue()
         self._ended: deque[tuple[int, Batch]] = deque()
 
-    def start(self, number: int, epoch: int, ranges: Ranges, /) -> int:
+    def start(
+        self, number: int, epoch: int, ranges: Ranges, into: memoryview | None = None, /
+    ) -> int:
         """Begin a batch, and return its requests to the drive. Only `collect` may change `ranges`.
 
         A range whose page of slots is not in memory counts as one request.
+
+        Args:
+            into: aligned memory for the only range. The compiled kernel then reads long runs past
+                the page cache, which changes only their cost.
         """
         batch = Batch(self._node, epoch, ranges)
         requests = batch.reuse_slots()

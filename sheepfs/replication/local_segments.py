@@ -26,7 +26,7 @@ from time import monotonic
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
-from sheepfs import kernels, poller, syscalls
+from sheepfs import buffers, kernels, poller, syscalls
 from sheepfs.core import segment_view
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import local_blocks
@@ -100,13 +100,20 @@ class LocalNode:
         self._borrowers: dict[Event, Callable[[], None]] = {}
         self._is_watched = self.is_closed = False
 
-    def read(self, epoch: int, ranges: Ranges, served: Served, answer: Answer | None) -> None:
+    def read(
+        self,
+        epoch: int,
+        ranges: Ranges,
+        served: Served,
+        answer: Answer | None,
+        is_direct: bool = False,
+    ) -> None:
         """Move to `served` what is in memory; with `answer`, begin to read what is not.
 
         `ranges` keeps all others.
         """
         if cold := _read_ranges(self.open, epoch, ranges, served):
-            ranges |= self.start(epoch, cold, answer) if answer else cold
+            ranges |= self.start(epoch, cold, answer, is_direct) if answer else cold
         if self.open.wanted:
             self.open_wanted()
 
@@ -152,7 +159,7 @@ class LocalNode:
             log.debug("a file in %s is not read: %s", self._directory, error)
             self._open_at = monotonic() + RETRY_S
 
-    def start(self, epoch: int, cold: Ranges, answer: Answer) -> Ranges:
+    def start(self, epoch: int, cold: Ranges, answer: Answer, is_direct: bool = False) -> Ranges:
         """Read from the disk; return the ranges that are left to the node."""
         is_full = (
             self.waiting + self._threads_load[REQUESTS] >= DEPTH
@@ -166,8 +173,9 @@ class LocalNode:
             left = dict([cold.popitem()])
         if cold:
             self._started += 1
-            requests = self._queue.start(self._started, epoch, cold)
             size_bytes = sum(map(_length_of, cold.values()))
+            into = buffers.take(size_bytes) if is_direct else None
+            requests = self._queue.start(self._started, epoch, cold, into)
             cost = requests * REQUEST_COST + size_bytes
             self.unreported += round(cost / (REQUEST_COST + BLOCK_SIZE))
             self.waiting += requests
@@ -266,10 +274,13 @@ class LocalSegments:
         for link in router.links.values():
             self._add(link)
 
-    def read(self, epoch: int, ranges: Ranges, answer: Answer | None = None) -> Served:
+    def read(
+        self, epoch: int, ranges: Ranges, answer: Answer | None = None, is_direct: bool = False
+    ) -> Served:
         """Return what is in memory; with `answer`, begin to read what is not.
 
         `ranges` keeps all others. A node that is asked with FLAG_SHOW adds them to its view.
+        If it `is_direct`, the only range is read past the page cache.
         """
         served: Served = {}
         # If several nodes show an object, the drive with the shortest queue reads it.
@@ -277,7 +288,7 @@ class LocalSegments:
             if not ranges:
                 break
             if not node.overdue:
-                node.read(epoch, ranges, served, answer)
+                node.read(epoch, ranges, served, answer, is_direct)
         return served
 
     def _add(self, link: Link) -> None:

@@ -20,6 +20,8 @@ from typing import Any
 
 import trio
 
+from sheepfs import poller
+from sheepfs.buffers import LARGE_BYTES
 from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
@@ -47,6 +49,11 @@ STREAMS = 8
 STREAM_BYTES = OBJECT_SIZE
 """After so many bytes in sequence, the next `OBJECTS_AHEAD` objects are read ahead."""
 OBJECTS_AHEAD = 2
+DIRECT_DEPTH = 3
+"""So many large reads in flight keep a drive busy without readahead. They then bypass the page
+cache, because filling it costs ten times as much processor time as a direct read."""
+DIRECT_READS = 16
+"""That holds for so many further large reads, since a program's depth varies."""
 _ZEROS = memoryview(bytes(OBJECT_SIZE))
 
 
@@ -71,6 +78,10 @@ class MapReader:
         """Index of the last object that was read ahead."""
         self._ends: deque[int] = deque(maxlen=STREAMS)
         """Where the latest reads ended."""
+        self._large_reads = 0
+        """Those in flight."""
+        self._direct_reads = 0
+        """What is left of `DIRECT_READS`."""
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
@@ -122,6 +133,7 @@ class MapReader:
         objects, pages, creating = self.objects, self.map.pages, self.map.creating
         scattered: Ranges = {}
         sequential: Ranges = {}
+        large: Ranges = {}
         holes: Served = {}
         left = []
         for key, (offset, length) in reads.items():
@@ -135,7 +147,10 @@ class MapReader:
             elif layer := page[index % MAP_ENTRIES_PER_BLOCK]:
                 is_wide = layer > MAX_LAYER or layer & CLASS_BITS == CLASS_BITS
                 oid = data_object(layer, index) if is_wide else layer * MAX_OBJECTS + index
-                ranges = sequential if self._note_read(offset, length) else scattered
+                if length >= LARGE_BYTES:
+                    ranges = large
+                else:
+                    ranges = sequential if self._note_read(offset, length) else scattered
                 ranges[key] = oid, within, length
             elif objects.token:
                 left.append(key)  # Only a node can tell that nobody has attached and filled it.
@@ -146,8 +161,37 @@ class MapReader:
             objects.read_many(scattered, answer)
         if sequential:
             objects.read_many(sequential, answer, is_stream=True)
+        if large:
+            self._read_large(reads, large, answer)
         if holes or left:
             answer(holes, left)
+
+    def _read_large(self, reads: Reads, ranges: Ranges, answer: ReadsDone) -> None:
+        def forget(count: int) -> None:
+            self._large_reads -= count
+
+        def ended(served: Served, left: Collection[int]) -> None:
+            # Reads that arrive together count as in flight together, even if each ends at once.
+            if loop := poller.current():
+                loop.call_soon(partial(forget, len(served) + len(left)))
+            else:
+                forget(len(served) + len(left))
+            answer(served, left)
+
+        self._large_reads += len(ranges)
+        for key, wanted in ranges.items():
+            offset, length = reads[key]
+            if self._large_reads >= DIRECT_DEPTH:
+                self._direct_reads = DIRECT_READS
+            if not self._direct_reads:
+                is_stream = self._note_read(offset, length)
+                self.objects.read_many({key: wanted}, ended, is_stream=is_stream)
+                continue
+            self._direct_reads -= 1
+            self.objects.read_directly(key, wanted, ended)
+            # Such reads arrive out of order, so each that enters an object counts as a stream.
+            if offset % OBJECT_SIZE < length:
+                self._prepare(offset // OBJECT_SIZE + OBJECTS_AHEAD, self.objects.show_ahead)
 
     def lease(
         self, until: float, size: int, unstored: Container[int]
@@ -175,15 +219,15 @@ class MapReader:
             self._ahead_at = (index + 1) * OBJECT_SIZE
             while self._fetched < index + OBJECTS_AHEAD:
                 self._fetched += 1
-                self._read_ahead(self._fetched)
+                self._prepare(self._fetched, self.objects.read_ahead)
         self._stream_end = offset + length
         return True
 
-    def _read_ahead(self, index: int) -> None:
-        """A node reads ahead only within an object: the next one may be on another node."""
+    def _prepare(self, index: int, ask: Callable[[int], None]) -> None:
+        """Announce a stream to the node of a later object, which cannot see it coming."""
         layer = self.map.get(index)
         if layer and index not in self.map.creating:
-            self.objects.read_ahead(data_object(layer, index))
+            ask(data_object(layer, index))
 
     def _read_piece(
         self, index: int, within: int, length: int, done: ReadDone, is_stream: bool = False

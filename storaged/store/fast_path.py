@@ -96,6 +96,8 @@ class FastPath:
         """Return whether flushes have to wait for the drive at this moment."""
         self.place_finder = segments.place_finder
         """Return what finds the usual blocks of READS; `locate` sees to the rows that it skips."""
+        self.read_directly = segments.read_directly
+        """Reply with a large range, read past the page cache. Any other reply needs `fetch`."""
         self.breaks_in = segments.breaks_in
         """Return how many more requests than one the drive needs to read a range."""
         self.pin = segments.pin

@@ -147,3 +147,17 @@ def test_blocks_get_to_each_copy_and_errors_are_raised(fast, is_compiled, tmp_pa
             write({0: [-1], 1: [b]}, 64, addresses, blocks)
         with pytest.raises(KeyError):
             write({0: [a]}, 64, addresses, blocks)
+
+
+def test_blocks_that_were_hashed_ahead_are_stored_alike_and_in_place(fast):
+    data = memoryview(bytearray(random.Random(1).randbytes(3 * BLOCK_SIZE)))
+
+    def stored(module, *ahead):
+        addresses = [7, 6, 5], {}, [], []
+        record = module.store(NEW, 1, 1, 9, data, 1, ({}, {}, None), addresses, *ahead)
+        return record, {address: bytes(block) for address, block in addresses[1].items()}
+
+    for module in fast, twin:
+        assert stored(twin) == stored(module, data, module.digests_of(data))
+    with pytest.raises(ValueError, match="digests"):
+        stored(fast, data, bytes(16))

@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 from fakes.drive import Drive, Spot, answer
 from fakes.small_store import SMALL_STORE
 from fakes.waiting import BLOCKED_S, wait_until
-from sheepfs import kernels, poller
+from sheepfs import buffers, kernels, poller
 from sheepfs.core import segment_view as layout
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
@@ -123,6 +123,22 @@ def test_reads_follow_random_rows(rig):
                 served += found is not None
                 assert bytes(found) == expected if found else not is_placed
     assert served > 200
+
+
+@pytest.mark.usefixtures("free_buffers")
+@pytest.mark.parametrize("offset", [0, 512])
+def test_a_direct_read_returns_the_same_and_fills_no_cache(rig, offset):
+    rig.show(data=(data := os.urandom(200 * BLOCK)))
+    size = 190 * BLOCK
+    assert rig.read(length=size)
+    evict(rig.path / "segments/0")
+    reader = rig.module.Reader(rig.node.open, rig.node.bell)
+    reader.start(1, EPOCH, {5: (OID, offset, size)}, buffers.take(size))
+    reader.close()
+    reader.work()
+    assert bytes(reader.collect()[1][5]) == data[offset : offset + size]
+    is_direct = rig.module is not local_blocks and not offset
+    assert (rig.read(length=size, wait=False) == "cold") == is_direct
 
 
 def test_a_block_that_is_not_in_place_is_not_taken_for_its_former_content(rig):

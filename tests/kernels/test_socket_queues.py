@@ -4,6 +4,7 @@ import errno
 import os
 import random
 import socket
+import weakref
 from contextlib import ExitStack
 from functools import cache
 from queue import SimpleQueue
@@ -113,6 +114,20 @@ def test_a_closed_queue_never_writes_to_the_next_socket_with_its_number(connect)
         new.sending.put(b"new", bytes(1 << 19))
         assert new.read(3) == b"new"
         (old := new).close()
+
+
+def test_nothing_is_kept_once_it_is_sent_or_its_queue_is_closed(connect):
+    pair, sent, unsent = connect(), memoryview(b"sent"), memoryview(bytes(4 << 20))
+    freed = [Event(), Event()]
+    weakref.finalize(sent, freed[0].set)
+    weakref.finalize(unsent, freed[1].set)
+    pair.sending.put(sent, setting(is_sent := Event()), unsent)
+    del sent, unsent
+    assert is_sent.wait(WAIT_S)
+    assert pair.sending.collect()
+    assert freed[0].is_set()
+    pair.close()
+    assert freed[1].wait(WAIT_S)
 
 
 def test_a_closed_peer_is_reported(connect):

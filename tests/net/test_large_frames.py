@@ -17,6 +17,8 @@ from sheepfs.net import socket_threads
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, TcpTransport
 
+pytestmark = pytest.mark.usefixtures("free_buffers")
+
 MIB = 1 << 20
 DATA = os.urandom(2 * MIB + 999)
 either_way = pytest.mark.parametrize("is_sealed", [False, True])

@@ -1,4 +1,4 @@
-"""Reading many blocks of an object into one buffer, for a peer's resync or for a pack.
+"""Reading many blocks of an object into one buffer, for a resync, a pack or a large read.
 
 Long runs are read past the page cache. Filling the cache takes several times as much processor time
 as the read itself, and a rebuild would push out everything that clients use. A caller that will
@@ -7,7 +7,7 @@ read the same blocks again asks for a `cached` read.
 Always holds:
 - Every byte returned was checked against its slot's checksum (I11).
 - Table and data are of one moment, with every row accepted until then (S8).
-- This module judges no damage. After any failure the caller uses `reading.contents`, which does.
+- This module judges no damage. After any failure the caller uses reading.py, which does.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import compress
 
-from sheepfs import kernels
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs import buffers, kernels
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.runs import ranges
 from sheepfs.kernels.block_reads import are_good
+from sheepfs.kernels.block_writes import digests_of
 from storaged.store import huge_pages
 from storaged.store.rows import HEADROOM, Extract, Table
+from storaged.store.segments import lookup
 from storaged.store.segments.files import Files, extents
 from storaged.store.segments.listing import table_of
 from storaged.store.segments.state import State
@@ -32,6 +34,9 @@ from storaged.store.segments.tasks import Task
 _LONG_RUN = 128
 """In blocks. Shorter runs go through the page cache, which can read all of them at once."""
 _are_good = kernels.pick(are_good)
+_digests_of = kernels.pick(digests_of)
+_MOST_DIRECT_RUNS = 3
+"""Of a client's read. They are read one after the other."""
 
 
 def extract(
@@ -64,6 +69,35 @@ def extract(
         return Extract(table.stat, blocks, holes, buffer) if is_good else None
 
     return (yield from state.tasks.read(load))
+
+
+def read_directly(state: State, name: int, offset: int, length: int) -> Task[memoryview | None]:
+    """Read whole blocks past the page cache. None unless all are good, in place and in few runs."""
+    files, end = state.files, offset + length
+    if (offset | length) % BLOCK_SIZE or not 0 <= offset < end <= OBJECT_SIZE:
+        return None
+    blocks = offset // BLOCK_SIZE, end // BLOCK_SIZE
+    table = array("Q", (yield from state.cache.one(lookup.run, state, name, *blocks)))
+    addresses, checksums = table[::3].tolist(), table[1::3].tobytes()
+    if lookup.is_one_run(addresses):
+        runs = [(addresses[0], addresses[-1] + 1)]
+    elif not all(addresses) or len(runs := ranges(addresses)) > _MOST_DIRECT_RUNS:
+        return None
+    if (unwritten := state.cache.unwritten) and not unwritten.keys().isdisjoint(addresses):
+        return None
+    if files.disk.pread is not os.pread or not (data := buffers.take(length)):
+        return None
+
+    def load() -> bool:
+        rest = data
+        for start, stop in runs:
+            (number, block), size = divmod(start, files.span), (stop - start) * BLOCK_SIZE
+            if not _read_into(files.segments[number][0], rest[:size], block * BLOCK_SIZE, True):
+                return False
+            rest = rest[size:]
+        return _digests_of(data) == checksums
+
+    return data if (yield from state.tasks.read(load)) else None
 
 
 def _read(files: Files, addresses: list[int], cached: bool) -> memoryview:

@@ -78,6 +78,16 @@ def breaks_in(state: State, name: int, offset: int, length: int) -> int:
     return breaks(array("Q", slots)[::3])
 
 
+def is_one_run(addresses: Sequence[int]) -> bool:
+    """Return whether all blocks are stored, each behind its predecessor."""
+    first, count = addresses[0] if addresses else 0, len(addresses)
+    if not first or addresses[-1] != first + count - 1:
+        return False
+    return list(addresses) == list(range(first, first + count))
+
+
 def breaks(addresses: Sequence[int]) -> int:
     """Count the stored blocks that do not lie behind a stored predecessor: each costs a read."""
+    if is_one_run(addresses):
+        return 0
     return len([1 for last, this in pairwise(addresses) if this != last + 1 and last and this])

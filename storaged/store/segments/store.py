@@ -109,6 +109,10 @@ class StoreReader:
         """
         self._run(reading.read(self._state, ranges, ahead), reply)
 
+    def read_directly(self, wanted: reading.Range, reply: Reply[memoryview | None]) -> None:
+        """Read a large range past the page cache, if that is simple; else `read` tells more."""
+        self._run(bulk_reads.read_directly(self._state, *wanted), reply)
+
     def read_now(self, wanted: reading.Range) -> Buffer | None:
         """Return a range without a copy, if it is good and in memory; else `read` tells more."""
         return reading.read_now(self._state, wanted)
