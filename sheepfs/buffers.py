@@ -23,6 +23,7 @@ LARGE_BYTES = 384 << 10
 MOST_BYTES = (1 << 20) + BLOCK_SIZE
 """The size of a buffer: the kernel's largest request, and room for headers."""
 COUNT = 32
+_HUGE_PAGE = 2 << 20
 
 _free = list(reversed(range(COUNT)))
 """Numbers of buffers. The last one is used first, so that a light load touches little memory."""
@@ -42,12 +43,13 @@ class _Loan(ctypes.Array[ctypes.c_char]):
 
 
 @cache
-def _memory() -> mmap.mmap:
-    huge_page = 2 << 20  # Linux aligns a mapping to huge pages if its size is a multiple.
-    memory = mmap.mmap(-1, -(-COUNT * MOST_BYTES // huge_page) * huge_page, mmap.MAP_PRIVATE)
+def _memory() -> memoryview:
+    memory = mmap.mmap(-1, _HUGE_PAGE + COUNT * MOST_BYTES, mmap.MAP_PRIVATE)
     with suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
-    return memory
+    # Debian 12's kernel does not align a mapping to huge pages.
+    padding = -ctypes.addressof(ctypes.c_char.from_buffer(memory)) % _HUGE_PAGE
+    return memoryview(memory)[padding:]
 
 
 def take(size_bytes: int) -> memoryview | None:
