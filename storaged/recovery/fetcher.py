@@ -1,22 +1,24 @@
-"""Fetching one object in the background, in pieces that leave room for clients."""
+"""Fetching one object in the background, in pieces that leave room for clients.
+
+This fills groups that are new to the node. A rejoin uses it only for what batches.py declines.
+"""
 
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 
 import trio
 
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from sheepfs.core.pools import copies_in
 from sheepfs.core.wire import FLAG_YIELD, Header
 from sheepfs.scheduler import REQUEST_COST
 from storaged.recovery.backoff import Backoff
-from storaged.replica.damage import DAMAGED
+from storaged.recovery.index_trust import trusts_object
 from storaged.replica.pacing import PIECE
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
-from storaged.store.rows import SHELF
 
 YIELD_S = 0.05
 YIELD_PATIENCE_S = 10.0
@@ -50,7 +52,7 @@ class Fetcher:
             if store.get(oid) is None:
                 await replica.requests.until_free(oid)
             before = self._version(oid)
-            await transfer.begin(self._trusts_index)
+            await transfer.begin(partial(trusts_object, replica.local))
 
         def is_wanted() -> bool:
             return self._version(oid) == before and replica.local.joins.is_current(join)
@@ -73,25 +75,6 @@ class Fetcher:
                     await transfer.remove_here()
             raise
         return False
-
-    def _trusts_index(self, name: int) -> bool:
-        """Return whether a local object's checksums may stand in for a read of its data.
-
-        A block that has rotted unnoticed then stays, as it would on a node that never left. It
-        still fails its checksum, so it is never served, and a read or a scrub repairs it (I11).
-        """
-        local, directory = self._replica.local, self._replica.directory
-        if directory.is_behind or directory.lost_segments or directory.superblock.has_withheld:
-            return False
-        is_in_quarantine = name >= SHELF
-        if is_in_quarantine or (entry := local.store.get(name)) is None or entry.damaged:
-            return False
-        pool, pg = local.gate.place_of(name)
-        if local.damage.get(name, DAMAGED) or (DAMAGED, (pool, pg)) in local.damage.overflow:
-            return False
-        # A member that this node replaces will delete its copy, perhaps the only good one (I4).
-        group = local.gate.group_of(name)
-        return len(group.members + group.away) <= copies_in(pool)
 
     def _is_stopped(self, oid: int) -> bool:
         gate = self._replica.gate

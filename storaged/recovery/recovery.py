@@ -19,6 +19,7 @@ import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import takewhile
 
 import trio
 import trio.lowlevel
@@ -44,10 +45,13 @@ from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.tasks import for_each
 from sheepfs.turns import Turn
 from storaged.recovery.backoff import Backoff
+from storaged.recovery.batches import Batch, Window
 from storaged.recovery.fetcher import Fetcher
+from storaged.recovery.index_trust import trusts_group
 from storaged.recovery.join_queue import JoinQueue
 from storaged.recovery.peer_queries import peering_groups
 from storaged.recovery.progress import Progress
+from storaged.replica.batch_format import MOST_OBJECTS
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S
 from storaged.replica.replica import Replica
@@ -57,7 +61,7 @@ log = logging.getLogger(__name__)
 
 PARALLEL_GROUPS = 4
 PARALLEL_STOPPED = 8
-"""The least number of objects that are copied at once for groups that take no writes."""
+"""The least number of objects or batches that are copied at once for groups that take no writes."""
 REPORT_AFTER_S = 1.0
 """The longest delay before a finished group is reported. It need not wait for all others, but
 reports are batched, since each causes a new map."""
@@ -91,6 +95,7 @@ class Recovery:
         """How many copies this run had given up when it last recorded its log position."""
         self.progress = Progress()
         self.fetcher = Fetcher(replica)
+        self._window = Window()
         self._replica = replica
         self._local = replica.local
         self._joins = replica.local.joins
@@ -464,19 +469,58 @@ class Recovery:
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
         """Resync objects, as many in parallel as the setting allows."""
-        store, pacer = self._replica.store, self._replica.pacer
+        store, (pool, pg, _) = self._replica.store, join.group
         if self.progress.waits == NO_ROOM:
             # These may need none, and some shrink.
             wave = sorted(wave, key=lambda oid: not store.has(oid) or oid in join.too_large)
+        if join.had_objects and trusts_group(self._local, pool, pg):
+            wave = await self._resync_in_batches(wave, sizes, join)
         async with trio.open_nursery() as nursery:
             for oid in wave:
                 if self._is_paused(join) or not self._may_fit(oid, sizes.get(oid, 0), join):
                     return
-                self._slots.total_tokens = pacer.setting.parallel
-                self._stopped_slots.total_tokens = max(pacer.setting.parallel, PARALLEL_STOPPED)
-                slots = self._stopped_slots if self._is_stopped(join) else self._slots
-                await slots.acquire_on_behalf_of((join.group, oid))
+                slots = await self._take_slot(oid, join)
                 nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join, slots)
+
+    async def _take_slot(self, oid: int, join: Join) -> trio.CapacityLimiter:
+        """Wait until an object, or the batch that it begins, may start; return its limiter."""
+        parallel = self._replica.pacer.setting.parallel
+        self._slots.total_tokens = parallel
+        self._stopped_slots.total_tokens = max(parallel, PARALLEL_STOPPED)
+        slots = self._stopped_slots if self._is_stopped(join) else self._slots
+        await slots.acquire_on_behalf_of((join.group, oid))
+        return slots
+
+    async def _resync_in_batches(
+        self, wave: list[int], sizes: dict[int, int], join: Join
+    ) -> list[int]:
+        """Resync objects of a group that this node returns to; return those that must go alone."""
+        alone: list[int] = []
+
+        def has_room(oid: int) -> bool:
+            return oid not in join.too_large and self._may_fit(oid, sizes.get(oid, 0), join)
+
+        def note_done(oid: int, moved_bytes: int) -> None:
+            self._counted_bytes = self._replica.counters.pulled_bytes
+            self.progress.done(join.group, sizes.get(oid, 0), moved_bytes, trio.current_time())
+
+        async def resync(oids: list[int], slots: trio.CapacityLimiter) -> None:
+            try:
+                await Batch(self._replica, join, self._window, note_done, alone.append).run(oids)
+            except SheepError as error:
+                log.debug("%s: a batch cannot be resynced yet: %s", join.group, error)
+            finally:
+                slots.release_on_behalf_of((join.group, oids[0]))
+
+        begun = 0
+        async with trio.open_nursery() as nursery:
+            while not self._is_paused(join):
+                if not (oids := list(takewhile(has_room, wave[begun : begun + MOST_OBJECTS]))):
+                    break
+                begun += len(oids)
+                nursery.start_soon(resync, oids, await self._take_slot(oids[0], join))
+        # In the wave's order, which puts last what may not fit.
+        return [*filter(set(alone).__contains__, wave), *wave[begun:]]
 
     async def _resync_one(
         self, oid: int, size_bytes: int, join: Join, slots: trio.CapacityLimiter

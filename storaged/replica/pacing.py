@@ -17,7 +17,7 @@ import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler, Turn
+from sheepfs.scheduler import ACTIVE_S, REQUEST_COST, Lane, Party, Scheduler, Turn
 from storaged.disk_queues import PlanPreload, Sharing
 from storaged.replica.pace import Bandwidth
 from storaged.store.fast_path import FastPath
@@ -39,6 +39,18 @@ SHARED_ROUND_S = 0.005
 """For scattered reads while several parties are active."""
 _WRITES_PER_PIECE = 8
 """What a piece counts as for the write throttle. Only its scattered blocks go through the log."""
+_BYTES_PER_COMPARISON = 64 << 10
+"""Comparing an object disturbs clients about as much as moving so much data: it reads 8 pages."""
+
+
+def objects_in_piece(size_bytes: int) -> int:
+    """Return how many objects a rejoin may compare in a piece of this size."""
+    return max(1, size_bytes // _BYTES_PER_COMPARISON)
+
+
+def batch_cost(objects: int, size_bytes: int) -> int:
+    """Return the cost of a piece that compares some objects, and moves up to `size_bytes`."""
+    return size_bytes + objects * REQUEST_COST
 
 
 class Work(Enum):
@@ -139,6 +151,10 @@ class Pacer(Sharing):
             yield
         finally:
             self._end(work, turn, began)
+
+    def throttle(self, work: Work, writes: int) -> None:
+        """Delay the next piece as a disk is delayed after so many small writes."""
+        self._lanes[work].rest(self.write_delay_s(writes, 0))
 
     def take_turn(self, chore: Chore, start: Callable[[Callable[[], None]], None]) -> None:
         """Like `piece`, for a task of the store: `start` gets the function that ends the turn."""

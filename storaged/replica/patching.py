@@ -5,7 +5,7 @@ Always holds:
 - A block is shared, or rewritten for all that share it, only on the word of its origin. What a
   client wrote to one object reaches no other, whatever its checksum.
 - A relative's block is read before it stands in for data. A bad one is repaired if that data is
-  at hand, and otherwise not shared. Only recovery may skip that read (`Fetcher._trusts_index`).
+  at hand, and otherwise not shared. Only recovery may skip that read (recovery/index_trust.py).
 """
 
 from __future__ import annotations

@@ -147,6 +147,31 @@ class Patch(NamedTuple):
     whole: Whole | None = None
 
 
+class CatchUp(NamedTuple):
+    """Apply the outcome of many missed writes and discards at once.
+
+    All its blocks are the object's own, so unlike a `Patch` it need not look at the other blocks.
+
+    Attributes:
+        start: what the blocks are applied to, which has `prev` and `prev_lineage`. That is the
+            object itself or, if the object is absent, its base or `NOTHING`.
+        blocks: the data of each changed block, or None for a hole.
+    """
+
+    name: int
+    start: int
+    prev: int
+    prev_lineage: int
+    version: int
+    lineage: int
+    blocks: Mapping[int, Buffer | None]
+
+    @property
+    def data_blocks(self) -> int:
+        """How many of `blocks` are no holes."""
+        return sum(map(bool, self.blocks.values()))
+
+
 class Repair(NamedTuple):
     """Rewrite blocks for all that share them; CorruptError unless they fit their checksums."""
 
@@ -170,7 +195,7 @@ class Delete(NamedTuple):
     prev: int
 
 
-Row: TypeAlias = Write | Patch | Repair | Move | Delete
+Row: TypeAlias = Write | Patch | CatchUp | Repair | Move | Delete
 
 
 class Stat(NamedTuple):
@@ -217,6 +242,61 @@ class Extract(NamedTuple):
     blocks: Sequence[int]
     holes: Sequence[int]
     buffer: memoryview
+
+
+class Survey(NamedTuple):
+    """What a rejoining node needs to know of its copy of an object.
+
+    Attributes:
+        checksums: of all blocks; empty if the object is absent.
+        private: a bit for each block that can be overwritten in its place.
+        may_have_heirs: its family may have an object of a later layer, or a copy in quarantine.
+    """
+
+    stat: Stat
+    checksums: bytes
+    private: int
+    may_have_heirs: bool
+
+
+class PeerCopy(NamedTuple):
+    """A peer's copy of an object: its checksums, which are empty if it is absent, and its packs."""
+
+    oid: int
+    checksums: bytes
+    packs: tuple[int, ...] = ()
+
+
+class Base(NamedTuple):
+    """The relative that a new object begins as a copy of. `digest`: xxh3_64 of its checksums."""
+
+    oid: int
+    version: int
+    digest: int
+
+
+NO_BASE = Base(0, 0, 0)
+
+
+class Changes(NamedTuple):
+    """What makes a `PeerCopy` equal to an object at one version.
+
+    Attributes:
+        written, discarded: a bit for each block that gets data, or becomes a hole.
+        data: of the first `written` blocks, verified.
+    """
+
+    version: int
+    lineage: int
+    base: Base
+    written: int
+    discarded: int
+    data: memoryview
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether `data` has all written blocks."""
+        return len(self.data) == self.written.bit_count() * BLOCK_SIZE
 
 
 class Holdings(NamedTuple):

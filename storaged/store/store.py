@@ -39,12 +39,15 @@ from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.rows import (
     HIDDEN,
     SHELF,
+    Changes,
     Contents,
     Extract,
     Found,
     Holdings,
+    PeerCopy,
     Sought,
     Stat,
+    Survey,
     Table,
 )
 from storaged.store.saved_catalog import SavedCatalog
@@ -260,6 +263,22 @@ class Store:
         self._check_present(oid)
         self.set_damaged(oid, bool(bad))
         return Checked(tuple(bad), (BLOCKS_PER_OBJECT - table.addresses.count(0)) * BLOCK_SIZE)
+
+    # -- many objects at a time, for a rejoin -------------------------------------------------
+
+    async def survey(self, oids: Sequence[int]) -> Sequence[Survey | None]:
+        """Describe objects by the index alone, absent ones too. None: the index shows damage."""
+        return await ask(self._segments.survey, oids)
+
+    async def changes(
+        self, copies: Sequence[PeerCopy], most_blocks: int
+    ) -> Sequence[Changes | None]:
+        """Return what a peer's first copies lack, with up to `most_blocks` blocks of data in all.
+
+        If the very first copy lacks more, it gets a part. A copy gets None if the object is absent,
+        if the copy names further packs, or if it lacks a damaged, packed or inherited block.
+        """
+        return await ask(self._segments.changes, copies, most_blocks)
 
     # -- the quarantine -----------------------------------------------------------------------
 

@@ -12,6 +12,8 @@ from fakes.waiting import wait_until
 from replica.one_object import BLOCK, read
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import data_object, make_layer
+from sheepfs.core.wire import Op
+from storaged.recovery.batches import Batch
 from storaged.replica.damage import DAMAGED
 from storaged.replica.resync_from_peer import Transfer
 from storaged.store.segments import bulk_reads, reading
@@ -94,6 +96,19 @@ async def test_a_copy_that_is_to_replace_another_is_read_and_repaired(tmp_path, 
         assert read(cluster, 1, oid, ROTTEN) == OLD
 
 
+@before_and_after_a_snapshot
+async def test_damage_that_is_found_during_a_batch_is_repaired(tmp_path, monkeypatch, oid):
+    async def ask_after_a_scrub(batch, *request):
+        await cluster.nodes[1].store.check(BASE)
+        return await ask(batch, *request)
+
+    ask = Batch._ask
+    monkeypatch.setattr(Batch, "_ask", ask_after_a_scrub)
+    async with missed_write(tmp_path, oid) as cluster:
+        await rejoin(cluster)
+        assert read(cluster, 1, oid, ROTTEN) == OLD
+
+
 async def test_damage_that_is_found_during_the_pull_is_not_forgotten(tmp_path, monkeypatch):
     async def ask_after_a_scrub(transfer, *flags, **part):
         await cluster.nodes[1].store.check(BASE)
@@ -102,5 +117,6 @@ async def test_damage_that_is_found_during_the_pull_is_not_forgotten(tmp_path, m
     ask = Transfer.ask
     monkeypatch.setattr(Transfer, "ask", ask_after_a_scrub)
     async with missed_write(tmp_path, BASE) as cluster:
+        del cluster.nodes[2].server.handlers[Op.PULL_MANY]  # As in release 0.5.
         await rejoin(cluster)
         assert read(cluster, 1, BASE, ROTTEN) == OLD

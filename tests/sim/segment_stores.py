@@ -9,9 +9,10 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
+from storaged.recovery.batches import Batch
 from storaged.replica.edge_reads import EdgeReads
 from storaged.replica.preloading import Preloader
-from storaged.store.segments import draft, relocation, startup
+from storaged.store.segments import bulk_compare, draft, planning, relocation, startup
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.checkpoints import Checkpoints
 from storaged.store.segments.edges import Edges
@@ -44,6 +45,9 @@ _EVENTS = {
     "checkpoints": (Checkpoints, "_checkpoint"),
     "moves": (relocation, "plan"),
     "replayed appends": (startup, "_redo"),
+    "batches of a rejoin": (bulk_compare, "changes"),
+    "rows of a rejoin": (planning, "_start_of"),
+    "held batches": (Batch, "_pull_held"),
 }
 EXPECTED = tuple(_EVENTS)
 

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from storaged.store.rows import Patch, Row, Table, Write
+from storaged.store.rows import CatchUp, Patch, Row, Table, Write
 from storaged.store.segments import plain_writes
 from storaged.store.segments.cache import ColdError, Loaded
 from storaged.store.segments.checkpoints import Checkpoints
@@ -153,6 +153,8 @@ class Admission:
         count = len(row.blocks) if type(row) is Patch else 0
         if type(row) is Patch and row.whole:
             count = row.whole.data_blocks
+        if type(row) is CatchUp:
+            count = row.data_blocks
         if type(row) is Write and not isinstance(row.data, int):
             count = -(-(row.offset % BLOCK_SIZE + len(row.data)) // BLOCK_SIZE)
         return count if count >= self._state.sizes.large else 0

@@ -1,4 +1,4 @@
-"""Reading many blocks of an object into one buffer, for a resync, a pack or a large read.
+"""Reading many blocks into one buffer, for a resync, a pack or a large read.
 
 Long runs are read past the page cache. Filling the cache takes several times as much processor time
 as the read itself, and a rebuild would push out everything that clients use. A caller that will
@@ -98,6 +98,36 @@ def read_directly(state: State, name: int, offset: int, length: int) -> Task[mem
         return _digests_of(data) == checksums
 
     return data if (yield from state.tasks.read(load)) else None
+
+
+def gather(
+    state: State, objects: Sequence[Sequence[tuple[int, int]]]
+) -> Task[list[memoryview | None]]:
+    """Read blocks of several objects, by the addresses and checksums found in this step.
+
+    Returns the data of each object, or None if one of its blocks is damaged or unreadable.
+    """
+    addresses = [address for blocks in objects for address, _ in blocks]
+    if not addresses:
+        return [memoryview(b"")] * len(objects)
+    unwritten = state.cache.unwritten
+    newer = {n: unwritten[each] for n, each in enumerate(addresses) if each in unwritten}
+
+    def load() -> list[memoryview | None]:
+        try:
+            rest = _read(state.files, addresses, False)[HEADROOM:]
+        except OSError:
+            return [None] * len(objects)
+        for n, block in newer.items():
+            rest[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE] = block
+        found: list[memoryview | None] = []
+        for blocks in objects:
+            data, rest = rest[: len(blocks) * BLOCK_SIZE], rest[len(blocks) * BLOCK_SIZE :]
+            checksums = array("Q", [checksum for _, checksum in blocks])
+            found.append(data if not blocks or _are_good(data, checksums) else None)
+        return found
+
+    return (yield from state.tasks.read(load))
 
 
 def _read(files: Files, addresses: list[int], cached: bool) -> memoryview:

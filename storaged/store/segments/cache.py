@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import SheepError
-from storaged.store.segments.files import TABLES, Files
+from storaged.store.segments.files import TABLES, Files, extents
 from storaged.store.segments.tasks import Task, Tasks
 from storaged.store.segments.tree import LostNodeError
 
@@ -129,6 +129,16 @@ class Cache:
                 return results
             loaded |= yield from self._tasks.read(self._load, missing)
 
+    def load_ahead(self, pages: Collection[Reference], loaded: Loaded) -> Task[None]:
+        """Read together the pages that are not in memory, and add them to `loaded` for `each`."""
+        missing = {
+            page
+            for page in pages
+            if not (page in self.pages or page in loaded or page[0] in self.unwritten)
+        }
+        if missing:
+            loaded |= yield from self._tasks.read(self._load, missing)
+
     def one(self, call: Callable[..., _Result], *arguments: object) -> Task[_Result]:
         """Return the result of one call, or raise its error."""
         (result,) = yield from self.each(lambda given: call(*given), [arguments])
@@ -137,7 +147,7 @@ class Cache:
         return result
 
     def _load(self, missing: Collection[Reference]) -> Loaded:
-        self._files.prefetch_at_once([[address, address + 1] for address, _ in missing])
+        self._files.prefetch_at_once(extents({address for address, _ in missing}))
         files = self._files
         return {
             each: files.load(*each) if each[0] >= TABLES else files.read(each[0], 1)

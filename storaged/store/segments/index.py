@@ -10,7 +10,15 @@ from bisect import bisect_left, bisect_right
 from itertools import islice
 
 from storaged.store.segments.cache import Cache, Reference
-from storaged.store.segments.tree import CHILD, Items, Root, decode_node, find, unless_lost
+from storaged.store.segments.tree import (
+    CHILD,
+    Items,
+    Root,
+    decode_node,
+    find,
+    has_key_in,
+    unless_lost,
+)
 
 _SCAN_CHANGES = 128
 
@@ -54,6 +62,16 @@ class Index:
         for key in changed[first : bisect_left(changed, end)]:
             found[key] = self.changes[key] if key in self.changes else self.frozen[key]
         return sorted([item for item in found.items() if item[1] and start <= item[0] < end]), end
+
+    def may_have_keys(self, start: bytes, end: bytes) -> bool:
+        """Return False only if [start, end) is empty. Unlike `scan`, this decodes no leaf."""
+        changed = self._changed_keys()
+        if bisect_left(changed, start) < bisect_left(changed, end):
+            return True
+        if not self.root.address:
+            return False
+        path, stop = self.path(start, end)
+        return stop < end or has_key_in(self._cache.get(path[-1], unless_lost), start, end)
 
     def path(self, key: bytes, end: bytes = b"") -> tuple[list[Reference], bytes]:
         """Return the pages down to a key's leaf, and where the next begins, if before `end`."""

@@ -33,6 +33,7 @@ from storaged.store.rows import (
     NOTHING,
     SHELF,
     Block,
+    CatchUp,
     Delete,
     Move,
     Packed,
@@ -240,6 +241,44 @@ def _share(draft: Draft, record: Record, name: int, blocks: Mapping[int, Block])
         record.slots[number] = SLOT.pack(address, wanted, source)
 
 
+def _catch_up(draft: Draft, row: CatchUp) -> None:
+    _check_numbers(row.blocks)
+    record = _start_of(draft, row)
+    record.lineage = row.lineage
+    numbers = sorted(row.blocks)
+    if row.data_blocks >= draft.state.sizes.large:
+        run = [row.blocks.get(n) or b"" for n in range(numbers[0], numbers[-1] + 1)]
+        is_one_run = set(map(len, run)) == {BLOCK_SIZE}
+        # The kernel for clients' large writes is far faster than the loop below.
+        if is_one_run and plain_writes.save_large(
+            draft, record, row.version, numbers[0], b"".join(run)
+        ):
+            return
+    layer = layer_of(row.name)
+    blocks: dict[int, tuple[bytes | None, int, int]] = {}
+    for n in numbers:
+        data = row.blocks[n]
+        blocks[n] = (*_checked(data, None, n), layer) if data else (None, 0, 0)
+    draft.store(record, blocks)
+    record.inherited &= ~bits_of(numbers)
+    if record.version != row.version:
+        record.version, record.changed = row.version, int(draft.state.clock())
+    draft.save(record)
+
+
+def _start_of(draft: Draft, row: CatchUp) -> Record:
+    """Return the record that a row's blocks are applied to."""
+    if row.start != NOTHING:
+        start = _at_version(draft.state, row.start, row.prev)
+        if start.lineage != row.prev_lineage:
+            raise _stale(row.start, start)
+        if row.start == row.name:
+            return start
+    if found := _find(draft.state, row.name):
+        raise _stale(row.name, found)
+    return _begin_anew(draft, Write(row.name, 0, 0, row.prev, row.version, row.start), None)
+
+
 def _repair(draft: Draft, row: Repair) -> None:
     _check_numbers(row.blocks)
     record = _at_version(draft.state, row.name, row.prev)
@@ -279,6 +318,7 @@ def _delete(draft: Draft, row: Delete) -> None:
 PLANS: Mapping[type, Callable[[Draft, Any], None]] = {
     Write: _write,
     Patch: _patch,
+    CatchUp: _catch_up,
     Repair: _repair,
     Move: _move,
     Delete: _delete,

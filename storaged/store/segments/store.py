@@ -24,8 +24,28 @@ from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_places
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, disk_error, make_directory
-from storaged.store.rows import HIDDEN, SHELF, Contents, Extract, Row, Stat, Table, Usage
-from storaged.store.segments import bulk_reads, listing, lookup, lost_segments, reading, startup
+from storaged.store.rows import (
+    HIDDEN,
+    SHELF,
+    Changes,
+    Contents,
+    Extract,
+    PeerCopy,
+    Row,
+    Stat,
+    Survey,
+    Table,
+    Usage,
+)
+from storaged.store.segments import (
+    bulk_compare,
+    bulk_reads,
+    listing,
+    lookup,
+    lost_segments,
+    reading,
+    startup,
+)
 from storaged.store.segments.admission import Admission
 from storaged.store.segments.audit import Audit
 from storaged.store.segments.cache import Decode, Missing, Reference
@@ -177,6 +197,19 @@ class StoreReader:
     ) -> None:
         """Read some blocks into one buffer, if all are good; else `contents` tells more."""
         self._run(bulk_reads.extract(self._state, name, choose, cached), reply)
+
+    def survey(self, oids: Sequence[int], reply: Reply[builtins.list[Survey | None]]) -> None:
+        """Tell the checksums of many objects."""
+        self._run(bulk_compare.survey(self._state, oids), reply)
+
+    def changes(
+        self,
+        copies: Sequence[PeerCopy],
+        most_blocks: int,
+        reply: Reply[builtins.list[Changes | None]],
+    ) -> None:
+        """Read what a peer's copies of many objects lack."""
+        self._run(bulk_compare.changes(self._state, copies, most_blocks), reply)
 
     def list(self, names: range, most: int, reply: Reply[builtins.list[Stat]]) -> None:
         """List the first objects in a range, such as `OBJECTS`, `QUARANTINE` or a layer's ids."""

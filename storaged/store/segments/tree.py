@@ -90,6 +90,18 @@ def find(leaf: bytes, key: bytes) -> tuple[int, int, int]:
     return lengths + strings.LENGTH_SIZE * index, end - sizes[-1], end
 
 
+def has_key_in(leaf: bytes, start: bytes, end: bytes) -> bool:
+    """Return whether a leaf has a key in [start, end). `end` must be as long as the keys."""
+    count, size = _LENGTH.unpack_from(leaf)[0] // 2, len(end)
+    keys = strings.LENGTH_SIZE * (1 + 2 * count)
+
+    def key_at(index: int) -> bytes:
+        return leaf[keys + index * size : keys + (index + 1) * size]
+
+    first = bisect_left(range(count), start, key=key_at)
+    return first < count and key_at(first) < end
+
+
 def decode_node(page: bytes | None) -> tuple[list[bytes], list[bytes]]:
     """Return keys and values. Raises CorruptError for a page that is lost."""
     parts = strings.split(unless_lost(page))
