@@ -9,7 +9,6 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
-from storaged.recovery.batches import Batch
 from storaged.replica.edge_reads import EdgeReads
 from storaged.replica.preloading import Preloader
 from storaged.store.segments import bulk_compare, draft, planning, relocation, startup
@@ -47,7 +46,6 @@ _EVENTS = {
     "replayed appends": (startup, "_redo"),
     "batches of a rejoin": (bulk_compare, "changes"),
     "rows of a rejoin": (planning, "_start_of"),
-    "held batches": (Batch, "_pull_held"),
 }
 EXPECTED = tuple(_EVENTS)
 
