@@ -15,6 +15,7 @@ from sheepfs import buffers, kernels
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
+    CLASS_BITS,
     OBJECT_SIZE,
     data_object,
     layer_of,
@@ -41,7 +42,7 @@ _store = kernels.pick(block_writes.store)
 _DIGEST_OF_ZEROS = block_writes.digests_of(bytes(BLOCK_SIZE))
 _IDS = data_object(1, 0)
 _PLAIN = map_object(0, 0)
-"""Below this, `layer_of` needs no call."""
+"""Below this, `layer_of` needs no call, unless the object has a device class."""
 _VERSION_BYTES = 12
 """A record begins with them."""
 
@@ -81,7 +82,9 @@ def plan(draft: Draft, rows: Iterable[Fields], edges: Edges) -> int:
                 data = edges.widened(name, old or NEW, offset, data, logged) or b""
                 if not 0 < (size := len(data)) < large:
                     break
-            first, layer = offset // BLOCK_SIZE, name // _IDS if name < _PLAIN else layer_of(name)
+            first, layer = offset // BLOCK_SIZE, name // _IDS
+            if name >= _PLAIN or layer & CLASS_BITS == CLASS_BITS:
+                layer = layer_of(name)
             fits_gaps = (
                 gap_count
                 and len(gaps) < gap_count
