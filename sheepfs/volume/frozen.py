@@ -96,7 +96,7 @@ class FrozenVolume:
     def note_lane_writes(self) -> None:
         """See `OpenVolume`."""
 
-    def write(self, offset: int, data: bytes, done: Done) -> None:
+    def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Refuse with EROFS."""
         done(ReadOnlyError.errno)
 
