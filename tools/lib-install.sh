@@ -181,6 +181,9 @@ want_slow_test_tools() {
     want debhelper has_command dh
     want build-essential has_package build-essential
     want fakeroot has_command fakeroot
+    want apt-utils has_command apt-ftparchive
+    want gpg has_command gpg
+    want gpg-agent has_command gpg-agent
     want systemd-container has_command systemd-nspawn
     # 120 MB with the browser that it drives, for the tests of the console alone.
     want chromium-driver has_command chromedriver

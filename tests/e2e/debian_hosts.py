@@ -37,6 +37,7 @@ KEPT_S = 24 * 3600
 """For packages, which would otherwise pile up."""
 PROGRAMS = ("sheepfs", "storaged", "systemd", "tools", "pyproject.toml")
 """What packages are made of, but for documentation."""
+NUMBERS = {"bookworm": "12", "trixie": "13"}
 QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=0"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 SETTINGS = ("etc/resolv.conf", "etc/pip.conf", CERTIFICATES)
@@ -93,7 +94,7 @@ def packages(suite: str, directory: Path, release: str = "") -> Path:
     """Return a directory with what `tools/package` makes, there.
 
     Packages are kept until a program changes. What git knows counts, committed or not.
-    This machine builds those for its own release, but in a soak a bare Debian builds all.
+    This machine builds them, but in a soak a bare Debian does.
 
     Args:
         directory: for a system that makes them; it is not there yet.
@@ -115,6 +116,8 @@ def packages(suite: str, directory: Path, release: str = "") -> Path:
             archive = subprocess.check_output([*git, "archive", changed])
             if is_here:
                 _build_here(archive, directory, unfinished)
+            elif not (SOAK or release):
+                _build_here(archive, directory, unfinished, "--debian", NUMBERS[suite])
             else:
                 _build(archive, suite, directory, unfinished)
             unfinished.rename(made)
@@ -129,12 +132,12 @@ def _run_ahead(*line: str | Path) -> None:
     assert done.returncode == 0, f"{line[-1]}\n{done.stdout[-5000:]}"
 
 
-def _build_here(archive: bytes, directory: Path, output: Path) -> None:
+def _build_here(archive: bytes, directory: Path, output: Path, *options: str) -> None:
     source = directory / "source"
     source.mkdir(parents=True)
     subprocess.run(["tar", "-C", source, "-x"], input=archive, check=True)
     settings = (QUICK_XZ, f"PATH={PATH}", f"TMPDIR={directory}")
-    _run_ahead("env", *settings, source / "tools/package", output)
+    _run_ahead("env", *settings, source / "tools/package", *options, output)
     shutil.rmtree(directory)
 
 

@@ -48,6 +48,12 @@ def read_steps() -> Steps:
     return Steps(install, re.split(" --disk| --drive", init)[0], look)
 
 
+def commands_in(page: str, heading: str) -> list[str]:
+    """Return the indented lines of one section of the manual."""
+    section = (REPOSITORY / "docs" / page).read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    return re.findall(r"^ {4,}(\S.*)", section, re.MULTILINE)
+
+
 def installed(
     steps: Steps,
     suite: str,
