@@ -103,6 +103,11 @@ class Keys:
             *map(self.counter, ("vdi", "layer", "event", "audit")),
         )
 
+    @property
+    def restart_turn(self) -> str:
+        """Leased key of the host that restarts its programs. Hosts with only a mount do so too."""
+        return self.reserved + "restart"
+
     def node(self, node: int) -> str:
         """Key of a node's permanent facts."""
         return f"{self.nodes}{node}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -12,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from e2e import debian_hosts, partition
-from e2e.debian_hosts import REPOSITORY, run_in_tree
+from e2e.debian_hosts import run_in_tree
 from e2e.power_cycles import PATIENCE_S, Writer
 from e2e.soak import SOAK, in_soak
-from e2e.three_hosts import NAMES, installed, made_of, read_steps, typed, wait_healthy
+from e2e.three_hosts import NAMES, commands_in, installed, made_of, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
 
@@ -42,11 +41,9 @@ WITHOUT_OURS = "apt-get dist-upgrade python3"
 
 
 def documented():
-    """Return the commands that stop a host, update apt's lists, and upgrade."""
-    text = (REPOSITORY / "docs/operation/upgrade.md").read_text()
-    section = text.split("\n## Upgrade Debian\n")[1].split("\n## ")[0]
-    *stop, update, upgrade = re.findall(r"^ {8}(\S.*)", section, re.MULTILINE)
-    return "\n".join(stop), update, upgrade
+    """Return the commands that stop a host, update apt's lists, and upgrade from files."""
+    *stop, _, update, upgrade = commands_in("operation/upgrade.md", "Upgrade Debian")
+    return "\n".join(stop), update, f"{upgrade} ./sheepctl_*deb13*.deb ./sheepfs_*deb13*.deb"
 
 
 @pytest.fixture(scope="module")

@@ -304,6 +304,8 @@ AREA = Area(
 
           sheepctl cluster upgrade
 
+        This is for restarts by hand: `sheepctl host restart` does it all by itself.
+
         Install the new version here first. This command names the next host as soon
         as the cluster can spare it, and continues once its storage daemons are back
         with the new version. Ctrl-C is safe at any time. Releases from 0.3 on work

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag
+from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag, seconds
 from sheepctl.commandline.join import ACCEPT_LOSS, DRY_RUN, YES
 
 HOST = Argument(
@@ -66,6 +66,34 @@ AREA = Area(
         Argument("--for", dest="length", metavar="TIME", default="2h", help="like 30m, 2h, 1d"),
         WAIT,
         flag("--end", "end the maintenance: the host stays on, or will not return"),
+    ),
+    Command(
+        "restart",
+        """
+        Restart this host's outdated programs, while VMs keep running.
+
+          apt-get install sheepfs && sheepctl host restart
+
+        A program is outdated if sheepfs or a library was updated after its start.
+        The command waits for this host's turn. It then restarts etcd, the storage
+        daemons, the mounts and the other services, and waits after each step until
+        the cluster has recovered. It does not reboot the host.
+
+        You can start it on all hosts at once. The last host finishes the upgrade.
+        If the cluster does not recover, it exits with 1, and so do the hosts that
+        wait. Mend the cause, and run it again on the host that failed.
+        """,
+        flag("--all", "also restart the programs that are not outdated", generation=5),
+        flag("--dry-run", "only list what would be restarted", generation=5),
+        Argument(
+            "--timeout",
+            metavar="TIME",
+            type=seconds(10),
+            default="30m",
+            help="give up if one wait takes longer (default 30m)",
+            generation=5,
+        ),
+        module="host_restart",
     ),
     Command(
         "remove",

@@ -35,18 +35,13 @@ async def cluster_upgrade(arguments: Namespace) -> int:
         left = await _behind(session)
         if arguments.json:
             return answer(arguments, {"version": __version__, "left": left})
-        await refuse_older_daemons(session.store, session.keys)
-        await refuse_older_mounts(session.store, session.keys)
-        identities = Identities(session.store, session.keys)
-        await identities.follow_version()
+        await begin(session)
         if left:
-            _check_settled(await session.statuses(await session.cluster_map()))
             say(CONVERSION)
         while left:
             await _lead_through(session, *next(iter(left.items())))
             left = await _behind(session)
-        await identities.finish_upgrade()
-        sealing = await keep_sealed(session)
+        sealing = await finish(session)
         secrets = session.catalog.secrets
         # The daily upkeep may have made the key, and told only its log.
         if SAVE_THE_KEY not in sealing and secrets.may_hold_key and await secrets.key():
@@ -58,6 +53,26 @@ async def cluster_upgrade(arguments: Namespace) -> int:
     for line in sealing:
         print(printable(line))
     return 0
+
+
+async def begin(session: Session, may_administer: bool = True) -> None:
+    """Prepare the cluster for this version. Raises SheepError: it cannot be upgraded as it runs."""
+    await refuse_older_daemons(session.store, session.keys)
+    await refuse_older_mounts(session.store, session.keys)
+    if may_administer:
+        await Identities(session.store, session.keys).follow_version()
+    statuses = reports_of(await session.statuses(await session.cluster_map()))
+    if any(status.version != __version__ for status in statuses.values()):
+        _check_settled(statuses)
+
+
+async def finish(session: Session) -> list[str]:
+    """Do what had to wait for the last older daemon; return lines to show."""
+    identities = Identities(session.store, session.keys)
+    # Hosts that were upgraded by a reboot have not called `begin`.
+    await identities.follow_version()
+    await identities.finish_upgrade()
+    return await keep_sealed(session)
 
 
 async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:

@@ -31,9 +31,7 @@ _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi"
 
 def host_check_settings(arguments: Namespace) -> int:
     host_file = Path(service.SETTINGS_FILE)
-    paths = [host_file]
-    for kind in ("storaged", "mount"):
-        paths += sorted(host_file.parent.glob(f"{host_file.name}-{kind}-*"))
+    paths = _files()
     problems = [problem for path in paths for problem in _problems(path)]
     files = [str(path) for path in paths if path.exists()]
     all_well = f"found no mistake in {', '.join(files)}" if files else f"there is no {host_file}"
@@ -42,9 +40,24 @@ def host_check_settings(arguments: Namespace) -> int:
     return 1 if problems else 0
 
 
-def _problems(path: Path) -> Iterator[str]:
+def fatal_mistakes() -> list[str]:
+    """Return the mistakes that may keep a service from starting. An unknown name does not."""
+    return [problem for path in _files() for problem in _problems(path, with_warnings=False)]
+
+
+def _files() -> list[Path]:
+    host_file = Path(service.SETTINGS_FILE)
+    paths = [host_file]
+    for kind in ("storaged", "mount"):
+        paths += sorted(host_file.parent.glob(f"{host_file.name}-{kind}-*"))
+    return paths
+
+
+def _problems(path: Path, with_warnings: bool = True) -> Iterator[str]:
     file = read_file(path)
-    yield from (*file.errors, *file.warnings)
+    yield from file.errors
+    if with_warnings:
+        yield from file.warnings
     for name, value in file.values.items():
         try:
             if value and name in _CHECKS:

@@ -82,7 +82,7 @@ def _stop(*patterns: str) -> None:
 
 def _end_services() -> None:
     _stop(*KEEPERS)
-    _stop("sheepfs-export.service", FOLLOW, "sheepfs-upkeep.service")
+    _stop("sheepfs-export.service", FOLLOW, "sheepfs-upkeep.service", "sheepfs-restart.service")
     # No later run would clear a failure. Patterns, because the units may not be loaded.
     run("systemctl", "reset-failed", "sheepfs-export.*", "sheepfs-follow.*", "sheepfs-upkeep.*")
 

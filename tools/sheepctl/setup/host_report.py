@@ -48,6 +48,7 @@ _OTHER_SERVICES = (
     "export",
     "follow",
     "linger",
+    "restart",
     "scheduler",
     "smart",
     "upkeep",

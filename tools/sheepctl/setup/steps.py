@@ -64,15 +64,16 @@ def _pending(
 
 
 @contextmanager
-def exclusively() -> Iterator[None]:
+def exclusively(path: Path | None = None) -> Iterator[None]:
     """Keep other commands from choosing directories and ports meanwhile; wait for one that does.
 
-    Raises TerminalError.
+    `path` names another lock than the one for that purpose. Raises TerminalError.
     """
+    path = path or LOCK
     try:
-        lock = os.open(LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        lock = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
-        raise TerminalError(f"cannot open {LOCK}: {error.strerror}") from error
+        raise TerminalError(f"cannot open {path}: {error.strerror}") from error
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,0 +1,167 @@
+"""`sheepctl host restart` at a simulated site, with a stand-in for each host's systemd."""
+
+import socket
+from fnmatch import fnmatch
+from itertools import count
+
+import pytest
+import trio
+
+from e2e.soak import in_soak
+from sheepctl.commands.host_restart import HostRestart
+from sheepctl.setup import restart_check, running_programs
+from sheepctl.setup.running_programs import Program
+from sheepfs.core.errors import TerminalError
+from sim.machine import HOST
+from sim.truth.story import DATA, tell
+
+NODE, SCHEDULER = "sheepfs-storaged@disk1.service", "sheepfs-scheduler.service"
+OLD_PID = 1
+
+
+class Hosts:
+    """Each has an outdated node and scheduler.
+
+    Attributes:
+        broken: the units that do not work after a restart, though systemd sees them start.
+        outcomes: host -> what its last command said.
+    """
+
+    def __init__(self, site, admin):
+        self._hosts, self._admin = {host.name: host for host in site.hosts}, admin
+        self._pids = count(OLD_PID + 1)
+        self.restarts, self.broken, self.outcomes = {}, set(), {}
+        self.installs = False
+
+    def programs(self, patterns):
+        found = []
+        for unit in (NODE, SCHEDULER):
+            pid = self.restarts.get((socket.gethostname(), unit), OLD_PID)
+            if pid != OLD_PID and unit == SCHEDULER and unit in self.broken:
+                pid = next(self._pids)  # It crashes again and again.
+            if any(fnmatch(unit, pattern) for pattern in patterns):
+                found.append(Program(unit, pid))
+        return found
+
+    def is_outdated(self, program):
+        return program.pid == OLD_PID
+
+    def is_installing(self):
+        return self.installs
+
+    async def restart(self, units):
+        assert all(host.drives[0].is_up for host in self._hosts.values())
+        (unit,), host = units, self._hosts[socket.gethostname()]
+        self.restarts[host.name, unit] = next(self._pids)
+        if unit == NODE:
+            host.drives[0].kept_down += NODE in self.broken
+            await host.drives[0].stop()
+
+    async def run(self, *names, timeout_s=25):
+        """Run the command on these hosts at once, by default on all."""
+
+        async def run_on(name):
+            HOST.set(self._hosts[name]._unit)
+            async with self._admin.session() as session:
+                try:
+                    lines = await HostRestart(session, name, timeout_s, everything=False).run()
+                    self.outcomes[name] = f"done: {lines}"
+                except TerminalError as error:
+                    self.outcomes[name] = str(error)
+
+        async with trio.open_nursery() as nursery:
+            for name in names or self._hosts:
+                nursery.start_soon(run_on, name)
+
+    def said(self, text):
+        return sum(text in outcome for outcome in self.outcomes.values())
+
+
+@pytest.fixture
+def play(monkeypatch):
+    def play(story, copies=3):
+        async def with_hosts(site, admin, file):
+            hosts = Hosts(site, admin)
+            for name in ("programs", "is_outdated", "is_installing", "restart"):
+                monkeypatch.setattr(running_programs, name, getattr(hosts, name))
+            await story(site, admin, hosts)
+            await file.write(0, DATA, dsync=True)
+
+        monkeypatch.setattr(restart_check, "own_address", lambda _: None)
+        tell(with_hosts, copies, watches_health=False)
+
+    return play
+
+
+def test_hosts_that_begin_at_once_take_turns(play):
+    async def story(site, admin, hosts):
+        await hosts.run()
+        assert hosts.said("done") == 3, hosts.outcomes
+        assert list(hosts.restarts) == [(h, u) for h in hosts.outcomes for u in (NODE, SCHEDULER)]
+        assert site.keys.restart_turn not in site.etcd.keys
+
+    play(story)
+
+
+@pytest.mark.parametrize("unit", [NODE, pytest.param(SCHEDULER, marks=in_soak)])
+def test_a_broken_update_stays_on_one_host_until_it_is_mended(play, unit):
+    async def story(site, admin, hosts):
+        hosts.broken.add(unit)
+        await hosts.run()
+        (first,) = {host for host, _ in hosts.restarts}
+        assert "for the cluster to recover" in hosts.outcomes[first]
+        assert hosts.said(f"the restart on {first} has failed") == 2, hosts.outcomes
+        await hosts.run(first, timeout_s=10)
+        assert not hosts.said("done")
+
+        hosts.broken.clear()
+        for host in site.hosts:
+            host.drives[0].kept_down = 0
+        await hosts.run(first)
+        assert hosts.said("done") == 1
+        assert site.keys.restart_turn not in site.etcd.keys
+
+    play(story)
+
+
+@in_soak
+@pytest.mark.parametrize("why", ["node 3", "host3 is in maintenance", "apt or dpkg"])
+def test_a_host_that_cannot_begin_restarts_nothing_and_holds_nobody_up(play, why):
+    async def story(site, admin, hosts):
+        expected = why
+        if why == "node 3":
+            expected = f"node {site.hosts[2].drives[0].node}"
+            await site.hosts[2].cut_power()
+        elif "maintenance" in why:
+            await admin.must("host maintenance host3")
+        else:
+            hosts.installs = True
+        await hosts.run("host1")
+        assert expected in hosts.outcomes["host1"]
+        assert not hosts.restarts
+        assert site.keys.restart_turn not in site.etcd.keys
+
+    play(story)
+
+
+@in_soak
+def test_an_interrupted_host_keeps_its_turn_and_resumes(play):
+    async def story(site, admin, hosts):
+        with trio.move_on_after(3):
+            await hosts.run("host1")
+        await hosts.run("host2")
+        assert "interrupted" in hosts.outcomes["host2"]
+        await hosts.run("host1")
+        assert list(hosts.restarts) == [("host1", NODE), ("host1", SCHEDULER)]
+
+    play(story)
+
+
+@in_soak
+def test_a_disk_with_one_copy_holds_nobody_up(play, capsys):
+    async def story(site, admin, hosts):
+        await hosts.run()
+        assert hosts.said("done") == 3, hosts.outcomes
+
+    play(story, copies=1)
+    assert "disks with data there stall" in capsys.readouterr().err

@@ -1,0 +1,52 @@
+"""What `sheepctl host restart` restarts, and what holds it up. tests/sim tests its turns."""
+
+import os
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from sheepctl.setup import running_programs
+from sheepctl.setup.restart_check import BLOCKING, blocking
+from sheepctl.setup.running_programs import ETCD, Program, is_outdated
+from sheepfs.api.checks.codes import CODES
+from sheepfs.api.checks.finding import finding
+
+
+def test_a_program_is_outdated_once_its_file_is_replaced(tmp_path):
+    path = shutil.copy("/bin/cat", tmp_path)
+    with subprocess.Popen([path], stdin=subprocess.PIPE) as process:
+        program = Program(ETCD, process.pid)
+        assert not is_outdated(program)
+        os.replace(shutil.copy(path, tmp_path / "new"), path)
+        assert is_outdated(program)
+    assert not is_outdated(program)
+
+
+@pytest.mark.parametrize(("name", "counts"), [("libssl.so.3", True), ("segment", False)])
+def test_a_deleted_library_counts_and_deleted_data_does_not(tmp_path, name, counts):
+    (tmp_path / "exe").symlink_to("/bin/cat")
+    (tmp_path / "maps").write_text(f"7f00-7f10 r-xp 00000000 fe:00 12  /a.so/{name} (deleted)\n")
+    assert running_programs._uses_deleted_code(tmp_path) == counts
+
+
+def test_newer_python_files_count_unless_their_date_is_in_the_future(tmp_path, monkeypatch):
+    monkeypatch.setattr(running_programs, "_INSTALLATION", tmp_path)
+    monkeypatch.setattr(running_programs, "_uses_deleted_code", lambda _: False)
+    (tmp_path / "version.py").touch()
+    program = Program("sheepfs-alerts.service", os.getpid())
+    assert is_outdated(program)
+    assert not is_outdated(program._replace(unit=ETCD))
+    monkeypatch.setattr(time, "time", lambda: 0)
+    assert not is_outdated(program)
+
+
+def test_only_findings_that_make_a_restart_risky_hold_it_up():
+    def held_up_by(*codes):
+        return [each.code for each in blocking([finding(code, "", "") for code in codes])]
+
+    assert CODES.keys() >= BLOCKING
+    assert not held_up_by("drive-worn", "scrub-late", "backup-failed", "etcd-one-member")
+    assert held_up_by("disk-stalled", "groups-degraded") == ["disk-stalled", "groups-degraded"]
+    assert held_up_by("too-few-nodes", "groups-degraded", "node-down") == ["node-down"]

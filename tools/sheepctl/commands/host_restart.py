@@ -1,0 +1,252 @@
+"""`sheepctl host restart`: restart this host's outdated programs when the cluster can spare them.
+
+Always holds:
+- A program is restarted only if the cluster was found well after this host had taken the turn.
+- The turn passes on only when the restarted programs stay up, and the cluster has recovered.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from argparse import Namespace
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from fnmatch import fnmatch
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from sheepctl.commands import cluster_upgrade
+from sheepctl.commands.host_settings import fatal_mistakes
+from sheepctl.output import answer, say
+from sheepctl.setup import running_programs
+from sheepctl.setup.etcd_restart import EtcdRestart
+from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.restart_check import check_restart
+from sheepctl.setup.restart_turn import Turn
+from sheepctl.setup.running_programs import ETCD, NODES, STAGES, Program
+from sheepctl.setup.steps import exclusively
+from sheepfs import __version__
+from sheepfs.api.checks.finding import some
+from sheepfs.api.session import Session, open_session
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.identity.roles import Role
+from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.metadata.transactions import patiently
+from sheepfs.net.transport import TCP
+from sheepfs.units import format_duration
+
+LOCK = Path("/run/sheepctl-restart.lock")
+"""Not the lock of the setup commands: this command may be waiting for a `drive replace`."""
+POLL_S = 2.0
+STEADY_S = 5.0
+"""How long all must stay well after a restart. Health may take this long to notice (I20)."""
+SHORTEST_TURN_S = 3600.0
+NOTE_EVERY_S = 15.0
+LAST_WORD_S = 10.0
+
+
+async def host_restart(arguments: Namespace) -> int:
+    if os.geteuid() != 0:
+        raise UsageError("run this as root, on the host whose programs are to restart")
+    if arguments.dry_run:
+        units = _all_due(arguments.all)
+        lines = [f"would restart {unit}" for unit in units] or ["No program here is outdated."]
+        return answer(arguments, {"version": __version__, "units": units}, *lines)
+    if mistakes := fatal_mistakes():
+        raise UsageError(f"nothing was restarted, because a setting is wrong: {mistakes[0]}")
+    with exclusively(LOCK):
+        if _role() is Role.MONITOR:
+            # It cannot take a turn, and runs nothing that a VM depends on.
+            units, lines = _due(STAGES[-1], arguments.all), []
+            if units:
+                await running_programs.restart(units)
+        else:
+            units, lines = await _restart_in_turn(arguments)
+    if again := _all_due(everything=False):
+        raise TerminalError(f"an update has outdated {some(again)} meanwhile: run this again")
+    done = f"Restarted {', '.join(units)}." if units else "No program here is outdated."
+    content = {"version": __version__, "units": units, "notes": lines}
+    return answer(arguments, content, done, *lines)
+
+
+async def _restart_in_turn(arguments: Namespace) -> tuple[list[str], list[str]]:
+    """Return the restarted units, and lines about the upgrade of the whole cluster."""
+    async with AsyncExitStack() as stack:
+
+        async def connect() -> Session:
+            where = await with_current_members(arguments)
+            return await stack.enter_async_context(open_session(where))
+
+        session = await patiently(connect)  # Another host may be restarting its etcd.
+        restart = HostRestart(session, socket.gethostname(), arguments.timeout, arguments.all)
+        lines = await restart.run()
+    return restart.restarted, lines
+
+
+class HostRestart:
+    """One run on one host.
+
+    Args:
+        timeout_s: the limit of each wait.
+        everything: also restart the programs that are not outdated.
+    """
+
+    def __init__(self, session: Session, host: str, timeout_s: float, everything: bool) -> None:
+        self._session = session
+        self._timeout_s = timeout_s
+        self._everything = everything
+        # A restart and a recovery lie between two renewals, and each may use up the timeout.
+        self._turn = Turn(session, host, max(SHORTEST_TURN_S, 2 * timeout_s))
+        self._patience = trio.CancelScope()
+        self._last_holder = ""
+        self._stall = ""
+        self.restarted: list[str] = []
+
+    async def run(self) -> list[str]:
+        """Do it all; return lines about the upgrade of the whole cluster. Raises SheepError."""
+        try:
+            await self._restart_all()
+        except BaseException as error:
+            await self._leave(str(error) if isinstance(error, SheepError) else "it was interrupted")
+            raise
+        try:
+            # If another host has the turn, that host will finish.
+            is_mine = await patiently(self._turn.take)
+            lines = await patiently(self._finish_upgrade) if is_mine else []
+        except BaseException:
+            await self._leave()  # This host's programs work, so the other hosts may go on.
+            raise
+        await patiently(self._turn.end)
+        return lines
+
+    async def _leave(self, failure: str = "") -> None:
+        with trio.move_on_after(LAST_WORD_S) as scope, suppress(SheepError):
+            scope.shield = True
+            await self._turn.end(failure)
+
+    async def _restart_all(self) -> None:
+        await self._wait("the installation to end", _installation)
+        earlier = await patiently(self._turn.holder)
+        if earlier and earlier.host == self._turn.host:
+            await patiently(self._turn.take)
+            await self._wait_recovered(earlier.units.split())
+        for stage in STAGES:
+            if not _due(stage, self._everything):
+                continue
+            await self._wait("this host's turn", self._take_turn)
+            if not self.restarted:
+                await patiently(partial(cluster_upgrade.begin, self._session, _may_administer()))
+            # Listed anew, because the wait may have been long.
+            if units := _due(stage, self._everything):
+                await self._restart(units)
+                await self._wait_recovered(units)
+
+    async def _take_turn(self) -> str:
+        """Try once; return what is in the way. Raises TerminalError: another host has failed."""
+        holder = await self._turn.holder()
+        if holder and holder.host != self._turn.host:
+            if holder.failure:
+                raise TerminalError(
+                    f"the restart on {holder.host} has failed: {holder.failure}. Mend that, and run"
+                    " `sheepctl host restart` there first"
+                )
+            if holder.host != self._last_holder:
+                # The queue moves, and may be of any length.
+                self._last_holder = holder.host
+                self._patience.deadline = trio.current_time() + self._timeout_s
+            return f"`sheepctl host restart` on {holder.host} has not finished"
+        # A host that cannot begin must not keep the turn from one that can.
+        if holder is None and (obstacle := await self._obstacle()):
+            return obstacle
+        if not await self._turn.take():
+            return "another host was quicker"
+        return await self._obstacle()
+
+    async def _obstacle(self) -> str:
+        check = await check_restart(self._session)
+        self._stall = check.stall
+        return next(iter([*check.troubles, *check.objections]), "") or await _installation()
+
+    async def _restart(self, units: list[str]) -> None:
+        if not await patiently(partial(self._turn.take, units)):
+            raise TerminalError("this host has lost its turn: run this again")
+        say(f"restarting {', '.join(units)}")
+        if self._stall and fnmatch(units[0], NODES):
+            say(f"until they are back, {self._stall}")
+        self.restarted += units
+        with trio.move_on_after(self._timeout_s):
+            if units == [ETCD] and TCP.identity is not None:
+                # A rotation of the authority restarts etcd too, under the lock that this takes.
+                await EtcdRestart(self._session, TCP.identity.me).do()
+            else:
+                await running_programs.restart(units)
+            return
+        raise TerminalError(f"waited {format_duration(self._timeout_s)} for {some(units)} to start")
+
+    async def _wait_recovered(self, units: Sequence[str]) -> None:
+        async def trouble(programs: list[Program]) -> str:
+            for unit, pid in programs:
+                if not pid:
+                    return f"{unit} does not run (see journalctl -u '{unit}')"
+            return next(iter((await check_restart(self._session)).troubles), "")
+
+        async def look_twice() -> str:
+            before = running_programs.programs(units)
+            if found := await trouble(before):
+                return found
+            await trio.sleep(STEADY_S)
+            after = running_programs.programs(units)
+            if ended := [each.unit for each in before if each not in after]:
+                return f"{ended[0]} does not stay up (see journalctl -u '{ended[0]}')"
+            return await trouble(after)
+
+        await self._wait("the cluster to recover", look_twice)
+
+    async def _wait(self, what: str, obstacle: Callable[[], Awaitable[str]]) -> None:
+        """Poll until `obstacle` returns an empty string. Raises TerminalError after the timeout."""
+        reason, told, next_note = "the cluster answers too slowly", "", trio.current_time()
+        with trio.move_on_after(self._timeout_s) as self._patience:
+            while True:
+                try:
+                    reason = await obstacle()
+                except NO_ANSWER as error:
+                    reason = str(error)
+                if not reason:
+                    return
+                if reason != told and trio.current_time() >= next_note:
+                    say(f"waiting for {what}: {reason}")
+                    told, next_note = reason, trio.current_time() + NOTE_EVERY_S
+                await trio.sleep(POLL_S)
+        raise TerminalError(f"waited {format_duration(self._timeout_s)} for {what}: {reason}")
+
+    async def _finish_upgrade(self) -> list[str]:
+        reports = await self._session.reports(await self._session.cluster_map())
+        if left := [str(n) for n in sorted(reports) if reports[n].version != __version__]:
+            return [f"These nodes do not run version {__version__}: {some(left)}."]
+        sealing = await cluster_upgrade.finish(self._session) if _may_administer() else []
+        return [f"All storage daemons have version {__version__}.", *sealing]
+
+
+def _due(stage: Sequence[str], everything: bool) -> list[str]:
+    """Return the units of a stage that are to restart. What does not run is left alone."""
+    running = [each for each in running_programs.programs(stage) if each.pid]
+    return [each.unit for each in running if everything or running_programs.is_outdated(each)]
+
+
+def _all_due(everything: bool) -> list[str]:
+    return [unit for stage in STAGES for unit in _due(stage, everything)]
+
+
+async def _installation() -> str:
+    return "apt or dpkg is running here" if running_programs.is_installing() else ""
+
+
+def _role() -> Role | None:
+    return None if TCP.identity is None else TCP.identity.me.role
+
+
+def _may_administer() -> bool:
+    return _role() is not Role.MOUNT

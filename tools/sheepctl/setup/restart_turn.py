@@ -1,0 +1,76 @@
+"""The turn to restart programs, which one host of a cluster has at a time.
+
+Always holds: a host keeps the turn if its command fails or is killed, because systemd may still be
+restarting, or the new code may be broken. Only that host's next run or the lease's end frees it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from sheepfs.api.session import Session
+from sheepfs.core.records import Record
+from sheepfs.metadata.transactions import Draft
+
+
+@dataclass(frozen=True, slots=True)
+class TurnRecord(Record):
+    """`reserved/restart`, leased: the host whose turn it is.
+
+    Attributes:
+        units: those that it has begun to restart, separated by spaces.
+        failure: why its command has ended early.
+    """
+
+    host: str
+    units: str = ""
+    failure: str = ""
+
+
+class Turn:
+    """One host's access to the turn. Each method may raise NO_ANSWER, and can be repeated.
+
+    Args:
+        lasts_s: how long the turn outlives its last change.
+    """
+
+    def __init__(self, session: Session, host: str, lasts_s: float) -> None:
+        self._store = session.store
+        self._records = session.catalog.records
+        self._key = session.keys.restart_turn
+        self._lasts_s = round(lasts_s)
+        self.host = host
+
+    async def holder(self) -> TurnRecord | None:
+        """Return whose turn it is."""
+        return await self._records.get(self._key, TurnRecord)
+
+    async def take(self, units: Sequence[str] = ()) -> bool:
+        """Take or prolong the turn, in order to restart these units. False: another host has it."""
+        lease = await self._store.grant(self._lasts_s)
+
+        async def decide(draft: Draft) -> bool:
+            found = await draft.get(self._key, TurnRecord) or TurnRecord(self.host)
+            if found.host != self.host:
+                return False
+            begun = " ".join(sorted({*found.units.split(), *units}))
+            draft.put(self._key, replace(found, units=begun, failure=""), lease)
+            return True
+
+        return await self._records.commit(decide)
+
+    async def end(self, failure: str = "") -> None:
+        """Free this host's turn. If it has restarted anything, a failure is recorded instead."""
+        lease = await self._store.grant(self._lasts_s) if failure else 0
+
+        async def decide(draft: Draft) -> None:
+            found = await draft.get(self._key, TurnRecord)
+            if found is None or found.host != self.host:
+                return
+            if failure and found.units:
+                draft.put(self._key, replace(found, failure=failure), lease)
+            else:
+                draft.delete(self._key)
+
+        await self._records.commit(decide)
