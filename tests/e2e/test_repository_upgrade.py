@@ -224,3 +224,18 @@ def test_services_that_ran_through_the_upgrade_of_debian_are_restarted(hosts):
     use_all_services(first)
     writer.wait_commits()
     assert times(first, [GUESTS], "ActiveExit") == [0]
+
+
+def test_the_only_storage_host_and_a_host_without_storage_take_turns_too(hosts):
+    """This cluster is never `ok`, and the second host may write little in etcd."""
+    storage, compute = hosts = hosts[:2]
+    power_on(hosts)
+    storage.type("echo STORAGED_OPTIONS=--pgs=16 >/etc/default/sheepfs-storaged-disk1")
+    storage.type("sheepctl cluster init 10.0.0.1")
+    compute.type(storage.type("sheepctl cluster token --no-storage | grep 'sheepctl join'"))
+    writer = Writer(compute, GUESTS)
+    writer.wait_commits()
+    on_all_at_once(hosts, f"{UPGRADE} --all --timeout 3m")
+    assert_took_turns(hosts, DAEMONS[1:])
+    JOBS["sheepfs-restart"](storage)
+    writer.wait_commits()
