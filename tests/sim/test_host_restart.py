@@ -24,6 +24,7 @@ class Hosts:
 
     Attributes:
         broken: the units that do not work after a restart, though systemd sees them start.
+        ending: the units that exit with 0 after a restart, so that systemd leaves them stopped.
         outcomes: host -> what its last command said.
     """
 
@@ -31,7 +32,7 @@ class Hosts:
         self._hosts, self._admin = {host.name: host for host in site.hosts}, admin
         self._pids = count(OLD_PID + 1)
         self.restarts, self.broken, self.outcomes = {}, set(), {}
-        self.installs = False
+        self.ending, self.installs = set(), False
 
     def programs(self, patterns):
         found = []
@@ -39,6 +40,8 @@ class Hosts:
             pid = self.restarts.get((socket.gethostname(), unit), OLD_PID)
             if pid != OLD_PID and unit == SCHEDULER and unit in self.broken:
                 pid = next(self._pids)  # It crashes again and again.
+            if pid != OLD_PID and unit in self.ending:
+                continue
             if any(fnmatch(unit, pattern) for pattern in patterns):
                 found.append(Program(unit, pid))
         return found
@@ -153,6 +156,19 @@ def test_an_interrupted_host_keeps_its_turn_and_resumes(play):
         assert "interrupted" in hosts.outcomes["host2"]
         await hosts.run("host1")
         assert list(hosts.restarts) == [("host1", NODE), ("host1", SCHEDULER)]
+
+    play(story)
+
+
+@in_soak
+def test_a_program_that_ends_without_an_error_has_failed_too(play):
+    async def story(site, admin, hosts):
+        hosts.ending.add(SCHEDULER)
+        await hosts.run("host1")
+        assert f"{SCHEDULER} does not run" in hosts.outcomes["host1"]
+        await hosts.run("host1")  # The operator has seen that, and leaves it stopped.
+        assert hosts.said("done") == 1
+        assert site.keys.restart_turn not in site.etcd.keys
 
     play(story)
 

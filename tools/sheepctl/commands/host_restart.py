@@ -26,7 +26,7 @@ from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.running_programs import ETCD, NODES, STAGES, Program
+from sheepctl.setup.running_programs import ETCD, NODES, STAGES
 from sheepctl.setup.steps import exclusively
 from sheepfs import __version__
 from sheepfs.api.checks.finding import some
@@ -46,6 +46,8 @@ STEADY_S = 5.0
 SHORTEST_TURN_S = 3600.0
 NOTE_EVERY_S = 15.0
 LAST_WORD_S = 10.0
+Obstacle = Callable[[], Awaitable[str]]
+"""Returns what is in the way; an empty string if nothing is."""
 
 
 async def host_restart(arguments: Namespace) -> int:
@@ -132,7 +134,9 @@ class HostRestart:
         earlier = await patiently(self._turn.holder)
         if earlier and earlier.host == self._turn.host:
             await patiently(self._turn.take)
-            await self._wait_recovered(earlier.units.split())
+            # An operator may have stopped or removed a service since then.
+            wanted = running_programs.programs(earlier.units.split())
+            await self._wait_recovered([each.unit for each in wanted])
         for stage in STAGES:
             if not _due(stage, self._everything):
                 continue
@@ -187,40 +191,14 @@ class HostRestart:
         raise TerminalError(f"waited {format_duration(self._timeout_s)} for {some(units)} to start")
 
     async def _wait_recovered(self, units: Sequence[str]) -> None:
-        async def trouble(programs: list[Program]) -> str:
-            for unit, pid in programs:
-                if not pid:
-                    return f"{unit} does not run (see journalctl -u '{unit}')"
+        async def trouble() -> str:
             return next(iter((await check_restart(self._session)).troubles), "")
 
-        async def look_twice() -> str:
-            before = running_programs.programs(units)
-            if found := await trouble(before):
-                return found
-            await trio.sleep(STEADY_S)
-            after = running_programs.programs(units)
-            if ended := [each.unit for each in before if each not in after]:
-                return f"{ended[0]} does not stay up (see journalctl -u '{ended[0]}')"
-            return await trouble(after)
+        await self._wait("the cluster to recover", partial(_look_twice, units, trouble))
 
-        await self._wait("the cluster to recover", look_twice)
-
-    async def _wait(self, what: str, obstacle: Callable[[], Awaitable[str]]) -> None:
-        """Poll until `obstacle` returns an empty string. Raises TerminalError after the timeout."""
-        reason, told, next_note = "the cluster answers too slowly", "", trio.current_time()
-        with trio.move_on_after(self._timeout_s) as self._patience:
-            while True:
-                try:
-                    reason = await obstacle()
-                except NO_ANSWER as error:
-                    reason = str(error)
-                if not reason:
-                    return
-                if reason != told and trio.current_time() >= next_note:
-                    say(f"waiting for {what}: {reason}")
-                    told, next_note = reason, trio.current_time() + NOTE_EVERY_S
-                await trio.sleep(POLL_S)
-        raise TerminalError(f"waited {format_duration(self._timeout_s)} for {what}: {reason}")
+    async def _wait(self, what: str, obstacle: Obstacle) -> None:
+        self._patience = trio.CancelScope()
+        await _wait(what, obstacle, self._timeout_s, self._patience)
 
     async def _finish_upgrade(self) -> list[str]:
         reports = await self._session.reports(await self._session.cluster_map())
@@ -228,6 +206,47 @@ class HostRestart:
             return [f"These nodes do not run version {__version__}: {some(left)}."]
         sealing = await cluster_upgrade.finish(self._session) if _may_administer() else []
         return [f"All storage daemons have version {__version__}.", *sealing]
+
+
+async def _wait(
+    what: str, obstacle: Obstacle, timeout_s: float, patience: trio.CancelScope | None = None
+) -> None:
+    """Poll until nothing is in the way. Raises TerminalError after the timeout.
+
+    Args:
+        patience: an unused scope, whose deadline `obstacle` may put off.
+    """
+    reason, told, next_note = "the cluster answers too slowly", "", trio.current_time()
+    with patience or trio.CancelScope() as scope:
+        scope.deadline = trio.current_time() + timeout_s
+        while True:
+            try:
+                reason = await obstacle()
+            except NO_ANSWER as error:
+                reason = str(error)
+            if not reason:
+                return
+            if reason != told and trio.current_time() >= next_note:
+                say(f"waiting for {what}: {reason}")
+                told, next_note = reason, trio.current_time() + NOTE_EVERY_S
+            await trio.sleep(POLL_S)
+    raise TerminalError(f"waited {format_duration(timeout_s)} for {what}: {reason}")
+
+
+async def _look_twice(units: Sequence[str], other_trouble: Obstacle) -> str:
+    """Return what is wrong now or STEADY_S later. A unit that has ended is wrong, too."""
+    first: dict[str, int] = {}
+    for pause_s in (0, STEADY_S):
+        await trio.sleep(pause_s)
+        pids = dict(running_programs.programs(units))
+        for unit in units:
+            if not (pid := pids.get(unit)):
+                return f"{unit} does not run (see journalctl -u '{unit}')"
+            if pid != first.setdefault(unit, pid):
+                return f"{unit} does not stay up (see journalctl -u '{unit}')"
+        if found := await other_trouble():
+            return found
+    return ""
 
 
 def _due(stage: Sequence[str], everything: bool) -> list[str]:
