@@ -4,14 +4,20 @@ import os
 import shutil
 import subprocess
 import time
+from argparse import Namespace
+from itertools import count
 
 import pytest
+import trio
 
+from sheepctl.commands import host_restart
 from sheepctl.setup import running_programs
 from sheepctl.setup.restart_check import BLOCKING, blocking
 from sheepctl.setup.running_programs import ETCD, Program, is_outdated
 from sheepfs.api.checks.codes import CODES
 from sheepfs.api.checks.finding import finding
+from sheepfs.core.errors import TerminalError
+from sheepfs.identity.roles import Role
 
 
 def test_a_program_is_outdated_once_its_file_is_replaced(tmp_path):
@@ -50,3 +56,24 @@ def test_only_findings_that_make_a_restart_risky_hold_it_up():
     assert not held_up_by("drive-worn", "scrub-late", "backup-failed", "etcd-one-member")
     assert held_up_by("disk-stalled", "groups-degraded") == ["disk-stalled", "groups-degraded"]
     assert held_up_by("too-few-nodes", "groups-degraded", "node-down") == ["node-down"]
+
+
+async def test_a_monitor_waits_for_apt_and_checks_that_its_services_stay_up(
+    tmp_path, monkeypatch, autojump_clock
+):
+    unit, pids, restarts = "sheepfs-console.service", count(1), []
+
+    async def restart(units):
+        restarts.append(trio.current_time())
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(host_restart, "LOCK", tmp_path / "lock")
+    monkeypatch.setattr(host_restart, "fatal_mistakes", list)
+    monkeypatch.setattr(host_restart, "_role", lambda: Role.MONITOR)
+    monkeypatch.setattr(running_programs, "is_installing", lambda: trio.current_time() < 20)
+    monkeypatch.setattr(running_programs, "programs", lambda _: [Program(unit, next(pids))])
+    monkeypatch.setattr(running_programs, "is_outdated", lambda _: not restarts)
+    monkeypatch.setattr(running_programs, "restart", restart)
+    with pytest.raises(TerminalError, match=f"{unit} does not stay up"):
+        await host_restart.host_restart(Namespace(dry_run=False, all=False, timeout=30, json=False))
+    assert restarts == [20]

@@ -61,10 +61,7 @@ async def host_restart(arguments: Namespace) -> int:
         raise UsageError(f"nothing was restarted, because a setting is wrong: {mistakes[0]}")
     with exclusively(LOCK):
         if _role() is Role.MONITOR:
-            # It cannot take a turn, and runs nothing that a VM depends on.
-            units, lines = _due(STAGES[-1], arguments.all), []
-            if units:
-                await running_programs.restart(units)
+            units, lines = await _restart_without_turn(arguments), list[str]()
         else:
             units, lines = await _restart_in_turn(arguments)
     if again := _all_due(everything=False):
@@ -72,6 +69,15 @@ async def host_restart(arguments: Namespace) -> int:
     done = f"Restarted {', '.join(units)}." if units else "No program here is outdated."
     content = {"version": __version__, "units": units, "notes": lines}
     return answer(arguments, content, done, *lines)
+
+
+async def _restart_without_turn(arguments: Namespace) -> list[str]:
+    """For a monitor, which may not write in etcd, and runs nothing that a VM depends on."""
+    await _wait("the installation to end", _installation, arguments.timeout)
+    if units := _due(STAGES[-1], arguments.all):
+        await running_programs.restart(units)
+        await _wait("the services", partial(_look_twice, units), arguments.timeout)
+    return units
 
 
 async def _restart_in_turn(arguments: Namespace) -> tuple[list[str], list[str]]:
@@ -233,7 +239,7 @@ async def _wait(
     raise TerminalError(f"waited {format_duration(timeout_s)} for {what}: {reason}")
 
 
-async def _look_twice(units: Sequence[str], other_trouble: Obstacle) -> str:
+async def _look_twice(units: Sequence[str], other_trouble: Obstacle | None = None) -> str:
     """Return what is wrong now or STEADY_S later. A unit that has ended is wrong, too."""
     first: dict[str, int] = {}
     for pause_s in (0, STEADY_S):
@@ -244,7 +250,7 @@ async def _look_twice(units: Sequence[str], other_trouble: Obstacle) -> str:
                 return f"{unit} does not run (see journalctl -u '{unit}')"
             if pid != first.setdefault(unit, pid):
                 return f"{unit} does not stay up (see journalctl -u '{unit}')"
-        if found := await other_trouble():
+        if other_trouble and (found := await other_trouble()):
             return found
     return ""
 
