@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from e2e.soak import in_soak
+from sheepctl.commands import host_restart
 from sheepctl.commands.host_restart import HostRestart
 from sheepctl.setup import restart_check, running_programs
 from sheepctl.setup.running_programs import Program
@@ -60,15 +61,15 @@ class Hosts:
             host.drives[0].kept_down += NODE in self.broken
             await host.drives[0].stop()
 
-    async def run(self, *names, timeout_s=25):
+    async def run(self, *names, timeout_s=25, called=""):
         """Run the command on these hosts at once, by default on all."""
 
         async def run_on(name):
             HOST.set(self._hosts[name]._unit)
             async with self._admin.session() as session:
                 try:
-                    lines = await HostRestart(session, name, timeout_s, everything=False).run()
-                    self.outcomes[name] = f"done: {lines}"
+                    command = HostRestart(session, called or name, timeout_s, everything=False)
+                    self.outcomes[name] = f"done: {await command.run()}"
                 except TerminalError as error:
                     self.outcomes[name] = str(error)
 
@@ -91,14 +92,15 @@ def play(monkeypatch):
             await file.write(0, DATA, dsync=True)
 
         monkeypatch.setattr(restart_check, "own_address", lambda _: None)
+        monkeypatch.setattr(host_restart, "_machine", lambda: socket.gethostname())
         tell(with_hosts, copies, watches_health=False)
 
     return play
 
 
-def test_hosts_that_begin_at_once_take_turns(play):
+def test_hosts_that_begin_at_once_take_turns_even_if_they_have_one_name(play):
     async def story(site, admin, hosts):
-        await hosts.run()
+        await hosts.run(called="debian")
         assert hosts.said("done") == 3, hosts.outcomes
         assert list(hosts.restarts) == [(h, u) for h in hosts.outcomes for u in (NODE, SCHEDULER)]
         assert site.keys.restart_turn not in site.etcd.keys

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from fnmatch import fnmatch
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 
 import trio
@@ -40,6 +41,7 @@ from sheepfs.units import format_duration
 
 LOCK = Path("/run/sheepctl-restart.lock")
 """Not the lock of the setup commands: this command may be waiting for a `drive replace`."""
+MACHINE_ID = Path("/etc/machine-id")
 POLL_S = 2.0
 STEADY_S = 5.0
 """How long all must stay well after a restart. Health may take this long to notice (I20)."""
@@ -107,9 +109,9 @@ class HostRestart:
         self._timeout_s = timeout_s
         self._everything = everything
         # A restart and a recovery lie between two renewals, and each may use up the timeout.
-        self._turn = Turn(session, host, max(SHORTEST_TURN_S, 2 * timeout_s))
+        self._turn = Turn(session, host, _machine(), max(SHORTEST_TURN_S, 2 * timeout_s))
         self._patience = trio.CancelScope()
-        self._last_holder = ""
+        self._last_holder = ("", "")
         self._stall = ""
         self.restarted: list[str] = []
 
@@ -138,7 +140,7 @@ class HostRestart:
     async def _restart_all(self) -> None:
         await self._wait("the installation to end", _installation)
         earlier = await patiently(self._turn.holder)
-        if earlier and earlier.host == self._turn.host:
+        if earlier and self._turn.is_mine(earlier):
             await patiently(self._turn.take)
             # An operator may have stopped or removed a service since then.
             wanted = running_programs.programs(earlier.units.split())
@@ -157,15 +159,15 @@ class HostRestart:
     async def _take_turn(self) -> str:
         """Try once; return what is in the way. Raises TerminalError: another host has failed."""
         holder = await self._turn.holder()
-        if holder and holder.host != self._turn.host:
+        if holder and not self._turn.is_mine(holder):
             if holder.failure:
                 raise TerminalError(
                     f"the restart on {holder.host} has failed: {holder.failure}. Mend that, and run"
                     " `sheepctl host restart` there first"
                 )
-            if holder.host != self._last_holder:
+            if (holder.host, holder.machine) != self._last_holder:
                 # The queue moves, and may be of any length.
-                self._last_holder = holder.host
+                self._last_holder = holder.host, holder.machine
                 self._patience.deadline = trio.current_time() + self._timeout_s
             return f"`sheepctl host restart` on {holder.host} has not finished"
         # A host that cannot begin must not keep the turn from one that can.
@@ -267,6 +269,17 @@ def _all_due(everything: bool) -> list[str]:
 
 async def _installation() -> str:
     return "apt or dpkg is running here" if running_programs.is_installing() else ""
+
+
+def _machine() -> str:
+    """Return an id that survives a reboot. A certificate's differs even between cloned systems."""
+    if TCP.identity is not None:
+        return TCP.identity.me.id
+    try:
+        # Source: machine-id(5), which asks that the id itself stay on its host.
+        return sha256(b"sheepfs" + MACHINE_ID.read_bytes()).hexdigest()[:16]
+    except OSError:
+        return ""
 
 
 def _role() -> Role | None:

@@ -21,11 +21,13 @@ class TurnRecord(Record):
     Attributes:
         units: those that it has begun to restart, separated by spaces.
         failure: why its command has ended early.
+        machine: tells apart hosts that have the same name.
     """
 
     host: str
     units: str = ""
     failure: str = ""
+    machine: str = ""
 
 
 class Turn:
@@ -35,12 +37,16 @@ class Turn:
         lasts_s: how long the turn outlives its last change.
     """
 
-    def __init__(self, session: Session, host: str, lasts_s: float) -> None:
+    def __init__(self, session: Session, host: str, machine: str, lasts_s: float) -> None:
         self._store = session.store
         self._records = session.catalog.records
         self._key = session.keys.restart_turn
         self._lasts_s = round(lasts_s)
-        self.host = host
+        self._mine = TurnRecord(host, machine=machine)
+
+    def is_mine(self, turn: TurnRecord) -> bool:
+        """Return whether this host has that turn."""
+        return (turn.host, turn.machine) == (self._mine.host, self._mine.machine)
 
     async def holder(self) -> TurnRecord | None:
         """Return whose turn it is."""
@@ -51,8 +57,8 @@ class Turn:
         lease = await self._store.grant(self._lasts_s)
 
         async def decide(draft: Draft) -> bool:
-            found = await draft.get(self._key, TurnRecord) or TurnRecord(self.host)
-            if found.host != self.host:
+            found = await draft.get(self._key, TurnRecord) or self._mine
+            if not self.is_mine(found):
                 return False
             begun = " ".join(sorted({*found.units.split(), *units}))
             draft.put(self._key, replace(found, units=begun, failure=""), lease)
@@ -66,7 +72,7 @@ class Turn:
 
         async def decide(draft: Draft) -> None:
             found = await draft.get(self._key, TurnRecord)
-            if found is None or found.host != self.host:
+            if found is None or not self.is_mine(found):
                 return
             if failure and found.units:
                 draft.put(self._key, replace(found, failure=failure), lease)
