@@ -2,15 +2,17 @@
 
 import socket
 from fnmatch import fnmatch
+from functools import partial
 from itertools import count
 
 import pytest
 import trio
 
-from e2e.soak import in_soak
+from e2e.soak import always_or_in_soak, in_soak, slow
 from sheepctl.commands import host_restart
 from sheepctl.commands.host_restart import HostRestart
 from sheepctl.setup import restart_check, running_programs
+from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.running_programs import Program
 from sheepfs.core.errors import TerminalError
 from sim.machine import HOST
@@ -98,6 +100,7 @@ def play(monkeypatch):
     return play
 
 
+@slow
 def test_hosts_that_begin_at_once_take_turns_even_if_they_have_one_name(play):
     async def story(site, admin, hosts):
         await hosts.run(called="debian")
@@ -108,7 +111,8 @@ def test_hosts_that_begin_at_once_take_turns_even_if_they_have_one_name(play):
     play(story)
 
 
-@pytest.mark.parametrize("unit", [NODE, pytest.param(SCHEDULER, marks=in_soak)])
+@slow
+@pytest.mark.parametrize("unit", always_or_in_soak([NODE], [SCHEDULER]))
 def test_a_broken_update_stays_on_one_host_until_it_is_mended(play, unit):
     async def story(site, admin, hosts):
         hosts.broken.add(unit)
@@ -158,6 +162,35 @@ def test_an_interrupted_host_keeps_its_turn_and_resumes(play):
         assert "interrupted" in hosts.outcomes["host2"]
         await hosts.run("host1")
         assert list(hosts.restarts) == [("host1", NODE), ("host1", SCHEDULER)]
+
+    play(story)
+
+
+@in_soak
+def test_the_turn_of_a_killed_command_holds_the_others_up_until_its_lease_ends(play):
+    async def story(site, admin, hosts):
+        async with admin.session() as session:
+            assert await Turn(session, "host3", "host3", lasts_s=20).take([SCHEDULER])
+        await hosts.run("host1", timeout_s=10)
+        assert "on host3 has not finished" in hosts.outcomes["host1"]
+        assert not hosts.restarts
+        await hosts.run("host1")
+        assert hosts.said("done") == 1, hosts.outcomes
+
+    play(story)
+
+
+@in_soak
+def test_hosts_go_on_after_an_outage_of_etcd(play):
+    async def story(site, admin, hosts):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(hosts.run, timeout_s=60))
+            await trio.sleep(3)
+            site.etcd.is_down = True
+            await trio.sleep(20)
+            assert len(hosts.restarts) == 1
+            site.etcd.elect()
+        assert hosts.said("done") == 3, hosts.outcomes
 
     play(story)
 
