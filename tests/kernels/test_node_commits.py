@@ -16,7 +16,7 @@ from kernels.node_commit_rig import NAMES, SIZES, TOKEN, VDI, tell
 from sheepfs.core import segment_view
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, index_of, layer_of
-from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, FLAG_EARLY, Op
+from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, FLAG_EARLY, MAX_WRITES, Op
 from sheepfs.kernels import node_commits
 from sheepfs.kernels.node_commits import Commits
 from sheepfs.scheduler import WIDE_WINDOW, Lane, Turn
@@ -54,7 +54,12 @@ def random_frame(rig, rng, names):
         base = rng.choice(names)
         names.append(heir := oid(len(names), index_of(base)))
         prev = rig.replica.local.version(base)
-        return rig.frame(rig.write(heir, flags=FLAG_COPY, checksum=layer_of(base), prev=prev))
+        copy = rig.write(heir, flags=FLAG_COPY, checksum=layer_of(base), prev=prev)
+        return rig.frame(copy, flags=kind < 0.015)  # Without a flush, the lane may log it.
+    if kind < 0.05:  # Around the most writes that the lane's payload, and that any frame, may have.
+        count, name = rng.choice([17, 32, 33, MAX_WRITES, MAX_WRITES + 1]), rng.choice(names)
+        blocks = int(count < MAX_WRITES)
+        return rig.frame(*[rig.write(name, rng.randrange(4), blocks) for _ in range(count)])
     if kind < 0.15:
         header, data = write()
         return rig.numbered([header]), data
