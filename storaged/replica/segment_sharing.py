@@ -33,7 +33,7 @@ from storaged.replica.patching import Blocks
 from storaged.replica.requests import Requests
 from storaged.replica.segment_flushing import SegmentFlushing
 from storaged.store import rows
-from storaged.store.entry import Place, sibling
+from storaged.store.entry import Place, is_vague, sibling
 from storaged.store.format import EMPTY_TABLE, SUMS
 from storaged.store.patch import Patch
 from storaged.store.rows import MOST_PACKS, NOT_PACKED, Block, Holdings, Packed, Table
@@ -74,6 +74,9 @@ class SegmentSharing:
         for start, end in bit_ranges(packed.blocks):
             sums[start:end] = packed.checksums[start:end]
         sought = dict(compress(enumerate(zip(layers, repeat(0))), layers)) if any(layers) else {}
+        # These are pulled, and shared only if a relative has the same bytes.
+        if vague := {layer for layer in set(layers) if is_vague(oid, layer)}:
+            sought = {n: each for n, each in sought.items() if each[0] not in vague}
         with self._store.keep_addresses():
             held = (await self._store.relatives(oid, sought)).held if sought else {}
             for holder, slots in held.items():

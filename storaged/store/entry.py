@@ -7,10 +7,12 @@ from typing import NamedTuple
 
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
+    CLASS_BITS,
     data_object,
     format_oid,
     index_of,
     is_map_object,
+    kind_and_layer,
     map_object,
 )
 from sheepfs.core.stripes import is_pack
@@ -129,6 +131,16 @@ def sibling(oid: int, layer: int) -> int:
     """Return the id of the object of the same kind and index in another layer."""
     index = index_of(oid)
     return map_object(layer, index) if is_map_object(oid) else data_object(layer, index)
+
+
+def is_vague(oid: int, origin: int) -> bool:
+    """Return whether the origin of an object's block may stand for several layers.
+
+    For small writes in a device class, releases 0.4 and 0.5 stored the writer's `kind_and_layer`,
+    which the family's layers in one row of serials share. A real layer that is old enough to be
+    taken for such a number counts as vague too, which only costs time.
+    """
+    return origin & CLASS_BITS == CLASS_BITS and origin <= kind_and_layer(oid)
 
 
 def base_named(oid: int, name: int) -> int:

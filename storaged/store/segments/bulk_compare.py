@@ -4,7 +4,8 @@ The pages of all objects are read together, and so is their data.
 
 Always holds:
 - The version, the table and the data of an object are of one moment (S8).
-- A new copy inherits a block from its base only if origin and checksum are both equal.
+- A new copy inherits a block from its base only if origin and checksum are both equal. If the
+  origin is vague, the address must be equal too.
 - This module judges no damage. It returns None for such an object, which is then resynced alone.
 """
 
@@ -23,7 +24,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, is_map_object, layer_of, place_of
 from sheepfs.core.runs import bits_of, bits_where, set_bits
 from sheepfs.core.stripes import is_pack
-from storaged.store.entry import sibling
+from storaged.store.entry import is_vague, sibling
 from storaged.store.format import EMPTY_TABLE, UNKNOWN_SUM
 from storaged.store.rows import NO_BASE, Base, Changes, PeerCopy, Survey
 from storaged.store.segments import bulk_reads, lookup
@@ -195,9 +196,12 @@ def _compare(state: State, copy: PeerCopy, base_oid: int | None) -> _Compared | 
         return None
     base, theirs, differing = NO_BASE, array("Q", copy.checksums or EMPTY_TABLE), 0
     if base_oid and state.index.get(record_key(base_oid)):
-        _, theirs, their_sources = _table(state, base_oid)
+        their_addresses, theirs, their_sources = _table(state, base_oid)
         base = Base(base_oid, state.record(base_oid).version, xxh3_64_intdigest(theirs.tobytes()))
         differing = _differing(table.sources, their_sources)
+        if vague := {origin for origin in set(table.sources) if is_vague(oid, origin)}:
+            elsewhere = _differing(table.addresses, their_addresses)
+            differing |= elsewhere & bits_where(map(vague.__contains__, table.sources))
     differing |= _differing(table.checksums, theirs)
 
     written = list(filter(table.checksums.__getitem__, set_bits(differing)))

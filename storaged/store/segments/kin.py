@@ -5,6 +5,7 @@ owns it in that object's place. A family is searched for such owners once, and t
 
 Always holds:
 - A block is found by position and origin. A checksum only rules out: a guest can craft one.
+- A vague origin only rules out too. The caller has to compare the data.
 - What is remembered only says where to look.
 """
 
@@ -19,11 +20,11 @@ from operator import eq
 from typing import TypeAlias, TypeVar
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of, place_of
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, MAX_OBJECTS, layer_of, place_of
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import withholds
-from storaged.store.entry import sibling
+from storaged.store.entry import is_vague, sibling
 from storaged.store.rows import SHELF, Found, Holdings, Slot, Sought
 from storaged.store.segments import listing, lookup
 from storaged.store.segments.draft import RETIRED_BLOCK, Draft
@@ -104,21 +105,23 @@ class Kin:
             blocks = positions(mask & (record.inherited | record.shared) & ~record.private)
             return any(slot[0] == addresses[n] for n, slot in self._slots(blocks, record).items())
 
-        heirs = yield from self._heirs(sibling(oid, min(origins)))
+        least = 0 if any(is_vague(oid, each) for each in origins) else sibling(oid, min(origins))
+        heirs = yield from self._heirs(place_of(oid), least)
         found = yield from self._each(shares, heirs.of(origins))
         return list(filter(found.get, found))
 
-    def _heirs(self, least: int) -> Task[Heirs]:
+    def _heirs(self, place: int, least: int) -> Task[Heirs]:
         def enter(record: Record) -> None:
             fields = _FIELDS.unpack(lookup.run(self._state, record.name, 0, BLOCKS_PER_OBJECT))
             heirs.enter(record.name, set(compress(fields[2::3], fields[::3])))
 
-        family = yield from self._occupy(place_of(least))
+        family = yield from self._occupy(place)
         heirs, end = family.heirs, family.heirs.least
         try:
             if least < end:
                 heirs.least = least
-                heirs.unseen.update((yield from listing.objects_of_family(self._state, least, end)))
+                older = yield from listing.objects_of_family(self._state, place, least, end)
+                heirs.unseen.update(older)
             while heirs.unseen:
                 names, heirs.unseen = sorted(heirs.unseen), set()
                 yield from self._each(enter, names)
@@ -127,7 +130,7 @@ class Kin:
             raise
         finally:
             family.is_busy = False
-        self._keep(place_of(least), family, not family.is_listed and heirs.size <= _SMALL_FAMILY)
+        self._keep(place, family, not family.is_listed and heirs.size <= _SMALL_FAMILY)
         return heirs
 
     def _find(self, oid: int, sought: Sought) -> Task[Found]:
@@ -162,11 +165,20 @@ class Kin:
             by_origin.setdefault(origin, []).append(n)
         # Who has the youngest blocks mostly has all older ones too.
         for origin, blocks in sorted(by_origin.items(), reverse=True):
-            yield from search([sibling(oid, origin), *owners.get(origin, ())], blocks)
+            writers = yield from self._writers(oid, origin)
+            yield from search([*writers, *owners.get(origin, ())], blocks)
         if ownerless := retired.intersection(left):
             yield from search((yield from listing.family(self._state, place_of(oid))), ownerless)
         like = [*held, *(name for pack in sorted(packs) for name in owners.get(pack, ()))]
         return Found(held, tuple(dict.fromkeys(like[:1] + like[-1:])))
+
+    def _writers(self, oid: int, origin: int) -> Task[list[int]]:
+        """Return the relatives that may have written the blocks of an origin."""
+        writer, place, first = sibling(oid, origin), place_of(oid), origin * MAX_OBJECTS
+        if not is_vague(oid, origin):
+            return [writer]
+        row = yield from listing.objects_of_family(self._state, place, first, first + MAX_OBJECTS)
+        return [writer, *row] if place_of(writer) == place else row
 
     def _stored(self, sought: Sought, record: Record) -> dict[int, Slot]:
         """A peer with object files names who has a block, which may have taken it from another."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, place_of
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.store.rows import SHELF, Stat, Table
 from storaged.store.segments import lookup
 from storaged.store.segments.keys import FAMILY, KEY, family_range, name_in, record_key
@@ -54,9 +54,9 @@ class _Cursor:
         return self._items.popleft() if self._items else None
 
 
-def objects_of_family(state: State, first: int, end: int) -> Task[list[int]]:
-    """Return the ids in [first, end) of the family of `first`."""
-    keys = (KEY.pack(FAMILY, place_of(first), *divmod(name, SHELF)) for name in (first, end))
+def objects_of_family(state: State, place: int, first: int, end: int) -> Task[list[int]]:
+    """Return a family's ids in [first, end)."""
+    keys = (KEY.pack(FAMILY, place, *divmod(name, SHELF)) for name in (first, end))
     return _names(_Cursor(state, *keys))
 
 
