@@ -14,6 +14,7 @@ from sheepctl.commands.host_restart import HostRestart
 from sheepctl.setup import restart_check, running_programs
 from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.running_programs import Program
+from sheepfs.api.hosts import known_host, maintain
 from sheepfs.core.errors import TerminalError
 from sim.machine import HOST
 from sim.truth.story import DATA, tell
@@ -95,7 +96,8 @@ def play(monkeypatch):
 
         monkeypatch.setattr(restart_check, "own_address", lambda _: None)
         monkeypatch.setattr(host_restart, "_machine", lambda: socket.gethostname())
-        tell(with_hosts, copies, watches_health=False)
+        outcome = tell(with_hosts, copies, watches_health=False)
+        assert not outcome.problem, outcome.problem
 
     return play
 
@@ -119,6 +121,9 @@ def test_a_broken_update_stays_on_one_host_until_it_is_mended(play, unit):
         await hosts.run()
         (first,) = {host for host, _ in hosts.restarts}
         assert "for the cluster to recover" in hosts.outcomes[first]
+        # Their own timeout may come first.
+        assert hosts.said(f" on {first} has ") == 2, hosts.outcomes
+        await hosts.run(*(name for name in hosts.outcomes if name != first))
         assert hosts.said(f"the restart on {first} has failed") == 2, hosts.outcomes
         await hosts.run(first, timeout_s=10)
         assert not hosts.said("done")
@@ -142,7 +147,8 @@ def test_a_host_that_cannot_begin_restarts_nothing_and_holds_nobody_up(play, why
             expected = f"node {site.hosts[2].drives[0].node}"
             await site.hosts[2].cut_power()
         elif "maintenance" in why:
-            await admin.must("host maintenance host3")
+            async with admin.session() as session:
+                await maintain(session, await known_host(session, "host3"), 3600)
         else:
             hosts.installs = True
         await hosts.run("host1")
