@@ -3,6 +3,7 @@
 import os
 import random
 import threading
+import weakref
 from contextlib import asynccontextmanager, closing, suppress
 from functools import wraps
 
@@ -13,6 +14,7 @@ from sheepfs import buffers, poller
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import MAX_FRAME, Op, encode
 from sheepfs.identity.sealing import PayloadKey, Seal
+from sheepfs.kernels import socket_queues
 from sheepfs.net import socket_threads
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, TcpTransport
@@ -158,3 +160,15 @@ async def test_a_reset_frees_what_the_threads_held():
         assert near.lend(None, 0).handed_bytes
         far.close()
         await until(lambda: near.is_over and not near.queued_bytes)
+
+
+@with_poller
+async def test_a_reply_to_a_peer_that_has_left_is_dropped(monkeypatch):
+    monkeypatch.setattr(socket_threads, "_pool", socket_queues.Pool)
+    async with connected() as (_, far, _):
+        far.close()
+        data = buffers.take(MIB)
+        buffer = weakref.ref(data.obj)
+        far.reply(Op.READ, 1, data)
+        del data
+        assert buffer() is None
