@@ -79,6 +79,7 @@ class _Pending:
         start: what the changes apply to: `own`, or the base of a new object.
         last: the latest reply.
         blocks: the changes of all replies; None is a hole.
+        lacked: its count in `Join.lacked` at the latest request.
         is_busy: clients change it so often that it has to be held.
     """
 
@@ -88,6 +89,7 @@ class _Pending:
     last: Changes | None = None
     blocks: dict[int, memoryview | None] = field(default_factory=dict)
     received_bytes: int = 0
+    lacked: int = 0
     is_busy: bool = False
     _checksums: array[int] | None = None
 
@@ -226,6 +228,8 @@ class Batch:
         asked = [self._pending[oid] for oid in oids if oid in self._pending]
         if not asked:
             return 0
+        for each in asked:
+            each.lacked = self._join.lacked[each.oid]
         try:
             answers = await self._ask([each.request() for each in asked], size, flags)
         except (UsageError, ProtocolError) as error:  # Releases up to 0.5 refuse the request.
@@ -301,7 +305,8 @@ class Batch:
         if not self._may_apply(pending, changes):
             return
         is_in_use = not is_held and self._replica.requests.is_held(oid)
-        if is_in_use or changes.version < join.missed.get(oid, 0):
+        is_rolled_back = join.lacked[oid] != pending.lacked
+        if is_in_use or is_rolled_back or changes.version < join.missed.get(oid, 0):
             raise RecoveringError("the object has changed meanwhile")
         row = CatchUp(
             oid, start.name if pending.start.checksums else NOTHING,

@@ -46,6 +46,7 @@ class Fetcher:
         """
         replica, store = self._replica, self._replica.store
         join = replica.local.joins.of(oid)
+        lacked = join.lacked[oid]
         link = replica.peers.source(*replica.gate.place_of(oid))
         transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
         async with self._piece(oid, REQUEST_COST):
@@ -55,7 +56,8 @@ class Fetcher:
             await transfer.begin(partial(trusts_object, replica.local))
 
         def is_wanted() -> bool:
-            return self._version(oid) == before and replica.local.joins.is_current(join)
+            is_unchanged = self._version(oid) == before and join.lacked[oid] == lacked
+            return is_unchanged and replica.local.joins.is_current(join)
 
         try:
             header, is_whole = await self._gather(transfer)

@@ -5,6 +5,7 @@ A copy is *in sync* when it equals a sync member's.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -46,6 +47,9 @@ class Join:
     """The copied data is durable too, so the node reports the group as resynced."""
     too_large: dict[int, int] = field(default_factory=dict)
     """Objects whose patches found no room -> their sizes at the source then."""
+    lacked: Counter[int] = field(default_factory=Counter)
+    """How often `lack` has named each object. A copy that was asked for earlier does not count:
+    its version may be higher than the source's by now, so `missed` would not refuse it."""
     had_objects: bool | None = None
     """Whether the node had objects of the group when it began to join; None if it does not join."""
 
@@ -63,6 +67,7 @@ class Join:
         """An object must be copied again; the changes it missed may have been rolled back."""
         self.in_sync.discard(oid)
         self.missed[oid] = 0
+        self.lacked[oid] += 1
 
 
 class Joins:

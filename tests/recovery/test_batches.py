@@ -15,6 +15,7 @@ from sheepfs.core.wire import Op
 from storaged.recovery.batches import SLOW_REPLY_S, Batch, Window
 from storaged.replica.batch_format import MOST_OBJECTS, encode_request
 from storaged.replica.pacing import PIECE
+from storaged.replica.resync_from_peer import Transfer
 from storaged.store.rows import NOTHING, PeerCopy, Write
 from storaged.store.waiting import when_ready
 
@@ -169,6 +170,29 @@ async def test_only_an_object_that_keeps_changing_is_held(tmp_path, monkeypatch)
         await away.rejoin()
         assert (held, away.singles) == ([[], [oid(0)]], [])
         assert away.joiner.replica.counters.pulled_bytes == 7 * BLOCK_SIZE
+
+
+@pytest.mark.parametrize("asker", [Batch, Transfer])
+async def test_a_reply_from_before_a_rollback_does_not_count(tmp_path, monkeypatch, asker):
+    async def ask_and_roll_back(*request, **part):
+        reply = await ask(*request, **part)
+        if away.source.store.get(oid(0)).version == 2:
+            await when_ready(away.source.store.delete, oid(0))
+            await away.write(oid(0), 0, noise(40, "old"))
+            # The holder's REPAIR ends so if the joining node cannot copy the object at once.
+            away.joiner.replica.local.joins.of(oid(0)).lack(oid(0))
+        return reply
+
+    name = "_ask" if asker is Batch else "ask"
+    ask = getattr(asker, name)
+    monkeypatch.setattr(asker, name, ask_and_roll_back)
+    async with absence(tmp_path) as away:
+        if asker is Transfer:
+            del away.source.server.handlers[Op.PULL_MANY]
+        await away.create(1)
+        await away.write(oid(0), 0, noise(3))
+        await away.rejoin()
+        assert away.joiner.store.get(oid(0)).version == 1
 
 
 async def test_a_base_that_arrives_after_its_heir_shares_the_blocks(tmp_path):
