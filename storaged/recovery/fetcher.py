@@ -46,7 +46,7 @@ class Fetcher:
         """
         replica, store = self._replica, self._replica.store
         join = replica.local.joins.of(oid)
-        lacked = join.lacked[oid]
+        lacked, missed = join.lacked[oid], join.missed.get(oid)
         link = replica.peers.source(*replica.gate.place_of(oid))
         transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
         async with self._piece(oid, REQUEST_COST):
@@ -73,6 +73,8 @@ class Fetcher:
                         return True
         except ObjectNotFoundError:
             async with replica.requests.holding(oid):
+                if join.missed.get(oid) != missed or not replica.local.joins.is_current(join):
+                    return False  # A client may have created it again since the reply.
                 if not replica.local.is_in_sync(oid):
                     await transfer.remove_here()
             raise

@@ -195,6 +195,27 @@ async def test_a_reply_from_before_a_rollback_does_not_count(tmp_path, monkeypat
         assert away.joiner.store.get(oid(0)).version == 1
 
 
+async def test_an_object_that_is_created_again_is_not_taken_for_deleted(tmp_path, monkeypatch):
+    async def ask_between_delete_and_create(*request, **part):
+        monkeypatch.setattr(Transfer, "ask", ask)
+        await when_ready(away.source.store.delete, oid(0))
+        try:
+            return await ask(*request, **part)
+        finally:
+            await away.write(oid(0), 0, noise(1))
+            # A joining node that has no room for a write notes only its version.
+            away.joiner.replica.local.joins.of(oid(0)).miss(oid(0), 1)
+
+    ask = Transfer.ask
+    monkeypatch.setattr(Transfer, "ask", ask_between_delete_and_create)
+    async with absence(tmp_path) as away:
+        del away.source.server.handlers[Op.PULL_MANY]
+        await away.create(1)
+        await away.write(oid(0), 0, noise(3))
+        await away.rejoin()
+        assert away.joiner.store.has(oid(0))
+
+
 async def test_a_base_that_arrives_after_its_heir_shares_the_blocks(tmp_path):
     async with absence(tmp_path) as away:
         await away.create(1)
