@@ -200,15 +200,24 @@ class Router:
         if new.cluster != old.cluster or new.epoch <= old.epoch or not new.may_follow(old):
             return
         self.map = new
-        if new.timeline != old.timeline:
-            for contact in list(self._contacts.values()):
-                self._hang_up(contact)
+        outdated = [
+            contact
+            for number, contact in self._contacts.items()
+            if new.timeline != old.timeline
+            or number not in new.nodes
+            or new.nodes[number].incarnation != contact.link.incarnation
+        ]
+        for contact in outdated:
+            self._drop(contact)
         self.read_sources.clear()
         self._map_event.set()
         self._map_event = trio.Event()
         self._keep_links()
         for listener in self.on_map:
             listener(old, new)
+        # Only now: a failed request may send writes, which must not take the old map's routes (I7).
+        for contact in outdated:
+            contact.link.give_up()
         self._give_up_on_lost(old)
 
     def _give_up_on_lost(self, old: ClusterMap) -> None:
@@ -286,7 +295,7 @@ class Router:
         )
 
     def _keep_links(self) -> None:
-        """Dial the nodes to watch, and end the links to former incarnations."""
+        """Dial the nodes to watch."""
         if self._nursery is None:
             return
         nodes, me = self.map.nodes, self._skip_node
@@ -300,9 +309,6 @@ class Router:
         self.watched = dict.fromkeys(peers)
         up = {(n, nodes[n].incarnation) for n in peers if nodes[n].state is not NodeState.DOWN}
         self.heard = {run: when for run, when in self.heard.items() if run in up}
-        for number, contact in list(self._contacts.items()):
-            if number not in nodes or nodes[number].incarnation != contact.link.incarnation:
-                self._hang_up(contact)
         for number in peers:
             if number not in self._contacts:
                 self._dial(number)
@@ -322,12 +328,16 @@ class Router:
         return contact
 
     def _hang_up(self, contact: _Contact) -> None:
+        self._drop(contact)
+        contact.link.give_up()
+
+    def _drop(self, contact: _Contact) -> None:
+        """Stop using a link, but do not answer its requests yet."""
         if self._contacts.get(contact.link.node) is contact:
             del self._contacts[contact.link.node]
             self.links.pop(contact.link.node, None)
             self.read_sources.clear()
         contact.scope.cancel()
-        contact.link.give_up()
 
     def _is_unused(self, contact: _Contact, for_s: float) -> bool:
         return contact.link.node not in self.watched and trio.current_time() > contact.used + for_s
