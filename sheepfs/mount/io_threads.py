@@ -185,7 +185,7 @@ class IoThreads:
             handle, turn = self._turns.get(key) or (self._handles.by_fh[key[0]], None)
             cost = in_flight.get(key, 0)
             if turn:
-                if cost == turn.cost and key not in served:
+                if cost and cost == turn.cost and key not in served:
                     continue
                 del self._turns[key]
                 turn.end()

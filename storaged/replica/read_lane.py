@@ -70,8 +70,8 @@ class ReadLane:
         if lender := replica.store.fast.lender:
             self._commits = CommitLane(replica, lender)
             commits, replica.durability.on_flush = self._commits.shared, self.invite
-        of_ring = _NO_RING if ring is None else (ring.fileno(), ring.start, ring.collect)
-        self._shared = node_lane.Shared(*of_ring, count(), {}, [], [], [], commits)
+        fd, start, collect = _NO_RING if ring is None else (ring.fileno(), ring.start, ring.collect)
+        self._shared = node_lane.Shared(fd, start, collect, count(), {}, [], [], [], commits)
         self._clients: dict[int, Client] = {}
         """Those that the lane serves, by descriptor."""
         self._adopted: dict[int, Adopted] = {}

@@ -103,7 +103,7 @@ class MemoryVdi:
         while done < len(data):
             index, within = divmod(offset + done, BLOCK)
             piece = min(BLOCK - within, len(data) - done)
-            part = data[done : done + piece]
+            part = bytes(data[done : done + piece])
             if piece < BLOCK:
                 old = self.blocks.get(index, _ZEROS[:BLOCK])
                 part = old[:within] + part + old[within + piece :]

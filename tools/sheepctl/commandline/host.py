@@ -72,7 +72,8 @@ AREA = Area(
         """
         Restart this host's outdated programs, while VMs keep running.
 
-          apt-get install sheepfs && sheepctl host restart
+          apt-get install sheepfs
+          sheepctl host restart
 
         A program is outdated if sheepfs or a library was updated after its start.
         The command waits for this host's turn. It then restarts etcd, the storage
