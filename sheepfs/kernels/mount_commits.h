@@ -156,6 +156,12 @@ static uint64_t add_to_cache(const File *file, uint64_t offset, PyObject *payloa
     return is_sound() ? place : 0;
 }
 
+static void remove_from_cache(const File *file, uint64_t place) {
+    PyObject *number = PyLong_FromUnsignedLong(place);
+    call_method(file->cache, names.remove, number);
+    Py_XDECREF(number);
+}
+
 static void track(const File *file, PyObject *write, PyObject *state, size_t within, size_t size) {
     set_number_attribute(write, names.version, number_attribute(file->replicator, names.last_version) + 1);
     PyObject *version = attribute(write, names.version);
@@ -181,12 +187,15 @@ static File *cache_write(Commits *commits, uint64_t fh, uint64_t offset, const c
     File *file = file_of(commits, fh);
     if (!file || !has_room_for(file, size) || offset > file->size || offset + size > file->size) return NULL;
     PyObject *state = state_at(file, offset / OBJECT), *write = NULL;
-    if (!state || !route_of(file, attribute(state, names.group)) || !is_within_limits(file, size)) return NULL;
+    if (!state || !route_of(file, attribute(state, names.group))) return NULL;
     PyObject *payload = PyBytes_FromStringAndSize(data, (Py_ssize_t)size);
     uint64_t place = payload ? add_to_cache(file, offset, payload) : 0;
-    if (place)
+    /* The limits come last, because they count the write. */
+    if (place && is_within_limits(file, size))
         write = PyObject_CallFunction(commits->new_write, "OOiikkOOk", file->replicator, state, OP_WRITE,
                                       EARLY_FLAG, within, size, payload, Py_None, place);
+    else if (place)
+        remove_from_cache(file, place);
     Py_XDECREF(payload);
     if (!write) return NULL;
     track(file, write, state, within, size);

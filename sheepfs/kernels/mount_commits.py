@@ -177,10 +177,14 @@ class Commits:
         disk = file.disk
         if offset + size > disk.size or not (state := _state_at(disk, offset // OBJECT_SIZE)):
             return None
-        if not _route(disk, state.group) or (file.admit and not file.admit(size)):
+        if not _route(disk, state.group):
             return None
         payload = bytes(data)
         if not (places := disk.cache.add_all(disk.vdi, (offset,), (payload,))):
+            return None
+        # The limits come last, because they count the write.
+        if file.admit and not file.admit(size):
+            disk.cache.remove(*places)
             return None
         write = self._shared.new_write(
             disk.replicator, state, Op.WRITE, FLAG_EARLY, within, size, payload, None, places[0]

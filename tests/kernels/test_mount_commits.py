@@ -22,6 +22,7 @@ from sheepfs.mount import commit_lane, protocol
 from sheepfs.replication import sending
 from sheepfs.volume import cacheable
 from sheepfs.volume.write_gate import GateState
+from sheepfs.write_cache import WriteCache
 
 BLOCK = b"x" * BLOCK_SIZE
 
@@ -154,6 +155,22 @@ async def test_a_write_is_left_to_python_on_any_doubt(new_rig, form):
             assert rig.write(0, BLOCK) in rig.answered
             event(rig)
             assert rig.write(0, BLOCK) not in rig.answered, name
+
+
+async def test_a_write_that_finds_the_cache_full_is_not_counted_against_a_limit(rig):
+    counted = []
+    rig.node.volume.throttle = SimpleNamespace(admit=counted.append)
+    while rig.held.attachment.journal.writes.add(6, 0, BLOCK):
+        pass
+    rig.write(0, BLOCK)
+    assert not counted
+
+
+async def test_a_write_that_a_limit_refuses_is_not_left_in_the_cache(rig):
+    rig.node.volume.throttle = SimpleNamespace(admit=lambda size: False)
+    rig.kernel.send(request(protocol.Op.WRITE, 1, FH, 0, BLOCK))
+    assert not rig.run()
+    assert not WriteCache(rig.memory).unfinished(5)
 
 
 async def test_only_overwrites_of_whole_blocks_in_one_object_are_taken(rig):

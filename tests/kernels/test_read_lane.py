@@ -2,10 +2,12 @@
 
 import os
 import random
+import time
+from itertools import count
 
 import pytest
 
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from fakes.waiting import DEADLINE_S
 from kernels.lane_rigs import (
     EPOCH,
@@ -71,8 +73,8 @@ def send_reply(rng, rig, number, peer, rows):
     sender.send(rng, op, number, data, version=mask, status=status, prev=mostly(rng, 0, 2))
 
 
-def fuzz_mount(module, is_sealed=False, keeps=False, local_rig=None):
-    rng, wanted, sent, answered = random.Random(1), {}, {}, 0
+def fuzz_mount(module, is_sealed=False, keeps=False, local_rig=None, seed=1):
+    rng, wanted, sent, answered = random.Random(seed), {}, {}, 0
     with local_rig(module, rng) if local_rig else MountRig(module, is_sealed, keeps) as rig:
         for step in range(1200):
             rig.room = mostly(rng, 40, 0, 1, -1)
@@ -114,8 +116,8 @@ def send_request(rng, peer, number):
     return rows if is_allowed and any(rows) else b""
 
 
-def fuzz_node(module, is_sealed=False):
-    rng, wanted, answered = random.Random(2), {}, 0
+def fuzz_node(module, is_sealed=False, seed=2):
+    rng, wanted, answered = random.Random(seed), {}, 0
     with NodeRig(module, is_sealed, rng) as rig:
         for step in range(2, 1200, 2):
             peer, rig.room = rng.choice(list(rig.peers.values())), mostly(rng, 40, 0, 1)
@@ -165,6 +167,20 @@ def test_the_nodes_side_agrees_with_its_twin(is_sealed):
     assert answered > 150
     for ours, twins in zip(log, fuzz_node(node_lane, is_sealed)[1], strict=True):
         assert ours == twins
+
+
+@in_soak
+@pytest.mark.parametrize(
+    ("fuzz", "twin"), [(fuzz_mount, mount_lane), (fuzz_node, node_lane)], ids=["mount", "node"]
+)
+def test_fuzzing(fuzz, twin):
+    """It lasts for SHEEPFS_FUZZ_S seconds."""
+    compiled = kernels.compiled(twin.__name__.rpartition(".")[2])
+    until, seeds = time.monotonic() + float(os.environ.get("SHEEPFS_FUZZ_S", "10")), count(3)
+    while time.monotonic() < until:
+        seed = next(seeds)
+        results = [fuzz(module, is_sealed=seed % 2, seed=seed) for module in (compiled, twin)]
+        assert is_same(*results), f"seed {seed}"
 
 
 def test_the_compiled_lane_seals_without_python_and_shares_its_nonces():
