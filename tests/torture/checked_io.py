@@ -15,6 +15,8 @@ from torture.recorder import Recorder
 THREADS = 4
 THINK_S = 0.1
 """Longest pause after a burst of requests. It leaves CPU time to recovery."""
+COMMITTING = 1 / 3
+"""The share of a VM's starts after which it only commits."""
 COLD_CHANGE_S = 1.0
 """Mean time between changes to any of a disk's cold regions."""
 USED = frozenset(sector for region in REGIONS for sector in region)
@@ -44,12 +46,17 @@ class CheckedIo:
         self._stopping = threading.Event()
 
     def start(self, rng: Random, think_s: float = THINK_S) -> None:
-        """Start the threads. Sometimes they never flush, so that faults meet unflushed data."""
+        """Start the threads. Sometimes they never flush, so that faults meet unflushed data.
+
+        At other times one thread commits like a database, so that faults meet the commit lane.
+        """
         self._stopping.clear()
-        work = partial(self._work, rng.choice([0, 0, 1, 8]), think_s)
+        work, threads = partial(self._work, rng.choice([0, 0, 1, 8]), think_s), THREADS
+        if rng.random() < COMMITTING:
+            work, threads = partial(self._commit, think_s), 1
         self._threads = [
             self._recorder.spawn(f"{self.file.path.stem}.{n}", partial(work, Random(rng.random())))
-            for n in range(THREADS)
+            for n in range(threads)
         ]
         if self.file.cold:
             work = partial(self._work_on_cold, think_s, Random(rng.random()))
@@ -91,6 +98,22 @@ class CheckedIo:
                         self.request("discard", range(first, first + OBJECT))
                     else:
                         self.request(kind, _random_sectors(rng))
+
+    def _commit(self, think_s: float, rng: Random) -> None:
+        """Overwrite whole blocks of two objects, flush each time, and read one back."""
+        firsts = [first for first in sorted(USED) if first % OBJECT == 0]
+        blocks = [range(first, first + BLOCK) for first in rng.sample(firsts, 2)]
+        with self.judging_errors():
+            while not self._stopping.wait(rng.uniform(0, think_s)):
+                if self.idle or self._recorder.is_resting:
+                    continue
+                for _ in range(rng.randint(1, 12)):
+                    if self.crashed or self._recorder.ended.is_set():
+                        return
+                    for block in rng.sample(blocks, rng.randint(1, 2)):
+                        self.request("write", block)
+                    self.flush()
+                self.request("read", rng.choice(blocks))
 
     def _work_on_cold(self, think_s: float, rng: Random) -> None:
         with self.judging_errors():

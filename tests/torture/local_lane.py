@@ -1,4 +1,4 @@
-"""Checks that reads from a host's own drives pass through the C lane.
+"""Checks that reads from a host's own drives pass through the C lane, and counts its flushes.
 
 The lane leaves a read to Python at any doubt. So right data alone does not show that it was tested,
 or that it works again after a fault.
@@ -23,7 +23,7 @@ LEAST_READS = 20
 
 
 def probe_variables(directory: Path) -> dict[str, str]:
-    """Return the environment that makes mounts count these reads."""
+    """Return the environment that makes mounts and nodes count their lanes' requests."""
     folders = str(Path(__file__).with_name("lane_probe")), os.environ.get("PYTHONPATH")
     return {
         "PYTHONPATH": os.pathsep.join(filter(None, folders)),
@@ -46,3 +46,10 @@ def check_local_lane(
             for block in rng.sample(blocks, len(blocks)):
                 vm.io.request("read", block)
     recorder.add(Counter({"local reads in the C lane": count}))
+
+
+def count_lane_flushes(directory: Path, recorder: Recorder) -> None:
+    """Add to the trial's report how many flushes the commit lanes have answered."""
+    for side in "mounts", "nodes":
+        count = (directory / f"lane.{side}").stat().st_size
+        recorder.add(Counter({f"flushes in the {side}' C lanes": count}))

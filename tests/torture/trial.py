@@ -15,7 +15,7 @@ from torture.direct_file import COLD_REGIONS, SCRATCH
 from torture.disk_model import SECTOR, Violation
 from torture.family import Family
 from torture.layout import Layout
-from torture.local_lane import check_local_lane, probe_variables
+from torture.local_lane import check_local_lane, count_lane_flushes, probe_variables
 from torture.moving_vm import MovingVm
 from torture.packing import Packing
 from torture.progress import BulkDisk, fill
@@ -226,6 +226,8 @@ class Trial:
         self.wait_healthy()
         for name in names:
             self.do(Testbed.sheepctl, "vdi", "check", name, "--deep")
+        if self._checks_lane:
+            count_lane_flushes(self._directory, self.recorder)
         if self._packing:
             self._packing.finish()
         if self._groups:
