@@ -39,6 +39,8 @@ REQUESTS_VERSION = 1
 """Of the memory for requests. It has a number of its own: who does not know it can still serve."""
 CLUSTER = "cluster"
 """The key of the mount's cluster: its `id` and `name`. Older versions keep it, but never set it."""
+TIMELINE = "timeline"
+"""The document's key for the timeline on which the mount's files were opened."""
 Document = dict[str, Any]
 MergePatch = Mapping[str, Any]
 
@@ -221,6 +223,12 @@ def check_version(file: int) -> None:
                 f"the mount's {what} has version {version}, and this sheepfs knows up to {known}:"
                 " start the newer one again, or stop the mount first"
             )
+
+
+def position(file: int) -> tuple[int, int, bytes]:
+    """Return a value that changes whenever another process changes its journal's document."""
+    status = os.fstat(file)  # The header names a record before it is written; the size does not.
+    return status.st_ino, status.st_size, os.pread(file, 2 * _START.size, 0)
 
 
 def peek(file: int) -> Document:

@@ -10,6 +10,7 @@ import trio
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import command, printable
 from sheepfs.mount.mountpoint import connection_at, resolve
+from sheepfs.mount.worker_paths import front_of
 
 SHOWN_S = 3.0
 SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
@@ -22,7 +23,10 @@ def real_path(path: Path) -> Path:
 
 def check_mount(path: Path) -> None:
     """Refuse a path at which sheepfs is not mounted (UsageError)."""
-    if connection_at(resolve(str(path))) is None:
+    resolved = resolve(str(path))
+    if (front := front_of(resolved)) != resolved:
+        raise UsageError(f"{printable(str(path))} is a worker: use its mount, {printable(front)}")
+    if connection_at(resolved) is None:
         advice = command("sheepfs", path)
         raise UsageError(f"{printable(str(path))} is not a sheepfs mount: {advice}")
 

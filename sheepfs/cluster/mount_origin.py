@@ -19,7 +19,7 @@ from sheepfs.core.errors import MALFORMED, SheepError, UsageError
 from sheepfs.core.timeline import describe
 from sheepfs.core.wire import Op
 from sheepfs.hold_table import FILES
-from sheepfs.journal import CLUSTER, HELD, Journal
+from sheepfs.journal import CLUSTER, HELD, TIMELINE, Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.event_log import CAPACITY, EventRecords
 from sheepfs.net.link import Link
@@ -27,8 +27,6 @@ from sheepfs.net.router import Router
 from sheepfs.tasks import gather
 
 ANSWER_S = 3.0
-_TIMELINE = "timeline"
-"""Its key in the journal."""
 _ADVICE = "Repeat the mount's --cluster and --etcd, or unmount it first"
 
 
@@ -49,7 +47,7 @@ def keep_timeline(journal: Journal, router: Router, first: ClusterMap) -> None:
     may mean other disks or other data (I19).
     """
     document = journal.document
-    own = document.get(_TIMELINE)
+    own = document.get(TIMELINE)
     if own is not None and own != first.timeline and (document.get(HELD) or document.get(FILES)):
         raise UsageError(
             f"this mount has files open on {describe(own)}, but etcd is on"
@@ -58,8 +56,8 @@ def keep_timeline(journal: Journal, router: Router, first: ClusterMap) -> None:
         )
 
     def note(_: ClusterMap, new: ClusterMap) -> None:
-        if journal.document.get(_TIMELINE) != new.timeline:
-            journal.change({_TIMELINE: new.timeline})
+        if journal.document.get(TIMELINE) != new.timeline:
+            journal.change({TIMELINE: new.timeline})
 
     router.on_map.append(note)
 

@@ -249,6 +249,9 @@ class Namespace(Protocol):
     async def get(self, vdi: int) -> Attributes:
         """Attributes by id. Raises VdiNotFoundError."""
 
+    def names_changed(self) -> None:
+        """Have the next lookup see all that other mounts have changed until now."""
+
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         """Make an empty VDI. Raises VdiExistsError, UsageError (bad name, one with '@').
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import resource
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
@@ -49,10 +49,13 @@ class _Answer(NamedTuple):
 
 
 class Exporter:
-    """Serves the metrics that `pieces` yields."""
+    """Serves the metrics that `pieces` yields; `amend` may add to their text."""
 
-    def __init__(self, pieces: Pieces) -> None:
+    def __init__(
+        self, pieces: Pieces, amend: Callable[[str], Awaitable[str]] | None = None
+    ) -> None:
         self._pieces = pieces
+        self._amend = amend
         self._text = b""
         self._made_at = float("-inf")
         self._making = trio.Lock()
@@ -84,7 +87,8 @@ class Exporter:
                 for piece in chain(self._pieces(), _process_metrics()):
                     made.append(piece)
                     await trio.lowlevel.checkpoint()
-                self._text = "".join(made).encode(errors="replace")
+                text = await self._amend("".join(made)) if self._amend else "".join(made)
+                self._text = text.encode(errors="replace")
                 self._made_at = trio.current_time()
             return self._text
 

@@ -30,12 +30,14 @@ from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
 from sheepfs.mount import background as daemon
-from sheepfs.mount import keeper
+from sheepfs.mount import keeper, worker_metrics
 from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.handover import Handover, Probe
 from sheepfs.mount.namespace import CREATE_MASK
 from sheepfs.mount.openers import describe as describe_users
+from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
+from sheepfs.mount.workers import MAX_WORKERS, Workers, wait_until_unneeded
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
@@ -55,7 +57,7 @@ from sheepfs.service import (
     watch_settings,
 )
 from sheepfs.tasks import first_error
-from sheepfs.units import parse_duration
+from sheepfs.units import parse_count, parse_duration
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +70,7 @@ SIGTERM_CHOICES = STAY, UNMOUNT = "stay", "unmount"
 """What SIGTERM and SIGINT do while programs have files open."""
 _STOPPING = "STOPPING=1\nEXTEND_TIMEOUT_USEC=120000000"
 """For systemd: flushing may take two minutes."""
+PROGRAM = (sys.executable, "-m", "sheepfs.mount.__main__")
 CLOSING_S = 0.5
 AGAIN_S = 1.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)
@@ -117,7 +120,7 @@ _OPTIONS = frozenset(
     [
         *("allow_other", "ro", "subtype", "etcd", "cluster", "cluster_id", "identity"),
         *("log_file", "log_format", "log_level", "metrics", "cache", "create_mask", "sigterm"),
-        "hide_snapshots",
+        *("hide_snapshots", "workers"),
     ]
 )
 _IGNORED_OPTIONS = frozenset(
@@ -176,6 +179,7 @@ class Settings:
     sigterm: str = STAY
     cluster_id: str = ""
     hide_snapshots: bool = False
+    workers: int = 0
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -215,10 +219,10 @@ def _parser() -> argparse.ArgumentParser:
         default=[],
         help="allow_other (for ordinary users: others may use the mount, too), ro, subtype= (the "
         f"type shown is fuse.SUBTYPE; default: {mountpoints.SUBTYPE}, which libvirt knows), etcd=, "
-        "cluster=, cache=, log_file=, log_format=, log_level=, metrics=, create_mask= (default: "
-        "600), sigterm= (stay or unmount, while files are open), cluster_id= (confirms the cluster "
-        "of a mount that an older version has served), hide_snapshots (folders do not list them, "
-        "but they still open by name); the usual options of fstab are accepted",
+        "cluster=, cache=, workers=, log_file=, log_format=, log_level=, metrics=, create_mask= "
+        "(default: 600), sigterm= (stay or unmount, while files are open), cluster_id= (confirms "
+        "the cluster of a mount that an older version has served), hide_snapshots (folders do not "
+        "list them, but they still open by name); the usual options of fstab are accepted",
     )
     parser.add_argument(
         "--cache",
@@ -226,6 +230,12 @@ def _parser() -> argparse.ArgumentParser:
         default=WRITEBACK,
         help="writeback (default): like a disk cache, acknowledge a write before every node has "
         "it; fsync waits for them. writethrough: acknowledge it when every node has it",
+    )
+    parser.add_argument(
+        "--workers",
+        metavar="N",
+        help="share the VMs among N more processes, so that their writes use several cores. Each "
+        "is a mount in MOUNTPOINT.workers. Only for root (default: 0)",
     )
     parser.add_argument("--log-file", metavar="FILE", help="log to FILE instead of to syslog")
     add_metrics_option(parser)
@@ -263,6 +273,9 @@ def parse(arguments: Sequence[str]) -> Settings:
         identity = find_identity(args.identity or options.get("identity"))
         create_mask = parse_mode(options.get("create_mask", f"{CREATE_MASK:o}"))
         metrics = options.get("metrics") and socket_address(options["metrics"], "metrics=")
+        workers = parse_count(
+            args.workers or options.get("workers", "0"), "number of workers", most=MAX_WORKERS
+        )
     except UsageError as error:
         parser.error(str(error))
     settings = Settings(
@@ -285,6 +298,7 @@ def parse(arguments: Sequence[str]) -> Settings:
         sigterm=options.get("sigterm", STAY),
         cluster_id=options.get("cluster_id", ""),
         hide_snapshots="hide_snapshots" in options,
+        workers=workers,
     )
     if settings.log_format not in FORMATS or settings.log_level not in LEVELS:
         parser.error(f"log_format= takes {', '.join(FORMATS)}; log_level= {', '.join(LEVELS)}")
@@ -292,6 +306,8 @@ def parse(arguments: Sequence[str]) -> Settings:
         parser.error(f"cache= takes {' or '.join(CACHES)}")
     if settings.sigterm not in SIGTERM_CHOICES:
         parser.error(f"sigterm= takes {' or '.join(SIGTERM_CHOICES)}")
+    if settings.workers and settings.read_only:
+        parser.error("a read-only mount cannot have workers")
     if not settings.subtype.replace("-", "").isalnum():
         parser.error("subtype= takes a word, for example sheepfs")
     return settings
@@ -331,6 +347,8 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
 
 def _find_place(settings: Settings) -> Place:
     """Find the mount to take over, or check that a new one can be made (UsageError)."""
+    if settings.workers and os.geteuid() != 0:
+        raise UsageError("only a mount by root can have workers")
     path = mountpoints.resolve(settings.mountpoint)
     number = mountpoints.connection_at(path)
     kept = keeper.ask(number) if number else None
@@ -339,8 +357,28 @@ def _find_place(settings: Settings) -> Place:
     again = [] if settings.foreground else [os.getcwd(), *sys.orig_argv]
     return Place(
         path, settings.allow_other, settings.read_only, again, kept, settings.subtype,
-        settings.create_mask, settings.hide_snapshots,
+        settings.create_mask, settings.hide_snapshots, _worker_command(settings),
     )  # fmt: skip
+
+
+def _worker_command(settings: Settings) -> list[str]:
+    """Return what starts or replaces a worker, without its mount point."""
+    options = {
+        "etcd": settings.etcd,
+        "cluster": settings.cluster,
+        "identity": settings.identity and os.path.abspath(settings.identity),
+        "cache": settings.cache,
+        "workers": str(settings.workers),
+        "log-file": settings.log_file and os.path.abspath(settings.log_file),
+        "log-format": settings.log_format,
+        "log-level": settings.log_level,
+        "metrics": settings.metrics and f"{worker_metrics.HOST}:0",
+    }
+    return [
+        *(*PROGRAM, "--replace"),
+        *(f"--{name}={value}" for name, value in options.items() if value),
+        *("-o", f"subtype={settings.subtype},create_mask={settings.create_mask:03o}"),
+    ]
 
 
 def _serve(
@@ -361,7 +399,8 @@ async def _mounted(
     probe: Probe,
     ready: Callable[[], None],
 ) -> None:
-    wishes, connected = Wishes(), trio.Event()
+    wishes, connected, serving = Wishes(), trio.Event(), trio.Event()
+    workers: Workers | None = None
     handover = Handover(probe, watch_settings("MOUNT_OPTIONS", *CLUSTER_SETTINGS))
 
     def is_ready() -> None:
@@ -373,10 +412,12 @@ async def _mounted(
         )  # fmt: skip
         calm_garbage_collector()
         keep_freed_memory()
-        ready()
+        serving.set()
+        if workers is None:
+            ready()
 
     async with trio.open_nursery() as nursery:
-        starting = trio.CancelScope()
+        starting, starting_workers = trio.CancelScope(), trio.CancelScope()
         nursery.start_soon(_watch_signals, settings, place, wishes, connected, starting, handover)
         with starting, contextlib.ExitStack() as cleanup:
             journal = await _take_journal(settings, place, connect, probe)
@@ -384,18 +425,63 @@ async def _mounted(
             nursery.start_soon(_leave_when_safe, handover, journal, wishes)
             owner = journal.document["owner"]
             async with _connected(settings, connect, owner, journal) as namespace:
+                workers = await _find_workers(settings, place, journal)
                 connected.set()
                 if settings.metrics:
-                    await _start_metrics(nursery, settings.metrics, namespace, place)
-                await serve(place, journal, namespace, ready=is_ready, wishes=wishes)
+                    await _start_metrics(
+                        nursery, settings.metrics, namespace, place, journal, workers
+                    )
+                if workers:
+                    wishes.are_workers_in_use = workers.are_in_use
+                    nursery.start_soon(_run_workers, workers, serving, ready, starting_workers)
+                elif place.is_worker:
+                    nursery.start_soon(_stop_when_unneeded, settings, place, serving, wishes)
+                redirects = Redirects(workers, namespace, journal) if workers else None
+                await serve(
+                    place, journal, namespace, ready=is_ready, wishes=wishes, redirects=redirects
+                )
+                starting_workers.cancel()
+                if workers and wishes.stop.is_set():
+                    await workers.end()
         nursery.cancel_scope.cancel()
     if not connected.is_set():
         raise SheepError("stopped by a signal before the mount was ready")
     log.info("%s is %s", place.path, "left" if wishes.leave.is_set() else "unmounted")
 
 
+async def _find_workers(settings: Settings, place: Place, journal: Journal) -> Workers | None:
+    """Return the mount's workers, if it is to have any, or an earlier process has left some."""
+    workers = Workers(place.path, settings.workers, place.worker_command, journal)
+    if place.is_worker or not (workers.count or workers.mounted()):
+        return None
+    if place.kept is None:
+        await trio.to_thread.run_sync(workers.refuse_others)
+    return workers
+
+
+async def _run_workers(
+    workers: Workers, serving: trio.Event, ready: Callable[[], None], scope: trio.CancelScope
+) -> None:
+    with scope:
+        await serving.wait()  # A worker ends if it finds no front.
+        await workers.run(ready)
+
+
+async def _stop_when_unneeded(
+    settings: Settings, place: Place, serving: trio.Event, wishes: Wishes
+) -> None:
+    await serving.wait()  # Only then are the open files of the former process known.
+    await wait_until_unneeded(place.path, settings.workers, wishes.is_in_use)
+    wishes.stop.set()
+
+
 async def _start_metrics(
-    nursery: trio.Nursery, address: str, namespace: Namespace, place: Place
+    nursery: trio.Nursery,
+    address: str,
+    namespace: Namespace,
+    place: Place,
+    journal: Journal,
+    workers: Workers | None,
 ) -> None:
     try:
         listener = await TCP.listen(address)
@@ -406,7 +492,10 @@ async def _start_metrics(
         log.error("the mount goes on without metrics: %s", error)
         return
     log.info("metrics are served at port %d", listener.port)
-    nursery.start_soon(Exporter(namespace.metrics).serve, listener)
+    if place.is_worker:
+        journal.change({worker_metrics.PORT: listener.port})
+    amend = partial(worker_metrics.add_workers, workers) if workers else None
+    nursery.start_soon(Exporter(namespace.metrics, amend).serve, listener)
 
 
 @contextlib.asynccontextmanager
@@ -529,6 +618,9 @@ async def _watch_signals(
                 starting.cancel()
             elif number == signal.SIGUSR1:
                 handover.ask()
+            elif wishes.stop.is_set() and place.is_worker:
+                # Both its front and systemd may signal it. The front ends it if flushing hangs.
+                log.info("%s: the worker is stopping already", name)
             elif wishes.stop.is_set():
                 log.error("%s again: unmounting now, what was not flushed may be lost", name)
                 place.unmount()
@@ -548,7 +640,7 @@ async def _watch_signals(
 async def _stays_in_use(wishes: Wishes) -> bool:
     """Return whether programs have files open; the kernel reports a close a little later."""
     give_up = trio.current_time() + CLOSING_S
-    while wishes.is_in_use():
+    while wishes.is_in_use() or await trio.to_thread.run_sync(wishes.are_workers_in_use):
         if trio.current_time() > give_up:
             return True
         await trio.sleep(CLOSING_S / 10)

@@ -23,10 +23,11 @@ _LARGEST = (1 << 31) - 1
 class _Work:
     """What a task does, or will do, for one request."""
 
-    __slots__ = ("has_begun", "number", "scope")
+    __slots__ = ("has_begun", "number", "scope", "thread")
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, thread: int) -> None:
         self.number = number
+        self.thread = thread
         self.scope = trio.CancelScope()
         self.has_begun = False
 
@@ -43,11 +44,16 @@ class Interrupts:
         self._by_number: dict[int, _Work] = {}
         self._numbers = itertools.count(1)
 
-    def expect(self, request: int) -> int:
+    def expect(self, request: int, thread: int = 0) -> int:
         """Assign a number to a request that a task will work on, until `forget`."""
         number = next(self._numbers) & _LARGEST
-        self._by_request[request] = self._by_number[number] = _Work(number)
+        self._by_request[request] = self._by_number[number] = _Work(number, thread)
         return number
+
+    def thread_of(self, number: int) -> int:
+        """Return the thread whose id a request's number has replaced; 0 if it is not known."""
+        work = self._by_number.get(number)
+        return work.thread if work else 0
 
     def forget(self, request: int) -> None:
         """The request has its answer."""

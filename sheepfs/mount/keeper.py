@@ -26,8 +26,8 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 ANSWER_S = 5.0
@@ -37,7 +37,7 @@ POLL_S = 1.0
 """Poll interval while nobody serves the mount."""
 AGAIN_S = 1.0
 """Delay before restarting a server that has died."""
-_ASK, _END, _AGAIN = b"?", b".", b"+"
+_ASK, _END, _AGAIN, _PEEK = b"?", b".", b"+", b"j"
 MAX_COMMAND = 128 << 10
 """Bytes of a command line, as the kernel limits one argument."""
 _SYS_PIDFD_OPEN = 434
@@ -78,6 +78,20 @@ def ask(connection: str) -> Kept | None:
     """
     descriptors = _talk(connection, _ASK)
     return Kept(*descriptors) if descriptors else None
+
+
+@contextmanager
+def journal_of(connection: str) -> Iterator[int | None]:
+    """Lend the block the journal of a mount that another process serves; None without a keeper.
+
+    After `ask`, the keeper would take this process for the mount's next server, and start no other.
+    """
+    descriptors = _talk(connection, _PEEK)
+    try:
+        yield descriptors[0] if descriptors else None
+    finally:
+        for descriptor in descriptors or ():
+            os.close(descriptor)
 
 
 def end(connection: str) -> None:
@@ -272,6 +286,8 @@ class Keeper:
                 self._again = command.split("\0") if command else []
             if message == _END:
                 sys.exit()
+            if message == _PEEK:
+                socket.send_fds(sock, [message], [self._kept.journal])
             if message == _ASK:
                 socket.send_fds(sock, [message], self._kept)
                 self._watch(_peer(sock)[0])

@@ -42,6 +42,7 @@ from sheepfs.metadata import audit_events
 from sheepfs.monitoring import logs
 from sheepfs.mount.handles import Handle, Handles, code_of
 from sheepfs.mount.protocol import STATFS_BLOCK as STATFS_BLOCK
+from sheepfs.mount.redirects import Redirects
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +110,7 @@ def _by_inode(
         try:
             return await method(*args, **kwargs)
         except VdiNotFoundError as error:
+            _note_stale(args)
             raise _refuse(errno.ESTALE) from error
 
     return _replies(handler)
@@ -120,6 +122,12 @@ def _interruptible(arguments: Sequence[object]) -> AbstractContextManager[None]:
     if isinstance(directory, Directory) and isinstance(ctx, pyfuse3.RequestContext):
         return directory.handles.interrupts.ending(ctx.pid)
     return nullcontext()
+
+
+def _note_stale(arguments: Sequence[object]) -> None:
+    directory, ctx = arguments[0], arguments[-1]
+    if isinstance(directory, Directory) and isinstance(ctx, pyfuse3.RequestContext):
+        directory.note_stale(ctx)
 
 
 def _refuse(code: int) -> pyfuse3.FUSEError:
@@ -161,7 +169,12 @@ def _kind(attributes: Attributes) -> int:
 
 
 class Directory(pyfuse3.Operations):
-    """Handlers of everything that `sheepfs.mount.file_requests` does not answer."""
+    """Handlers of everything that `sheepfs.mount.file_requests` does not answer.
+
+    Args:
+        redirects: of a mount that has workers.
+        is_worker: this mount is the worker of another.
+    """
 
     supports_dot_lookup = True
 
@@ -171,8 +184,12 @@ class Directory(pyfuse3.Operations):
         handles: Handles,
         create_mask: int = CREATE_MASK,
         hide_snapshots: bool = False,
+        redirects: Redirects | None = None,
+        is_worker: bool = False,
     ) -> None:
         super().__init__()
+        self._redirects = redirects
+        self._is_worker = is_worker
         self._create_mask = create_mask
         self._hide_snapshots = hide_snapshots
         self._root: Attributes | None = None
@@ -249,7 +266,20 @@ class Directory(pyfuse3.Operations):
             if not folder:
                 return self._entry(await self._root_attributes())
             return self._entry(await self._namespace.lookup(folder))
-        return self._entry(await self._namespace.lookup(await self._path(parent_inode, name)))
+        if self._is_worker:
+            # The front may have given this name to another disk a moment ago.
+            self._namespace.names_changed()
+        try:
+            found = await self._namespace.lookup(await self._path(parent_inode, name))
+        except BaseException:
+            if self._redirects:
+                self._redirects.forget(self._thread(ctx))
+            raise
+        if self._redirects and (
+            link := self._redirects.link(self._thread(ctx), found.id, found.name, ctx.uid)
+        ):
+            return link
+        return self._entry(found)
 
     @_by_inode
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
@@ -323,6 +353,10 @@ class Directory(pyfuse3.Operations):
         if fh is not None:
             await self._resize_open(self.handles.get(fh), size, ctx, asks=True)
             return
+        await self._redirect(inode, os.O_RDWR, ctx)
+        await self._resize_closed(inode, size, ctx)
+
+    async def _resize_closed(self, inode: int, size: int, ctx: pyfuse3.RequestContext) -> None:
         handle = await self.handles.open(inode, os.O_RDWR)
         try:
             await self._resize_open(handle, size, ctx)
@@ -400,8 +434,27 @@ class Directory(pyfuse3.Operations):
 
     # -- open and create ------------------------------------------------------------------------
 
+    def _thread(self, ctx: pyfuse3.RequestContext) -> int:
+        return self.handles.interrupts.thread_of(ctx.pid)
+
+    def note_stale(self, ctx: pyfuse3.RequestContext) -> None:
+        """A request gets ESTALE, because its disk is gone."""
+        if self._redirects:
+            self._redirects.note_stale(self._thread(ctx))
+
+    async def _redirect(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> None:
+        """Fail with ESTALE if a worker is to serve the request."""
+        if self._redirects and await self._redirects.begin(self._thread(ctx), inode, flags):
+            raise _refuse(errno.ESTALE)
+
     @_by_inode
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
+        """Open for I/O, here or in a worker."""
+        await self._redirect(inode, flags, ctx)
+        return await self._open(inode, flags, ctx)
+
+    @_by_inode
+    async def _open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
         """Open for I/O; with O_TRUNC the VDI is attached and emptied.
 
         A snapshot's pages stay in the kernel's cache, also from one open to the next.
@@ -412,7 +465,7 @@ class Directory(pyfuse3.Operations):
                 if handle.writable:
                     await self._resize_open(handle, 0, ctx)
                 else:
-                    await self._resize(inode, 0, None, ctx)
+                    await self._resize_closed(inode, 0, ctx)
             except BaseException:
                 self.handles.release(handle.fh)
                 raise
@@ -437,7 +490,7 @@ class Directory(pyfuse3.Operations):
             except VdiNotFoundError:
                 # The name is kept for the snapshots of a VDI that was deleted.
                 raise exists from None
-        opened, entry = await self.open(made.id, flags & ~os.O_EXCL, ctx), self._entry(made)
+        opened, entry = await self._open(made.id, flags & ~os.O_EXCL, ctx), self._entry(made)
         entry.attr_timeout = TIMEOUT_S  # A new file is no migration's target.
         return opened, entry
 
@@ -473,6 +526,8 @@ class Directory(pyfuse3.Operations):
     @_by_inode
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
         """Return a symbolic link's target."""
+        if self._redirects and (target := self._redirects.follow(inode)):
+            return target
         return os.fsencode((await self._namespace.get(inode)).target)
 
     async def link(
@@ -547,6 +602,8 @@ class Directory(pyfuse3.Operations):
     @_replies
     async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
         """List names with attributes; the listing is taken at its start and then stays."""
+        if self._is_worker:
+            return  # Or `rm -r` of what looks like a leftover folder would delete every disk.
         if start_id == 0 or fh not in self._listings:
             folder = await self._namespace.get(fh & (1 << _ID_BITS) - 1)
             found = await self._namespace.list(folder.name)

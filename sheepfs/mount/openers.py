@@ -6,10 +6,13 @@ import os
 from collections import defaultdict
 from contextlib import suppress
 
+from sheepfs.mount import worker_paths
+
 
 def find(mountpoint: str) -> dict[str, list[str]]:
     """Return file name -> programs that have it open, as `qemu-system-x86 (4711)`.
 
+    Files in the mount's workers count too.
     Processes that this one may not inspect are skipped. The mount itself is not touched.
     """
     found: dict[str, list[str]] = defaultdict(list)
@@ -30,12 +33,15 @@ def describe(mountpoint: str) -> str:
 
 def _open_files(process: str, mountpoint: str) -> set[str]:
     directory = f"/proc/{process}/fd"
+    workers = f"{worker_paths.folder(mountpoint)}/"
     names = set()
     for descriptor in os.listdir(directory):
         with suppress(OSError):
             path = os.readlink(f"{directory}/{descriptor}")
             if path.startswith(f"{mountpoint}/"):
                 names.add(path.removeprefix(f"{mountpoint}/"))
+            elif path.startswith(workers):
+                names.add(path.removeprefix(workers).partition("/")[2])
     return names
 
 

@@ -25,12 +25,13 @@ import trio
 from sheepfs.core.backend import Namespace
 from sheepfs.journal import Journal
 from sheepfs.monitoring.logs import fields
-from sheepfs.mount import keeper
+from sheepfs.mount import keeper, worker_paths, workers
 from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.keeper import Kept
 from sheepfs.mount.namespace import CREATE_MASK, Directory
 from sheepfs.mount.queue_limit import open_limit
+from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.tap import Tap, socketpair
 from sheepfs.tasks import tick_after
 
@@ -54,11 +55,13 @@ class Wishes:
         stop: set to end the mount, also for programs that have files open.
         leave: set to leave it to the next process, with all open files.
         is_in_use: returns whether programs have files open.
+        are_workers_in_use: the same for the mount's workers; it blocks.
     """
 
     stop: trio.Event = field(default_factory=trio.Event)
     leave: trio.Event = field(default_factory=trio.Event)
     is_in_use: Callable[[], bool] = lambda: False
+    are_workers_in_use: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True)
@@ -75,6 +78,7 @@ class Place:
         create_mask: the permissions that a new file keeps if the program asked for none in
             particular.
         hide_snapshots: leave snapshots out of listings.
+        worker_command: see `workers.Workers`.
     """
 
     path: str
@@ -85,6 +89,12 @@ class Place:
     subtype: str = mountpoints.SUBTYPE
     create_mask: int = CREATE_MASK
     hide_snapshots: bool = False
+    worker_command: Sequence[str] = ()
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether it serves disks for another mount."""
+        return bool(worker_paths.number_of(self.path))
 
     def mount(self, journal: Journal) -> int:
         """Mount and start the keeper, or take over the mount that it kept.
@@ -98,12 +108,13 @@ class Place:
             device = self.kept.device
             mountpoints.raise_queue_limit(self.path)
         else:
-            device = mountpoints.mount(
-                self.path,
-                allow_other=self.allow_other,
-                read_only=self.read_only,
-                subtype=self.subtype,
-            )
+            with workers.mounting_once(self.path) if self.is_worker else contextlib.nullcontext():
+                device = mountpoints.mount(
+                    self.path,
+                    allow_other=self.allow_other,
+                    read_only=self.read_only,
+                    subtype=self.subtype,
+                )
         self.keep(device, journal, is_new=self.kept is None)
         return device
 
@@ -137,6 +148,8 @@ class Place:
         if number := mountpoints.connection_at(self.path):
             keeper.end(number)
             mountpoints.unmount(self.path)
+            if self.is_worker:
+                workers.remove_mount_point(self.path)
 
 
 async def serve(
@@ -146,6 +159,7 @@ async def serve(
     *,
     ready: Callable[[], None],
     wishes: Wishes,
+    redirects: Redirects | None = None,
 ) -> None:
     """Mount `namespace` and serve it until it is stopped, handed over or unmounted.
 
@@ -155,6 +169,7 @@ async def serve(
         journal: state passed from each process of the mount to the next.
         namespace: what the directory shows; its changes invalidate the kernel's cache.
         ready: called once when programs can use the mount.
+        redirects: of a mount that has workers.
 
     Raises: MountError.
     Durability: on return all that was written is durable, or the log says what is not.
@@ -181,7 +196,10 @@ async def serve(
         async with trio.open_nursery() as nursery:
             handles = Handles(namespace, nursery, journal)
             wishes.is_in_use = lambda: bool(handles.by_fh)
-            directory = Directory(namespace, handles, place.create_mask, place.hide_snapshots)
+            directory = Directory(
+                namespace, handles, place.create_mask, place.hide_snapshots, redirects,
+                place.is_worker,
+            )  # fmt: skip
             nursery.start_soon(directory.remember_root)
             pyfuse3.init(directory, f"/dev/fd/{pair.libfuse.detach()}", set())
             library.callback(pyfuse3.close, unmount=False)

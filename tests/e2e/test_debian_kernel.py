@@ -33,6 +33,14 @@ for name in sys.argv[1:]:
     getattr(test_without_resend, name)(mount)
     print("PASSED", name, "on Linux", os.uname().release)
 """
+RUN_REDIRECTS = """
+import os, pathlib, sys, tempfile
+from fakes.mount_process import MountProcess
+from mount import test_redirects
+
+test_redirects.journey(MountProcess(pathlib.Path(tempfile.mkdtemp())), rounds=3)
+print("PASSED", sys.argv[1], "on Linux", os.uname().release)
+"""
 RUN_NODE = """
 import os, pathlib, sys
 from e2e import lone_node
@@ -52,6 +60,11 @@ print("PASSED", sys.argv[1], "on Linux", os.uname().release)
 @in_soak
 def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak: bool) -> None:
     run_in_guest(tmp_path, RUN_TESTS, ALWAYS + AT_FULL_LENGTH if soak else ALWAYS)
+
+
+@in_soak
+def test_opens_reach_a_worker_on_debians_kernel(tmp_path: Path) -> None:
+    run_in_guest(tmp_path, RUN_REDIRECTS, ("journey",))
 
 
 @in_soak

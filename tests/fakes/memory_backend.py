@@ -425,6 +425,9 @@ class MemoryNamespace:
         found: dict[str, MemoryVdi | MemoryEntry] = {**self.cluster.vdis, **self.cluster.entries}
         return [found[name].shown() for name in sorted(found) if name and folder_of(name) == folder]
 
+    def names_changed(self) -> None:
+        pass  # It caches no names.
+
     async def lookup(self, name: str) -> Attributes:
         await self.round_trip()
         entry = self.cluster.entries.get(name)

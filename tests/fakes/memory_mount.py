@@ -39,6 +39,7 @@ from fakes.waiting import DEADLINE_S
 from sheepfs import service
 from sheepfs.core.errors import UnreachableError
 from sheepfs.journal import Journal
+from sheepfs.mount import __main__ as program
 from sheepfs.mount import file_requests as requests
 from sheepfs.mount import tap
 from sheepfs.mount.__main__ import main
@@ -184,4 +185,5 @@ if __name__ == "__main__":
     if death := os.environ.get("MEMORY_DIE_AFTER", "").split():
         old_kernel.die_after(death[0], Op[death[1]])
     service.SETTINGS_FILE = os.environ.get("MEMORY_SETTINGS", service.SETTINGS_FILE)
+    vars(program)["PROGRAM"] = (sys.executable, __file__)
     sys.exit(main(connect=connect))

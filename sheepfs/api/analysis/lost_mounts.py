@@ -27,6 +27,7 @@ from sheepfs.core.records import HolderRecord
 from sheepfs.core.votes import across_hosts
 from sheepfs.core.wire import Op
 from sheepfs.metadata.claims import ASKED
+from sheepfs.mount.worker_paths import front_of
 from sheepfs.tasks import for_each
 
 NAMED = 5
@@ -91,7 +92,8 @@ async def dismiss_lost_mount(session: Session, host: str, path: str) -> None:
     """End the alarm about a mount whose programs are gone, as after a reboot of its host."""
     records, openers = await session.catalog.holders.without_lock()
     for vdi, holder in records.items():
-        if _place(holder.owner) == (host, path) and holder.owner not in openers:
+        its_host, its_path = _place(holder.owner)
+        if (its_host, front_of(its_path)) == (host, path) and holder.owner not in openers:
             await session.catalog.holders.abandon(vdi, holder)
 
 

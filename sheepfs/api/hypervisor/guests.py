@@ -19,6 +19,7 @@ from sheepfs.api.hypervisor.virsh import run_virsh
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.vm_sets import proxmox_vm
+from sheepfs.mount.worker_paths import front_of
 
 LIBVIRT = "qemu:///system"
 AGENTS = "/run/sheepfs/qga"
@@ -213,7 +214,7 @@ def _match(
     folders = {pool.findtext("name"): pool.findtext("target/path") for pool in pools}
     by_inode = {}
     for disk in disks:
-        mountpoint = (disk.held_by or "").split(":", 2)[-1]
+        mountpoint = front_of((disk.held_by or "").split(":", 2)[-1])
         with suppress(OSError):
             by_inode[os.stat(mountpoint).st_dev, disk.id] = disk
     found: dict[Guest, list[VdiInfo]] = {}

@@ -27,6 +27,7 @@ from sheepfs.api.hypervisor.guests import LIBVIRT, Domain, Hypervisor
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.metadata.vm_sets import proxmox_vm
+from sheepfs.mount.worker_paths import front_of
 from sheepfs.tasks import for_each
 
 DOMAIN, PROXMOX, AGENT = "libvirt", "proxmox", "agent"
@@ -147,7 +148,7 @@ class _Files:
             return None
         # In a mount the inode is the disk's id, but other file systems use the same numbers.
         owner = (disk.held_by or "").split(":", 2)
-        host, mountpoint = owner[0], owner[-1]
+        host, mountpoint = owner[0], front_of(owner[-1])
         with suppress(OSError):
             if host == socket.gethostname() and os.stat(mountpoint).st_dev == file.st_dev:
                 return disk

@@ -20,6 +20,7 @@ import struct
 from contextlib import ExitStack, suppress
 
 from sheepfs.core.errors import StillHeldError
+from sheepfs.mount import worker_paths
 
 _READS, _WRITES, _RESIZES = 100, 101, 103
 _DENIES_WRITING, _DENIES_RESIZING = 201, 203
@@ -120,8 +121,11 @@ def _writes(link: str, name: str, file: os.stat_result) -> bool:
     """Return whether a descriptor in /proc is open for writing to a file."""
     try:
         # The name comes first, because `stat` of an unrelated file may wait for a dead server.
-        if os.path.basename(os.readlink(link)) != name:
+        # A worker of a mount shows the name that the file had when it was opened.
+        path = os.readlink(link)
+        if os.path.basename(path) != name and not worker_paths.is_in_worker(path):
             return False
-        return bool(os.lstat(link).st_mode & stat.S_IWUSR) and os.path.samestat(os.stat(link), file)
+        is_writable = bool(os.lstat(link).st_mode & stat.S_IWUSR)
+        return is_writable and worker_paths.is_same_file(os.stat(link), file)
     except OSError:  # It was closed meanwhile.
         return False

@@ -27,6 +27,7 @@ from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
 from sheepfs.feedback import note
 from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.mount.mountpoint import is_sheepfs
+from sheepfs.mount.worker_paths import number_of
 from sheepfs.tasks import for_each
 
 _START = {LIBVIRT: "virsh start", "qemu-server": "qm start", "lxc": "pct start"}
@@ -181,6 +182,7 @@ async def _paths(disks: Mapping[str, VdiInfo], given: str | None) -> dict[str, P
     if not disks:
         return {}
     ours = [each.path for each in mountinfo.read() if is_sheepfs(each) and not each.read_only]
+    ours = [path for path in ours if not number_of(str(path))]  # Workers come and go.
     devices = {}
     for path in [real_path(Path(given))] if given else ours:
         with trio.move_on_after(_MOUNT_S), suppress(OSError):

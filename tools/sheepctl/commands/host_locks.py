@@ -29,6 +29,7 @@ from sheepfs.api.session import open_session
 from sheepfs.core.node_status import answering
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve
+from sheepfs.mount.worker_paths import front_of
 
 LONGEST_S = 60.0
 """For the locks."""
@@ -69,7 +70,8 @@ async def _await_locks(arguments: Namespace, mount: str) -> bool:
                 held = {
                     (lock.vdi, lock.generation)
                     for lock in locks
-                    if lock.owner.startswith(f"{host}:") and lock.owner.endswith(f":{mount}")
+                    if lock.owner.startswith(f"{host}:")
+                    and front_of(lock.owner).endswith(f":{mount}")
                 }
                 # Locks that come later are those of the mount that runs.
                 former = held if former is None else former & held

@@ -19,6 +19,7 @@ from sheepfs.core.errors import TerminalError
 from sheepfs.host_settings import CLUSTER_SETTINGS
 from sheepfs.mount import openers
 from sheepfs.mount.mountpoint import connections
+from sheepfs.mount.worker_paths import front_of
 from sheepfs.service import SETTINGS_FILE
 
 USERS = (
@@ -37,7 +38,8 @@ ENABLED = Path("/etc/systemd/system")
 
 def programs_with_disks() -> str:
     """Describe the programs that have disks open on this host; empty if there are none."""
-    return "; ".join(filter(None, map(openers.describe, connections())))
+    mounts = dict.fromkeys(map(front_of, connections()))
+    return "; ".join(filter(None, map(openers.describe, mounts)))
 
 
 def etcd_erasure() -> Erasure:

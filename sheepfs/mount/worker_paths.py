@@ -1,0 +1,56 @@
+"""Where the workers of a mount are: those of /mnt/vdis are /mnt/vdis.workers/1, 2 and so on.
+
+They lie beside the mount point, so the permissions of its parents protect them too.
+
+Always holds:
+- A worker is recognized by its path alone. That is also the end of its name as a disk's holder.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import PurePath
+
+from sheepfs import mountinfo
+
+_WORKER = re.compile(r"(.+)\.workers/([1-9][0-9]*)", re.DOTALL)
+
+
+def folder(front: str) -> str:
+    """Return the folder with the mount points of a mount's workers."""
+    return f"{front}.workers"
+
+
+def path(front: str, number: int) -> str:
+    """Return the mount point of a worker; their numbers begin at 1."""
+    return f"{folder(front)}/{number}"
+
+
+def number_of(mountpoint: str) -> int:
+    """Return the number of the worker at a mount point; 0 for any other mount."""
+    found = _WORKER.fullmatch(mountpoint)
+    return int(found[2]) if found else 0
+
+
+def front_of(mountpoint: str) -> str:
+    """Return the mount point that programs name: a worker's front, or else the same one."""
+    found = _WORKER.fullmatch(mountpoint)
+    return found[1] if found else mountpoint
+
+
+def is_in_worker(file: str) -> bool:
+    """Return whether a path leads through the mount point of a worker."""
+    return any(number_of(str(above)) for above in PurePath(file).parents)
+
+
+def is_same_file(one: os.stat_result, other: os.stat_result) -> bool:
+    """Like `os.path.samestat`, but a disk is the same file in a mount and in its workers."""
+    if one.st_ino != other.st_ino or one.st_dev == other.st_dev:
+        return os.path.samestat(one, other)
+    mounts = mountinfo.read()
+    first, second = (
+        {front_of(str(mount.path)) for mount in mounts if mount.device == file.st_dev}
+        for file in (one, other)
+    )
+    return bool(first & second)
