@@ -235,7 +235,7 @@ def _parser() -> argparse.ArgumentParser:
         "--workers",
         metavar="N",
         help="share the VMs among N more processes, so that their writes use several cores. Each "
-        "is a mount in MOUNTPOINT.workers. Only for root (default: 0)",
+        "is a mount in MOUNTPOINT.sheepfs-workers. Only for root (default: 0)",
     )
     parser.add_argument("--log-file", metavar="FILE", help="log to FILE instead of to syslog")
     add_metrics_option(parser)

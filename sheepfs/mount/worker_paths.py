@@ -1,9 +1,10 @@
-"""Where the workers of a mount are: those of /mnt/vdis are /mnt/vdis.workers/1, 2 and so on.
+"""Where the workers of a mount are: those of /mnt/vdis are /mnt/vdis.sheepfs-workers/1, 2, …
 
 They lie beside the mount point, so the permissions of its parents protect them too.
 
 Always holds:
 - A worker is recognized by its path alone. That is also the end of its name as a disk's holder.
+  So the folder has a name that nobody gives a mount point by chance.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from pathlib import PurePath
 
 from sheepfs import mountinfo
 
-_WORKER = re.compile(r"(.+)\.workers/([1-9][0-9]*)", re.DOTALL)
+_WORKER = re.compile(r"(.+)\.sheepfs-workers/([1-9][0-9]*)", re.DOTALL)
 
 
 def folder(front: str) -> str:
     """Return the folder with the mount points of a mount's workers."""
-    return f"{front}.workers"
+    return f"{front}.sheepfs-workers"
 
 
 def path(front: str, number: int) -> str:

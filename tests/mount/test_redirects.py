@@ -19,7 +19,7 @@ DIRECT = os.O_RDWR | os.O_DIRECT
 def where(path, flags=DIRECT, **options):
     fd = os.open(path, flags, **options)
     try:
-        return "worker" if ".workers/1/" in os.readlink(f"/proc/self/fd/{fd}") else "front"
+        return "worker" if "-workers/1/" in os.readlink(f"/proc/self/fd/{fd}") else "front"
     finally:
         os.close(fd)
 
@@ -84,7 +84,7 @@ def journey(mount, rounds):
     expected = ["front worker worker", "worker", "front front", "front False", "True", "chroot"]
     assert (places, wrong) == ([*expected, "front", "worker"], "[]"), (places, wrong, mount.log)
     assert mount.stop() == 0
-    assert not os.path.exists(f"{mount.path}.workers")
+    assert not os.path.exists(f"{mount.path}.sheepfs-workers")
 
 
 @in_soak

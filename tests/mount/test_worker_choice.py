@@ -68,6 +68,7 @@ def test_a_worker_is_known_by_its_path():
     assert (worker_paths.front_of(worker), worker_paths.number_of(worker)) == ("/mnt/vdis", 12)
     assert worker_paths.front_of(f"host:1:{worker}") == "host:1:/mnt/vdis"
     assert (worker_paths.front_of("/mnt/1"), worker_paths.number_of("/mnt/1")) == ("/mnt/1", 0)
+    assert not worker_paths.number_of("/srv/k8s.workers/1")
 
 
 @pytest.mark.parametrize("options", ["--workers=-1", "--workers=33", "-o workers=2,ro"])
