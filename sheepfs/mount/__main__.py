@@ -70,7 +70,8 @@ SIGTERM_CHOICES = STAY, UNMOUNT = "stay", "unmount"
 """What SIGTERM and SIGINT do while programs have files open."""
 _STOPPING = "STOPPING=1\nEXTEND_TIMEOUT_USEC=120000000"
 """For systemd: flushing may take two minutes."""
-PROGRAM = (sys.executable, "-m", "sheepfs.mount.__main__")
+PROGRAM = (sys.executable, "-P", "-m", "sheepfs.mount.__main__")
+"""Workers start in /. Without -P, Python would look for our code in a mount at /sheepfs."""
 CLOSING_S = 0.5
 AGAIN_S = 1.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)

@@ -1,10 +1,12 @@
 """The parts of workers that need no mount: choices, paths, options and metrics."""
 
+import subprocess
+
 import pytest
 
 from sheepfs.journal import Journal
 from sheepfs.mount import worker_paths
-from sheepfs.mount.__main__ import parse
+from sheepfs.mount.__main__ import PROGRAM, parse
 from sheepfs.mount.opening_threads import _is_confined
 from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.worker_choice import FRONT, Server, choose
@@ -75,6 +77,12 @@ def test_a_worker_is_known_by_its_path():
 def test_wrong_options_are_refused(options):
     with pytest.raises(SystemExit):
         parse([*options.split(), "/mnt"])
+
+
+def test_a_worker_takes_no_code_from_its_working_directory(tmp_path):
+    (tmp_path / "sheepfs").mkdir()
+    (tmp_path / "sheepfs/__init__.py").write_text("raise SystemExit(1)")
+    subprocess.run([*PROGRAM, "--version"], cwd=tmp_path, check=True)
 
 
 def test_merged_metrics_name_each_metric_once():
