@@ -597,7 +597,7 @@ async def _reach_cluster(
 
 
 async def _leave_when_safe(handover: Handover, journal: Journal, wishes: Wishes) -> None:
-    await handover.wait(journal.file, lambda: wishes.is_in_use())
+    await handover.wait(journal.file, lambda: wishes.is_in_use() or wishes.were_workers_in_use)
     notify(_STOPPING)
     wishes.leave.set()
 
@@ -618,6 +618,9 @@ async def _watch_signals(
             if not connected.is_set():
                 starting.cancel()
             elif number == signal.SIGUSR1:
+                wishes.were_workers_in_use = await trio.to_thread.run_sync(
+                    wishes.are_workers_in_use
+                )
                 handover.ask()
             elif wishes.stop.is_set() and place.is_worker:
                 # Both its front and systemd may signal it. The front ends it if flushing hangs.
@@ -641,7 +644,7 @@ async def _watch_signals(
 async def _stays_in_use(wishes: Wishes) -> bool:
     """Return whether programs have files open; the kernel reports a close a little later."""
     give_up = trio.current_time() + CLOSING_S
-    while wishes.is_in_use() or await trio.to_thread.run_sync(wishes.are_workers_in_use):
+    while await trio.to_thread.run_sync(wishes.are_workers_in_use) or wishes.is_in_use():
         if trio.current_time() > give_up:
             return True
         await trio.sleep(CLOSING_S / 10)

@@ -56,12 +56,14 @@ class Wishes:
         leave: set to leave it to the next process, with all open files.
         is_in_use: returns whether programs have files open.
         are_workers_in_use: the same for the mount's workers; it blocks.
+        were_workers_in_use: its answer when a hand-over was last asked for.
     """
 
     stop: trio.Event = field(default_factory=trio.Event)
     leave: trio.Event = field(default_factory=trio.Event)
     is_in_use: Callable[[], bool] = lambda: False
     are_workers_in_use: Callable[[], bool] = lambda: False
+    were_workers_in_use: bool = False
 
 
 @dataclass(frozen=True)

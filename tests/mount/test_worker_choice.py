@@ -1,14 +1,21 @@
 """The parts of workers that need no mount: choices, paths, options and metrics."""
 
+import signal
 import subprocess
+from types import SimpleNamespace
 
 import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
 
+from sheepfs.core.errors import UnreachableError
 from sheepfs.journal import Journal
 from sheepfs.mount import worker_paths
-from sheepfs.mount.__main__ import PROGRAM, parse
+from sheepfs.mount.__main__ import PROGRAM, _leave_when_safe, _watch_signals, parse
+from sheepfs.mount.handover import Handover
 from sheepfs.mount.opening_threads import _is_confined
 from sheepfs.mount.redirects import Redirects
+from sheepfs.mount.session import Wishes
 from sheepfs.mount.worker_choice import FRONT, Server, choose
 from sheepfs.mount.worker_metrics import merge
 
@@ -83,6 +90,32 @@ def test_a_worker_takes_no_code_from_its_working_directory(tmp_path):
     (tmp_path / "sheepfs").mkdir()
     (tmp_path / "sheepfs/__init__.py").write_text("raise SystemExit(1)")
     subprocess.run([*PROGRAM, "--version"], cwd=tmp_path, check=True)
+
+
+async def test_a_front_whose_vms_are_all_in_workers_is_not_left_without_etcd(tmp_path):
+    wishes, connected, decided = Wishes(are_workers_in_use=lambda: True), trio.Event(), trio.Event()
+    connected.set()
+
+    async def probe():
+        decided.set()
+        raise UnreachableError("etcd is away")
+
+    async def leave(journal):
+        await _leave_when_safe(handover, journal, wishes)
+        decided.set()
+
+    handover = Handover(probe)
+    with (tmp_path / "journal").open("w") as file:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                _watch_signals, parse(["/mnt"]), None, wishes, connected, None, handover
+            )
+            nursery.start_soon(leave, SimpleNamespace(file=file.fileno()))
+            await wait_all_tasks_blocked()
+            signal.raise_signal(signal.SIGUSR1)
+            await decided.wait()
+            nursery.cancel_scope.cancel()
+    assert not wishes.leave.is_set()
 
 
 def test_merged_metrics_name_each_metric_once():
