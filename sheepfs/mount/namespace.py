@@ -270,13 +270,15 @@ class Directory(pyfuse3.Operations):
             # The front may have given this name to another disk a moment ago.
             self._namespace.names_changed()
         try:
-            found = await self._namespace.lookup(await self._path(parent_inode, name))
+            path = await self._path(parent_inode, name)
+            found = await self._namespace.lookup(path)
         except BaseException:
             if self._redirects:
                 self._redirects.forget(self._thread(ctx))
             raise
+        # Not `found.name`: an open disk may still show the name that it had before a rename.
         if self._redirects and (
-            link := self._redirects.link(self._thread(ctx), found.id, found.name, ctx.uid)
+            link := self._redirects.link(self._thread(ctx), found.id, path, ctx.uid)
         ):
             return link
         return self._entry(found)
