@@ -67,7 +67,8 @@ def choose(
         bound = writers or own or same_vm or related
     else:
         # Such a reader, like cp, stays in the front: data is only shared within one mount.
-        bound = (own or same_vm) if is_qemu else []
+        # But qemu-img must see the writes that a VM has not flushed.
+        bound = (writers or own or same_vm) if is_qemu else []
     if bound:
         return bound[0].number
     free = [each for each in servers if each.takes_new and is_direct]

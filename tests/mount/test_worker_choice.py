@@ -38,6 +38,7 @@ def test_a_disk_that_is_written_stays_where_it_is_except_for_plain_readers():
     assert chosen(front=written) == FRONT
     assert chosen(second=written) == chosen(second=written, direct=False) == 2
     assert chosen(second=written, direct=False, writable=False) == FRONT
+    assert chosen(second=written, direct=False, writable=False, qemu=True) == 2
 
 
 def test_the_disks_of_a_vm_stay_together():
