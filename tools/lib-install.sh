@@ -144,6 +144,7 @@ want_test_tools() {
     # In this package or in qemu-utils, as the release of Debian has it.
     want qemu-system-common has_command qemu-storage-daemon
     want e2fsprogs has_command mkfs.ext4
+    want cryptsetup-bin has_command cryptsetup
     want iproute2 has_command ip
     want iptables has_command iptables
     want xfsprogs has_command mkfs.xfs

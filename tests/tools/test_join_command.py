@@ -148,6 +148,15 @@ def test_a_disk_with_signatures_of_two_kinds_is_left_alone(disk: Path) -> None:
     assert label(disk) == "photos"
 
 
+def test_a_locked_disk_is_told_to_be_unlocked(disk: Path) -> None:
+    if shutil.which("cryptsetup") is None:
+        pytest.skip("cryptsetup is not installed")
+    line = "cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --key-file -"
+    subprocess.run([*line.split(), disk], input=b"the administrator's", check=True)
+    with pytest.raises(UsageError, match=r"is encrypted.*cryptsetup open"):
+        host_plan.use_disk(disk)
+
+
 def test_the_data_of_a_node_is_not_covered_by_a_disk(disk: Path, tmp_path: Path) -> None:
     (tmp_path / "disk1").mkdir()
     (tmp_path / "disk1" / "sheepfs.json").write_text("{}")

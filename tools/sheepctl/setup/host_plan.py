@@ -415,6 +415,13 @@ def _check_unused(device: Path) -> None:
     signatures = _signatures(device)
     if _is_ours(signatures):
         return
+    if _is_luks(signatures):
+        raise UsageError(
+            f"{devices.describe(device)} is encrypted, and may have a node's data. Unlock it with"
+            f" `cryptsetup open {quoted(device)} NAME --key-file FILE` unless `lsblk` shows it"
+            " open, add it to /etc/crypttab, and name /dev/mapper/NAME instead. Only if nothing on"
+            f" it is needed: wipefs --all {quoted(device)}"
+        )
     if devices.is_busy(device):
         raise UsageError(
             f"{devices.describe(device)} is in use: it is mounted, or is swap, or is part of"
@@ -481,6 +488,10 @@ def _signatures(disk: Path) -> list[str]:
 
 def _is_ours(signatures: Sequence[str]) -> bool:
     return list(signatures) == [f"ext4 {LABEL}"]
+
+
+def _is_luks(signatures: Sequence[str]) -> bool:
+    return any(each.startswith("crypto_LUKS") for each in signatures)
 
 
 def _uuid(disk: Path) -> str:
