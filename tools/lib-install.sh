@@ -197,7 +197,7 @@ install_for_tests() {
     want_test_tools
     if [ "$1" = all ]; then
         want_slow_test_tools
-        steps+=(fetch_kubernetes fetch_nfs_server fetch_mesh_tools)
+        steps+=(fetch_kubernetes fetch_nfs_server fetch_mesh_tools fetch_user_mode_linux)
     fi
     if [ "$(id -u)" = 0 ] || has_command sudo; then
         (install_missing) || say "Going on without: ${missing[*]}"
@@ -285,6 +285,13 @@ fetch_guest_agent() {
     [ -x "$cache_dir/qemu-guest-agent/usr/sbin/qemu-ga" ] && return 0
     apt_update
     unpack_package qemu-guest-agent "$cache_dir/qemu-guest-agent"
+}
+
+# The kernel of a whole host with dm-crypt. Debian builds it only for x86.
+fetch_user_mode_linux() {
+    [ "$(uname -m)" = x86_64 ] && [ ! -d "$cache_dir/user-mode-linux" ] || return 0
+    apt_update
+    unpack_package user-mode-linux "$cache_dir/user-mode-linux"
 }
 
 # A guest exports a mount by NFS. Installed, the server would start on this machine.

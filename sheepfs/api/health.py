@@ -28,7 +28,7 @@ from sheepfs.api.doubts import marked_disks
 from sheepfs.api.drives import Drive, drives_for_health
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
-from sheepfs.api.settings import RECOVERY
+from sheepfs.api.settings import ENCRYPTION, RECOVERY
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.export_record import FAILURES, FailuresRecord
@@ -170,7 +170,7 @@ async def health_with(
         stalls=await read_stalls(session.catalog.records),
         leased_nodes=await _leased_nodes(session, reports),
     )
-    health = judge(await _with_recovery(session, facts))
+    health = judge(await _with_encryption(session, await _with_recovery(session, facts)))
     muted = []
     if health.findings:
         with suppress(ProtocolError):  # An unreadable record must not hide the findings.
@@ -190,6 +190,14 @@ async def _with_recovery(session: Session, facts: Facts) -> Facts:
         newer_copies=await sources.newer_copies(store, keys, facts.map),
         awaits_adoption=bool(facts.map.restore) and await hold.awaits_adoption(store, keys),
     )
+
+
+async def _with_encryption(session: Session, facts: Facts) -> Facts:
+    with suppress(ProtocolError):  # An unreadable record must not hide the other findings.
+        if (setting := await ENCRYPTION.get(session)).is_used:
+            places = {place.id: place for place in await session.catalog.places.all()}
+            return replace(facts, encryption=setting, places=places)
+    return facts
 
 
 async def _leased_nodes(session: Session, reports: Reports) -> set[int]:

@@ -19,6 +19,7 @@ from sheepfs.core.records import (
     ScrubRecord,
     SecurityRecord,
 )
+from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.units import MAX_INTEGER
 
 Value = TypeVar("Value", bound=Record)
@@ -75,3 +76,4 @@ HUNG_DISKS = Setting("disk-patience", DiskPatience(), {"limit_s": (1, DAY_S)})
 DISKS = Setting("disks", DisksRecord())
 QUARANTINE = Setting("quarantine", QuarantineRecord())
 SECURITY = Setting("security", SecurityRecord())
+ENCRYPTION = Setting("encryption", EncryptionRecord())

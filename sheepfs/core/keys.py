@@ -84,6 +84,7 @@ class Keys:
         self.secrets = secrets
         self.seal = secrets + "seal"
         self.key_copies = secrets + "key-copies/"
+        self.former_keys = secrets + "former-keys/"
         self.authority = secrets + "authority"
         self.next_authority = secrets + "next-authority"
         self.ebs_keys = secrets + "ebs-keys/"

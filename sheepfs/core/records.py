@@ -52,6 +52,8 @@ class NodeRecord(Record):
     device: str = field(default="", metadata=LATER)
     model: str = field(default="", metadata=LATER)
     serial: str = field(default="", metadata=LATER)
+    encryption: str = field(default="", metadata=LATER)
+    """The UUID of its LUKS2 header in hex, `none` or `other`. Older versions leave it empty."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,31 @@ class SecurityRecord(Record):
         return [*self.authorities][place] if self.authorities else ""
 
 
+PLAIN, OTHERWISE_ENCRYPTED = "none", "other"
+"""In `NodeRecord.encryption`: not on dm-crypt; on dm-crypt, but not directly on LUKS2."""
+UNMANAGED = "unmanaged"
+"""In `EncryptionRecord.drives`: only the administrator has the drive's key."""
+
+
+@dataclass(frozen=True, slots=True)
+class EncryptionRecord(Record):
+    """`settings/encryption`: encryption at rest. It names cluster keys by their ids."""
+
+    required: bool = False
+    """New drives are encrypted."""
+    key: str = ""
+    """The current cluster key, for programs that may not read the secrets."""
+    saved_key: str = ""
+    """The last one of which the administrator has confirmed a copy."""
+    drives: dict[str, str] = field(default_factory=dict)
+    """UUID of a LUKS header -> the newest cluster key that opens it; empty if sealing failed."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any drive depends on the cluster key, or the next one will."""
+        return self.required or bool(self.drives)
+
+
 class Rotation(StrEnum):
     """The steps that every identity must complete when the authority is replaced."""
 

@@ -43,7 +43,7 @@ async def put_place(
     """Record a node's place. Raises UnreachableError; calling again is safe.
 
     Args:
-        drive: `unit`, `device`, `model` and `serial`, as far as they are known.
+        drive: `unit`, `device`, `model`, `serial` and `encryption`, as far as they are known.
     """
     keys = records.keys
 

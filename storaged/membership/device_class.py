@@ -28,13 +28,18 @@ def detect_class(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -> 
 
 def drives_below(data_dir: Path, sysfs: Path, mounts: Path) -> list[Path]:
     """Return the sysfs directories of the drives below a directory or a device (OSError)."""
+    return sorted(_whole_drives(device_of(data_dir, sysfs, mounts)))
+
+
+def device_of(data_dir: Path, sysfs: Path, mounts: Path) -> Path:
+    """Return the sysfs directory of a device, or of the one that has a directory (OSError)."""
     found = data_dir.stat()
     number = found.st_rdev if data_dir.is_block_device() else found.st_dev
     device = sysfs / "dev" / "block" / f"{os.major(number)}:{os.minor(number)}"
     if not device.exists():
         # btrfs reports a number of its own, not its drive's.
         device = _by_name(_mount_source(data_dir.resolve(), mounts), sysfs)
-    return sorted(_whole_drives(device.resolve(strict=True)))
+    return device.resolve(strict=True)
 
 
 def _whole_drives(device: Path) -> set[Path]:

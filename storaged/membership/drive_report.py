@@ -10,6 +10,7 @@ Always holds:
 from __future__ import annotations
 
 import errno
+import re
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -17,10 +18,11 @@ from pathlib import Path
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.records import NodeWish
+from sheepfs.core.security_records import OTHERWISE_ENCRYPTED, PLAIN
 from sheepfs.metadata.node_places import read_places
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transactions import Draft, Records
-from storaged.membership.device_class import MOUNTS, SYSFS, drives_below
+from storaged.membership.device_class import MOUNTS, SYSFS, device_of, drives_below
 
 LONGEST_TEXT = 300
 _SERIAL_FILES = ("device/serial", "serial", "device/vpd_pg80", "device/wwid")
@@ -41,6 +43,31 @@ def identify_drive(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -
         "serial": [serial_number(drive) for drive in drives],
     }
     return {name: ", ".join(t or "?" for t in texts) for name, texts in found.items() if any(texts)}
+
+
+def encryption_of(data_dir: Path, sysfs: Path = SYSFS, mounts: Path = MOUNTS) -> str:
+    """Return `NodeRecord.encryption` for a directory or a device. In doubt, it is plain."""
+    try:
+        device = device_of(data_dir, sysfs, mounts)
+    except OSError:
+        return PLAIN
+    if luks2 := re.match(r"CRYPT-LUKS2-([0-9a-f]{32})-", _attribute(device, "dm/uuid")):
+        return luks2[1]
+    return OTHERWISE_ENCRYPTED if _is_on_dm_crypt(device) else PLAIN
+
+
+def is_encrypted(path: Path) -> bool:
+    """Return whether all that is written to a directory or a device passes through dm-crypt."""
+    return encryption_of(path) != PLAIN
+
+
+def _is_on_dm_crypt(device: Path) -> bool:
+    if (device / "partition").exists():
+        device = device.parent
+    if _attribute(device, "dm/uuid").startswith(("CRYPT-LUKS", "CRYPT-PLAIN")):
+        return True
+    below = [each.resolve() for each in (device / "slaves").glob("*")]
+    return bool(below) and all(map(_is_on_dm_crypt, below))
 
 
 def serial_number(drive: Path) -> str:

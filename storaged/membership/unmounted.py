@@ -17,7 +17,7 @@ from sheepfs.metadata.node_places import put_place, read_places
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.service import own_unit
-from storaged.membership.drive_report import identify_drive
+from storaged.membership.drive_report import encryption_of, identify_drive
 
 
 async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
@@ -43,7 +43,7 @@ async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
 
 async def note_place(store: Store, keys: Keys, node: int, data_dir: Path) -> None:
     """Record where a node's directory is. Raises UnreachableError; calling again is safe."""
-    drive = identify_drive(data_dir)
+    drive = {**identify_drive(data_dir), "encryption": encryption_of(data_dir)}
     await put_place(Records(store, keys), node, *_place(data_dir), unit=own_unit(), **drive)
 
 

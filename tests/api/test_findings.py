@@ -36,8 +36,9 @@ from sheepfs.core.node_status import (
 )
 from sheepfs.core.pauses import Pauses
 from sheepfs.core.pools import make_pool
-from sheepfs.core.records import VdiRecord
+from sheepfs.core.records import NodeRecord, VdiRecord
 from sheepfs.core.restore import Restore
+from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 from sheepfs.metadata.loss_records import Loss, LossRecord
@@ -55,12 +56,17 @@ REBUILDING = cluster(sync=(1, 2), joining=(3,), third={"state": NodeState.RECOVE
 PAUSES = Pauses(9, 18.0, recur=True)
 RESTORE = Restore(7, 0, HighestSeen(), was_in_use=True)
 LOSS = Loss(LossRecord(1, NOW, 1, {}, {}, {"3": "back"}))
+ENCRYPTING = EncryptionRecord(required=True, key="new", saved_key="new")
 OFTEN = ScheduleRecord("*", every_s=300, backup="nas")
 
 
 def after_run(schedule=OFTEN, **run):
     status = Status("often", schedule, RunRecord(**{"slot": NOW, **run}))
     return facts(backups=BackupState([status]))
+
+
+def on_drive(encryption):
+    return NodeRecord(3, "", host="host3", encryption=encryption)
 
 
 def backups(**state):
@@ -184,6 +190,10 @@ CASES = {
     "export-stale": facts(says=ExportsRecord(1).status(NOW)),
     "schedule-over-quota": facts(schedules_over_quota={"hourly": "team/vm1.raw"}),
     "folder-over-quota": facts(exceeded_quotas=[Quota("team", 2, 1, 2, 1)]),
+    "cluster-key-unsaved": facts(encryption=replace(ENCRYPTING, saved_key="old")),
+    "drive-key-unsealed": facts(encryption=ENCRYPTING, places={3: on_drive("ab" * 16)}),
+    "drive-plain": facts(encryption=ENCRYPTING, places={3: on_drive("none")}),
+    "drive-encryption-unknown": facts(encryption=ENCRYPTING, places={3: on_drive("")}),
     "backups-unknown": backups(error="a bad record"),
     "guest-frozen": backups(left_frozen={"id": FrozenRecord("host1", "gone", "db")}),
     "no-scheduler": backups(has_service=False),

@@ -42,7 +42,7 @@ QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=0"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 SETTINGS = ("etc/resolv.conf", "etc/pip.conf", CERTIFICATES)
 """Files that a system needs from this machine to reach the same mirrors."""
-COSTLY_RECOMMENDS = "bash-completion ca-certificates qemu-utils"
+COSTLY_RECOMMENDS = "bash-completion ca-certificates cryptsetup-bin qemu-utils"
 """The packages recommend these, but a cluster runs without them."""
 
 

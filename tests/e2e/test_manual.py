@@ -20,7 +20,6 @@ PAGES = ("disks.md", "snapshots.md", "backup.md")
 NEED_A_GUEST_OR_A_DRIVE = (
     "Freeze the guest's file systems",
     "Get one file out of a snapshot",
-    "Encrypt at rest",
 )
 NEED_A_MOUNT_BELOW_MNT = (
     "Snapshot and copy through the mount",

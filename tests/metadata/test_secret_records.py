@@ -1,22 +1,17 @@
 """Sealed secrets: who gets the cluster key, and what changes in etcd cannot bring about."""
 
-import json
-from contextlib import asynccontextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
 from fakes.memory_etcd import FakeServer
+from metadata.secret_site import HOSTS, KEYS, PATH, SECRET, make_site
 from sheepctl.commands import cluster_key
 from sheepctl.setup import enrollment, sealing
 from sheepctl.setup.stored_authority import DATABASE, stored_authority
 from sheepfs.api.alerts.status import ServiceRecord, service_key
-from sheepfs.api.session import Session
-from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
-from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.records import ClusterConfig, SecurityRecord
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import TOKEN, describe
@@ -25,18 +20,13 @@ from sheepfs.identity.key_holder import KeyHolder, Wrapping
 from sheepfs.identity.roles import Role
 from sheepfs.identity.succession import checked_authorities
 from sheepfs.identity.verification import CertificateError
-from sheepfs.metadata import key_transfer, secret_records
 from sheepfs.metadata.authority_rotation import AuthorityRotation
-from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.secret_records import NoKeyError, SealRecord
 from sheepfs.metadata.transactions import Draft
 
-KEYS = Keys("test")
-PATH, SECRET = KEYS.backup_targets + "offsite", b"the key of all backups"
 SECURITY = KEYS.setting("security")
-HOSTS = ("host1", "host2", "host3")
 KEY_TEXT = (
     "SHEEPFS-KEY-1-724D32521212653A-000102030405060708090A0B0C0D0E0F10111213141516171"
     "8191A1B1C1D1E1F"
@@ -52,56 +42,9 @@ WRAPPED = (
 )
 
 
-class Site:
-    """Three storage hosts with certificates, on an etcd that lets everybody do everything."""
-
-    def __init__(self, directory):
-        self.directory = directory
-        self.server = FakeServer()
-        self.authority = Authority.create("test")
-        self.down = set()
-        for name in HOSTS:
-            self.issue(Role.NODE, name)
-        self.write({PATH: SECRET, KEYS.authority: json.dumps(self.authority.pack()).encode()})
-
-    def issue(self, role, name, days=1):
-        self.authority.issue(new_id(role), name, self.directory / name, days)
-
-    def session(self, name):
-        store = self.server.client()
-        store.identity = name and self.directory / name
-        return Session.over(Catalog(store, KEYS), ClusterConfig("ab" * 16))
-
-    def secrets(self, name):
-        return self.session(name).catalog.secrets
-
-    async def seal(self, name="host1"):
-        return " ".join(await sealing.keep_sealed(self.session(name)))
-
-    def stored(self):
-        return {k: kv.value for k, kv in self.server.keys.items() if k.startswith(KEYS.secrets)}
-
-    def write(self, values):
-        changes = [Delete(k) if value is None else Put(k, value) for k, value in values.items()]
-        self.server.commit(Transaction([], changes))
-
-    async def read_map(self, *_):
-        nodes = {n: SimpleNamespace(address=name) for n, name in enumerate(HOSTS, 1)}
-        return SimpleNamespace(map=SimpleNamespace(nodes=nodes, cluster=""))
-
-    @asynccontextmanager
-    async def connect(self, name, *_, **__):
-        if name in self.down:
-            raise UnreachableError("it is down")
-        yield SimpleNamespace(call_json=lambda _, asked: self.secrets(name).answer_transfer(asked))
-
-
 @pytest.fixture
 async def site(tmp_path, monkeypatch):
-    made = Site(tmp_path)
-    monkeypatch.setattr(secret_records, "read_map", made.read_map)
-    monkeypatch.setattr(key_transfer, "connect_node", made.connect)
-    return made
+    return make_site(tmp_path, monkeypatch)
 
 
 def test_stored_formats_still_open():

@@ -57,6 +57,13 @@ async def test_a_drive_in_trouble_is_named_with_its_remedy(console, wish, status
         assert ("refused" in text) == (state == "down")
 
 
+async def test_an_encrypted_drive_is_shown_as_such(console):
+    await put(console.etcd, KEYS.place(2), replace(PLACE, encryption="ab" * 16).encode())
+    text = (await (await console.user()).get("/hosts")).text
+    assert "serial number S123, encrypted" in text
+    assert text.count(", encrypted") == 1
+
+
 async def test_a_disk_shows_which_copies_are_behind(console):
     groups = PlacementGroup(8, (1, 2, 3)), PlacementGroup(8, (1, 3), (2,))
     await put(console.etcd, KEYS.map, replace(MAP, epoch=8, pools={3: groups}).encoded)

@@ -26,6 +26,7 @@ from sheepctl.commandline.parser import build_parser
 from sheepctl.commands import cluster_recover, cluster_restore, join
 from sheepctl.setup import (
     drive_content,
+    encrypted_drives,
     etcd_alone,
     etcd_states,
     guard,
@@ -93,7 +94,7 @@ HARMLESS = {
     "": "quickstart status top events inspect rescue report units completion man",
     "cluster": "token key status history recovery copies groups hot-class security upgrade",
     "host": "list ok-to-stop maintenance restart check-settings await-locks linger upkeep",
-    "drive": "list",
+    "drive": "list open",
     "node": "list info ok-to-stop drain weight rack class flapping",
     "scrub": "status start pause resume set",
     "vdi": "create list info rename unlock check snapshot clone flatten limit class default-class"
@@ -117,6 +118,7 @@ HARMLESS = {
 """They erase no drive, and drop a copy only after another has taken its place."""
 DESTROYERS = {
     *(drive_content.erase, node_files.delete, host_plan.use_disk, host_disks.release_place),
+    *(encrypted_drives.encrypt, encrypted_drives.overwrite),
     *(nodes.remove, losses.accept_loss, HostEtcd.end, HostEtcd.set_aside, HostEtcd.remove_dead),
 }
 """Functions that only a guarded command may use."""

@@ -84,7 +84,7 @@ def site(sheepctl, tmp_path, monkeypatch):
     site = Site(sheepctl, tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "host4")
     monkeypatch.setattr(Session, "ask", site.ask)
-    monkeypatch.setattr(drive_changes, "_check_host", lambda _: None)
+    monkeypatch.setattr(drive_changes, "check_storage_host", lambda _: None)
     monkeypatch.setattr(host_plan, "DISK", site.place)
     monkeypatch.setattr(host_plan, "FSTAB", tmp_path / "fstab")
     monkeypatch.setattr(host_plan, "HIDDEN", ())

@@ -81,6 +81,7 @@ WEAK_SECRET=password
 STORED = {
     KEYS.authority: PEM,
     KEYS.next_authority: PEM,
+    KEYS.former_keys: GENERATED[0],
     KEYS.backup_targets: TargetRecord("s3://b/site", GENERATED[2], {"secret_key": 'hush"of-s3'}),
     KEYS.alert_receivers: ReceiverRecord("1", "jsons://a:hush-of-mail@x/hush-of-the-webhook"),
     KEYS.console_users: UserRecord("hush-salt", "hush-hash"),

@@ -10,6 +10,7 @@ from sheepfs.core.node_status import NOT_ASKED, NodeReport, Statuses, answering
 from sheepfs.core.pausing_nodes import find_pausing
 from sheepfs.core.quoting import quoted
 from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.core.security_records import PLAIN
 
 MANY_UNREADABLE = 16
 """Unreadable blocks before a disk is reported; a bad sector or two are just repaired."""
@@ -33,6 +34,7 @@ class Drive:
         wear_percent: how much of its rated life an SSD has used; None if SMART does not tell.
         smart_problems: why SMART finds it failing.
         system_total, system_free: bytes of its host's file system below etcd; None if unknown.
+        encrypted: whether it is on dm-crypt; None if its node runs an older version.
     """
 
     node: int
@@ -52,6 +54,7 @@ class Drive:
     smart_problems: tuple[str, ...] = ()
     system_total: int | None = None
     system_free: int | None = None
+    encrypted: bool | None = None
 
     @property
     def label(self) -> str:
@@ -70,7 +73,9 @@ class Drive:
             f"replace {self.label}: put in a new drive, and run"
             f" `sheepctl drive replace {self.node} DEVICE` on {self.host}"
         )
-        if self.state == FAILED and self.unit and self.mount_point == self.directory != "":
+        if self.state == FAILED and self.encrypted:
+            remedy += ". If only its cable was loose, reboot that host"
+        elif self.state == FAILED and self.unit and self.mount_point == self.directory != "":
             # The mount of a drive that has vanished stays dead when the drive returns.
             place = quoted(self.mount_point)
             remedy += (
@@ -135,6 +140,7 @@ def drives_of(
             smart_problems=tuple(report.smart_problems),
             system_total=report.system_total,
             system_free=report.system_free,
+            encrypted=place.encryption != PLAIN if place.encryption else None,
         )
     return drives
 

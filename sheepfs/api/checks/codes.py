@@ -160,6 +160,24 @@ CODES: dict[str, Code] = {
     **BACKUP_CODES,
     "move-stopped": Code(WARNING, key="disk:{}:move"),
     "folder-over-quota": Code(WARNING, key="folder:{}:quota"),
+    "cluster-key-unsaved": Code(
+        WARNING,
+        "save it with `sheepctl cluster key --out FILE`, and confirm the copy with --saved FILE",
+        key="encryption:unsaved",
+    ),
+    "drive-key-unsealed": Code(
+        WARNING,
+        "run `sheepctl host upkeep` there, and keep the earlier cluster key until then",
+        key="encryption:unsealed",
+    ),
+    "drive-plain": Code(
+        WARNING,
+        "run `sheepctl drive replace NODE DEVICE` there, with a new drive",
+        key="encryption:plain",
+    ),
+    "drive-encryption-unknown": Code(
+        WARNING, "upgrade that host, and restart its nodes", key="encryption:unknown"
+    ),
     # Advice.
     "restore-unfinished": Code(ADVICE),
     "loss-accepted": Code(ADVICE),

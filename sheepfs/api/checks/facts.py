@@ -16,8 +16,9 @@ from sheepfs.api.analysis.quotas import Quota
 from sheepfs.api.backup_state.status import BackupState
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.node_status import Reports, Trouble, answering, portions_of
-from sheepfs.core.records import VdiRecord
+from sheepfs.core.records import NodeRecord, VdiRecord
 from sheepfs.core.room import Room
+from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.core.timeline import UNKNOWN
 from sheepfs.identity.roles import REVOKED
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -63,6 +64,7 @@ class Facts:
         leased_nodes: those whose daemon has a lease in etcd. Empty while all nodes answer.
         moves: the disks that have an unfinished move, by name.
         lost_movers: disk -> the program that held it only to move it, and has lost its lock.
+        places: by node. Empty unless the cluster uses encryption.
     """
 
     map: ClusterMap
@@ -89,6 +91,8 @@ class Facts:
     stalls: Sequence[StallsRecord] = ()
     leased_nodes: Collection[int] = ()
     lost_movers: Mapping[str, str] = field(default_factory=dict)
+    encryption: EncryptionRecord = field(default_factory=EncryptionRecord)
+    places: Mapping[int, NodeRecord] = field(default_factory=dict)
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:

@@ -50,6 +50,7 @@ AREA = Area(
             help="where its members talk to each other (default: the next port)",
         ),
         *HOST,
+        flag("--encrypt", "encrypt this drive and all later ones, with LUKS2", generation=3),
         YES,
         module="cluster_setup",
         asks_cluster=False,
@@ -83,9 +84,18 @@ AREA = Area(
 
         Storage hosts and admins get the key by themselves. --install is needed only
         if no running storage daemon has it.
+
+        The key also opens encrypted drives. Health then warns until --saved has read
+        a copy of it back.
         """,
         Argument("--out", metavar="FILE", help="write it to a new file that only you can read"),
         Argument("--install", metavar="FILE", help="give this host the saved key; - is stdin"),
+        Argument(
+            "--saved",
+            metavar="FILE",
+            generation=1,
+            help="check your copy, and record that the key is saved; - is stdin",
+        ),
         module="cluster_key",
     ),
     Command(
@@ -276,12 +286,13 @@ AREA = Area(
     Command(
         "security",
         """
-        List programs without a certificate, or require certificates.
+        Show or change the use of certificates and of encrypted drives.
 
           sheepctl cluster security
           sheepctl cluster security --require      require certificates
           sheepctl cluster security --open         do not (the initial state)
           sheepctl cluster security --limit-etcd   restrict etcd access by role
+          sheepctl cluster security --encrypt      encrypt all new drives
 
         A running cluster can switch to certificates. Give each host one (sheepctl
         identity) and set it in /etc/default/sheepfs. Restart the storage daemons one
@@ -291,10 +302,14 @@ AREA = Area(
         Without --limit-etcd, any certificate has full access to etcd. With it, etcd
         accepts only those in `sheepctl identity list`. That also locks out other
         programs that use this etcd.
+
+        --encrypt cannot be undone. The drives that the cluster has already stay plain
+        until `sheepctl drive replace` replaces them.
         """,
         flag("--require", "refuse programs without a certificate; fails while there are any"),
         flag("--open", "let programs without a certificate do everything"),
         flag("--limit-etcd", "give each certificate only the etcd access that its role needs"),
+        flag("--encrypt", "encrypt each drive that is added from now on", generation=1),
         flag("--force", "do it even if that locks out unlisted or uncertified programs"),
     ),
     Command(

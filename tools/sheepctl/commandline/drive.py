@@ -13,16 +13,18 @@ OLD = Argument(
     completer=NODES,
     help="its node's number in `sheepctl drive list`, or its serial number, device or directory",
 )
+CLASS = Argument(
+    "--class",
+    dest="device_class",
+    choices=("ssd", "hdd"),
+    generation=1,
+    help="its class (default: hdd if the kernel says that it rotates, else ssd)",
+)
 NEW = (
     Argument("disk", metavar="DEVICE|DIR", type=Path, completer=files, help="the drive to add"),
-    Argument(
-        "--class",
-        dest="device_class",
-        choices=("ssd", "hdd"),
-        generation=1,
-        help="its class (default: hdd if the kernel says that it rotates, else ssd)",
-    ),
+    CLASS,
 )
+DEVICE = Argument("disk", metavar="DEVICE", type=Path, completer=files, help="the drive")
 
 AREA = Area(
     "drive",
@@ -48,7 +50,8 @@ AREA = Area(
 
         An empty drive is formatted, entered in /etc/fstab and mounted below
         /var/lib/sheepfs. It gets a storage daemon on the next free port, and then
-        its share of the data. An empty directory works too.
+        its share of the data. An empty directory works too. If the cluster
+        encrypts its drives, this one is encrypted first.
 
         A drive of this cluster comes back with its data, as after a reinstall of
         the host. The command asks before it erases a removed node's data, or data of
@@ -101,5 +104,23 @@ AREA = Area(
         ACCEPT_LOSS,
         module="drive_changes",
         has_json=False,
+    ),
+    Command(
+        "open",
+        """
+        Unlock an encrypted drive with the saved cluster key.
+
+          sheepctl drive open /dev/sdb --key /media/stick/cluster.key
+
+        Needs no cluster. Use it before `sheepctl rescue`, or if another command
+        lacks the key of a drive. The drive's own key is stored on this host, in
+        /etc/sheepfs/drive-keys, so that later commands can read the drive too.
+        """,
+        DEVICE,
+        Argument(
+            "--key", metavar="FILE", completer=files, help="the saved cluster key; - is stdin"
+        ),
+        module="drive_open",
+        asks_cluster=False,
     ),
 )

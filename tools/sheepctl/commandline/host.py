@@ -210,7 +210,8 @@ AREA = Area(
 
         Renews its certificate when a third of its year is left. Updates
         /etc/default/sheepfs if etcd has moved to another host. Does this host's part
-        of `sheepctl identity rotate`, which restarts the local etcd. Hosts that
+        of `sheepctl identity rotate`, which restarts the local etcd. Lets the
+        current cluster key open this host's encrypted drives. Hosts that
         joined run this daily (sheepfs-upkeep.timer).
         """,
         flag("--renew", "renew the certificate now"),

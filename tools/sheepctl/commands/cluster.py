@@ -32,7 +32,7 @@ from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
 from sheepfs.api.schedules.status import Report, problems_in
 from sheepfs.api.session import Session, open_cluster, open_session
-from sheepfs.api.settings import RECOVERY, SECURITY
+from sheepfs.api.settings import ENCRYPTION, RECOVERY, SECURITY
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
@@ -73,12 +73,16 @@ async def cluster_security(arguments: Namespace) -> int:
             await _limit_etcd(session, statuses, is_forced=arguments.force)
         changes = {"required": arguments.require} if arguments.require or arguments.open else {}
         setting = await SECURITY.change(session, **changes)
+        if arguments.encrypt:
+            await _require_encryption(session)
+        encrypts = (await ENCRYPTION.get(session)).required
     return answer(
         arguments,
         {
             "required": setting.required,
             "without_certificate": strangers,
             "etcd_limited": setting.etcd_users,
+            "encrypts_drives": encrypts,
         },
         "certificates are required"
         if setting.required
@@ -86,8 +90,21 @@ async def cluster_security(arguments: Namespace) -> int:
         "etcd lets each certificate do what its role needs"
         if setting.etcd_users
         else "every client that etcd admits may do everything there",
+        *(["new drives are encrypted; `sheepctl drive list` shows the others"] if encrypts else []),
         *(f"without a certificate: {stranger}" for stranger in strangers),
     )
+
+
+async def _require_encryption(session: Session) -> None:
+    # Imported late: the cryptography library is slow to load.
+    from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, note_key, try_to_seal
+    from sheepctl.setup.sealing import SAVE_THE_KEY
+
+    setting = await note_key(session, requires=True)
+    await try_to_seal(session)
+    if setting.saved_key != setting.key:
+        say(SAVE_THE_KEY)
+        say(CONFIRM_THE_KEY)
 
 
 async def _limit_etcd(session: Session, statuses: Reports, *, is_forced: bool) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from contextlib import nullcontext
 from pathlib import Path
 
 import trio
 
 from sheepctl.output import answer, say
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, note_key
 from sheepfs.api.session import Session, open_session
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.cluster_key import ClusterKey, sealed_by
@@ -21,6 +24,8 @@ _MOST_BYTES = 1 << 16
 async def cluster_key(arguments: Namespace) -> int:
     if arguments.install and arguments.out:
         raise UsageError("--install and --out: choose one")
+    if arguments.saved:
+        return await _confirm(arguments)
     if arguments.install:
         saved = read_cluster_key(arguments.install)
         async with open_session(arguments) as session:
@@ -28,6 +33,7 @@ async def cluster_key(arguments: Namespace) -> int:
         return answer(arguments, {"id": saved.id}, f"this host has the cluster key {saved.id} now")
     async with open_session(arguments) as session:
         key = await session.catalog.secrets.key()
+        setting = await ENCRYPTION.get(session)
     if key is None:
         raise TerminalError(
             "this cluster has no key. It needs certificates (docs/operation/security.md); if it has"
@@ -46,7 +52,19 @@ async def cluster_key(arguments: Namespace) -> int:
         arguments,
         {"id": key.id, "file": arguments.out},
         f"{arguments.out} has the cluster key. Keep it secret, and away from the cluster.",
+        *([CONFIRM_THE_KEY] if setting.is_used and setting.saved_key != key.id else []),
     )
+
+
+async def _confirm(arguments: Namespace) -> int:
+    """Only a copy that was read back counts: a key that was printed or written may be lost."""
+    if arguments.install or arguments.out:
+        raise UsageError("--saved takes neither --install nor --out")
+    saved = read_cluster_key(arguments.saved)
+    async with open_session(arguments) as session:
+        await note_key(session, saved=saved)
+    line = f"This is the current cluster key, {saved.id}. Keep the copy away from the cluster."
+    return answer(arguments, {"id": saved.id}, line)
 
 
 async def _install(session: Session, key: ClusterKey) -> None:
@@ -66,7 +84,8 @@ async def _install(session: Session, key: ClusterKey) -> None:
 def read_cluster_key(path: str) -> ClusterKey:
     """Read a saved key from a file, or with `-` from standard input. Raises UsageError."""
     try:
-        with sys.stdin.buffer if path == "-" else open(path, "rb") as file:
+        # Standard input stays open: the guard asks later whether it is a terminal.
+        with nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
             return ClusterKey.parse(file.read(_MOST_BYTES).decode("ascii", "replace"))
     except OSError as error:
         # The path is not quoted: it may be the key itself, given in the file's place.

@@ -26,12 +26,14 @@ from sheepctl.commands.cluster_setup import make_token, metadata_hosts
 from sheepctl.commands.metadata import read_export
 from sheepctl.setup import (
     departure,
+    drive_keys,
     etcd_alone,
     host_disks,
     host_plan,
     restore_source,
     restored_host,
 )
+from sheepctl.setup.drive_sealing import seal_after_setup
 from sheepctl.setup.enrollment import addresses, host_name, read_key, revoke_host
 from sheepctl.setup.guard import Plan, guarded
 from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, Ports
@@ -72,6 +74,7 @@ async def cluster_restore(arguments: Namespace) -> int:
     if arguments.dry_run:
         return 0
     token = await make_token(plan.etcd, plan.cluster, Role.NODE)
+    await seal_after_setup(plan)
     restore_source.note_finished()
     print(f"This host has the cluster again. Disks are files in {plan.mount}")
     if source.key is None:
@@ -87,11 +90,12 @@ async def cluster_restore(arguments: Namespace) -> int:
 async def _source(arguments: Namespace) -> tuple[Source, HostSources]:
     if arguments.key and arguments.without_key:
         raise UsageError("--key and --without-key: choose one")
+    key = read_cluster_key(arguments.key) if arguments.key else None
+    drive_keys.offer([key] if key else [])
     begun = restore_source.unfinished()
     given = await _given(arguments) if arguments.export else None
     if begun and given and begun.position() != given.position():
         raise UsageError("a restore from another copy has begun here: finish it without --from")
-    key = read_cluster_key(arguments.key) if arguments.key else None
     found = restore_source.sources_on(arguments.drives, begun or given)
     newest = restore_source.choose(found, begun or given, key)
     imported(newest)  # This refuses a copy whose ids are used up, before anything is changed.

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from sheepctl.output import answer, say
 from sheepctl.setup.drive_content import content_of
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
 from sheepctl.setup.enrollment import (
     is_init_begun,
     keep_authority,
@@ -35,11 +36,12 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import plan_drive
+from sheepctl.setup.new_drive import before_mount, plan_drive
 from sheepctl.setup.sealing import SAVE_THE_KEY
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import Address, open_session
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.host_settings import read_file
@@ -64,22 +66,28 @@ async def cluster_init(arguments: Namespace) -> int:
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
         network=arguments.network or "",
     )  # fmt: skip
-    await guarded(arguments, partial(_plan_init, plan, address))
+    await guarded(arguments, partial(_plan_init, plan, address, Encryption(arguments.encrypt)))
     print(where_data_goes(plan.disk))
     if not arguments.dry_run:
+        TCP.use_identity(IDENTITY)
+        if arguments.encrypt:  # First, because the command cannot be run again after the next step.
+            async with open_session(plan) as session:
+                await ENCRYPTION.change(session, required=True)
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
             await keep_authority(store, plan.cluster)
-        TCP.use_identity(IDENTITY)
         async with open_session(plan) as session:
+            await try_to_seal(session)
             await expect_exports(session)
         await copy_to_drives(plan)
         token = await make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(SAVE_THE_KEY)
+        if arguments.encrypt:
+            print(CONFIRM_THE_KEY)
         print(
             "Other hosts join with the line below for a day; `sheepctl cluster token` prints more."
         )
-        print(f"To that line, {_ADD_A_DRIVE}.")
+        print(f"To that line, {'add --drive DEVICE' if arguments.encrypt else _ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
 
@@ -95,7 +103,7 @@ def metadata_hosts(texts: list[str]) -> tuple[list[str], str]:
     return hosts, address
 
 
-async def _plan_init(plan: HostPlan, address: str) -> Plan:
+async def _plan_init(plan: HostPlan, address: str, encryption: Encryption) -> Plan:
     check_storage(plan.disk, plan.network)
     for host in plan.hosts:
         # The etcd that Debian starts at its installation listens only on localhost.
@@ -106,10 +114,9 @@ async def _plan_init(plan: HostPlan, address: str) -> Plan:
             )
     drive = plan.disk or DISK
     get_identity = None if has_identity() else partial(make_authority, plan.cluster, address)
-    return replace(
-        await plan_drive(drive, DISK, await _begun_cluster(plan)),
-        steps=list(steps(plan, address, get_identity, [])),
-    )
+    use = await plan_drive(drive, DISK, await _begun_cluster(plan), encryption=encryption)
+    plan = replace(plan, before_mount=before_mount(drive, use, encryption))
+    return replace(use, steps=list(steps(plan, address, get_identity, [])))
 
 
 async def _begun_cluster(plan: HostPlan) -> str:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Callable
 from dataclasses import asdict
 
 from sheepctl.output import print_json, print_table, size_or_dash
 from sheepfs.api.drives import Drive, list_drives
 from sheepfs.api.session import open_session
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.api.text import printable
 
 _COLUMNS = ("HOST", "NODE", "STATE", "CLASS", "DEVICE", "MODEL", "SERIAL", ">SIZE", "DIRECTORY")
@@ -16,13 +18,17 @@ _COLUMNS = ("HOST", "NODE", "STATE", "CLASS", "DEVICE", "MODEL", "SERIAL", ">SIZ
 async def drive_list(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         drives = await list_drives(session)
+        must_encrypt = (await ENCRYPTION.get(session)).required
     if arguments.json:
         print_json([{**asdict(drive), "remedy": drive.remedy} for drive in drives])
         return 0
+    extra: dict[str, Callable[[Drive], str]] = {}
+    if must_encrypt or any(drive.encrypted for drive in drives):
+        extra["ENCRYPTED"] = lambda drive: {True: "yes", False: "no", None: "-"}[drive.encrypted]
     if any(drive.wear_percent is not None for drive in drives):
-        print_table((*_COLUMNS, ">WEAR"), ([*_row(drive), _wear(drive)] for drive in drives))
-    else:
-        print_table(_COLUMNS, map(_row, drives))
+        extra[">WEAR"] = _wear
+    rows = ([*_row(drive), *(cell(drive) for cell in extra.values())] for drive in drives)
+    print_table((*_COLUMNS, *extra), rows)
     for drive in drives:
         if drive.remedy:
             print(printable(f"to do: {drive.remedy}"))

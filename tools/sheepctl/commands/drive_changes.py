@@ -23,9 +23,10 @@ from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.drive_content import content_of, erase, node_on, plan_erasure
+from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.new_drive import plan_drive
+from sheepctl.setup.new_drive import before_mount, plan_drive
 from sheepctl.setup.restored_host import continue_restore
 from sheepctl.setup.steps import Step, exclusively
 from sheepfs.api.analysis.drives import FAILED
@@ -46,11 +47,12 @@ ADMITTED_S = 120.0
 
 
 async def drive_add(arguments: Namespace) -> int:
-    _check_host(arguments)
+    check_storage_host(arguments)
     async with open_session(arguments) as session:
+        encryption = await read_encryption(session, arguments.disk)
         with exclusively():
             former = node_on(arguments.disk, session.config.cluster)
-            await guarded(arguments, partial(_plan_addition, session, arguments))
+            await guarded(arguments, partial(_plan_addition, session, arguments, encryption))
         if not arguments.dry_run:
             await _admit(session, arguments, former)
             if (await session.cluster_map()).restore:
@@ -59,43 +61,45 @@ async def drive_add(arguments: Namespace) -> int:
 
 
 async def drive_replace(arguments: Namespace) -> int:
-    _check_host(arguments)
+    check_storage_host(arguments)
     async with open_session(arguments) as session:
-        old = await _find(session, arguments.drive)
+        old = await find_node(session, arguments.drive)
+        encryption = await read_encryption(session, arguments.disk)
         # The lock ends before the data moves, which takes hours.
         with exclusively():
             former = node_on(arguments.disk, session.config.cluster)
             addition, removal = await approve(
                 arguments,
-                partial(_plan_addition, session, arguments, old.id),
-                partial(_plan_removal, session, arguments, old, arguments.disk),
+                partial(_plan_addition, session, arguments, encryption, old.id),
+                partial(plan_removal, session, arguments, old, arguments.disk),
             )
             await execute(arguments, addition)
         if not arguments.dry_run:
             new = await _admit(session, arguments, former)
             _compare_classes(await session.cluster_map(), old.id, new)
             # Only now does the cluster know the new drive's room and class.
-            recheck(removal, await _plan_removal(session, arguments, old), f"node {old.id} stays")
+            recheck(removal, await plan_removal(session, arguments, old), f"node {old.id} stays")
         await execute(arguments, removal)
     return _report_removal(arguments, old)
 
 
 async def drive_remove(arguments: Namespace) -> int:
-    _check_host(arguments)
+    check_storage_host(arguments)
     async with open_session(arguments) as session:
         try:
-            old = await _find(session, arguments.drive)
+            old = await find_node(session, arguments.drive)
         except NodeNotFoundError:
             if not (place := _unfinished_place(Path(arguments.drive))):
                 raise
             with exclusively():
                 await guarded(arguments, partial(_plan_cleanup, place))
             return 0
-        await guarded(arguments, partial(_plan_removal, session, arguments, old))
+        await guarded(arguments, partial(plan_removal, session, arguments, old))
     return _report_removal(arguments, old)
 
 
-def _check_host(arguments: Namespace) -> None:
+def check_storage_host(arguments: Namespace) -> None:
+    """Raise UsageError if this host cannot have drives in the cluster that the arguments name."""
     if TCP.identity is not None and TCP.identity.me.role is not Role.NODE:
         raise UsageError(
             "this host joined without storage: run `sheepctl leave`, then join with the command"
@@ -105,7 +109,9 @@ def _check_host(arguments: Namespace) -> None:
     host_disks.refuse_other_cluster(arguments.etcd, arguments.cluster)
 
 
-async def _plan_addition(session: Session, arguments: Namespace, old: int | None = None) -> Plan:
+async def _plan_addition(
+    session: Session, arguments: Namespace, encryption: Encryption, old: int | None = None
+) -> Plan:
     """Return the plan for the new drive `arguments.disk`, which may replace the node `old`."""
     drive = arguments.disk
     place = host_disks.place_for(drive)
@@ -121,8 +127,11 @@ async def _plan_addition(session: Session, arguments: Namespace, old: int | None
                 f" `sheepctl drive remove {old}`"
             )
         prepare.append(note)
-    plan = await plan_drive(drive, place, session.config.cluster, await removed_nodes(session))
-    return replace(plan, steps=[*prepare, *plan.steps, start])
+    removed = await removed_nodes(session)
+    plan = await plan_drive(drive, place, session.config.cluster, removed, encryption)
+    return replace(
+        plan, steps=[*before_mount(drive, plan, encryption), *prepare, *plan.steps, start]
+    )
 
 
 async def _admit(session: Session, arguments: Namespace, former: int | None) -> int:
@@ -134,6 +143,7 @@ async def _admit(session: Session, arguments: Namespace, former: int | None) -> 
         # The daemon's option counts from its first moment, but only this outlasts a reinstall.
         found = await set_node_class(session, node, device_class)
     host_disks.repeat_failed_export()
+    await try_to_seal(session)
     data = "keeps the data that it has" if node == former else "gets its share of the data"
     print(f"{drive} is in the cluster as node {node}, of class {found}. It {data}.")
     return node
@@ -165,7 +175,7 @@ async def _wait_admitted(session: Session, place: Path) -> int:
     )
 
 
-async def _find(session: Session, name: str) -> NodeRecord:
+async def find_node(session: Session, name: str) -> NodeRecord:
     """Return this host's node with a number, serial number, device or directory (UsageError)."""
     places, host = await read_places(session.catalog.records), socket.gethostname()
     found = [each for each in places if name == str(each.id)]
@@ -217,7 +227,7 @@ async def _plan_cleanup(place: Path) -> Plan:
     )
 
 
-async def _plan_removal(
+async def plan_removal(
     session: Session, arguments: Namespace, old: NodeRecord, successor: Path | None = None
 ) -> Plan:
     """Return the plan for taking a drive out, after the drive `successor` has been added."""

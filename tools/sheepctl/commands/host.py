@@ -6,6 +6,7 @@ from argparse import Namespace
 
 from sheepctl.commands.drive_changes import drive_add
 from sheepctl.output import answer, print_json, print_table
+from sheepctl.setup.drive_sealing import describe_failures, seal_drives
 from sheepctl.setup.enrollment import keep_renewed, refuse_expired
 from sheepctl.setup.host_etcd import endpoints
 from sheepctl.setup.host_plan import change_settings
@@ -121,10 +122,13 @@ async def host_upkeep(arguments: Namespace) -> int:
         if TCP.identity is not None:
             is_renewed = await keep_renewed(session, TCP.identity, now=arguments.renew)
         sealing = await keep_sealed(session)
-    return answer(
+        failures = await seal_drives(session)
+    answer(
         arguments,
-        {"renewed": is_renewed, "metadata": hosts},
+        {"renewed": is_renewed, "metadata": hosts, "unsealed_nodes": sorted(failures)},
         "this host's certificate is renewed" if is_renewed else "no certificate needs renewal",
         *([f"metadata is on {', '.join(hosts)} now"] if has_moved else []),
         *sealing,
+        *describe_failures(failures),
     )
+    return 1 if failures else 0

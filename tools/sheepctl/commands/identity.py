@@ -8,11 +8,13 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, try_to_seal
 from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
 from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
 from sheepctl.setup.stored_authority import stored_authority
 from sheepfs.api.session import Session, open_session
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.api.text import moment
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.node_status import Statuses, reports_of
@@ -154,6 +156,7 @@ async def identity_rotate(arguments: Namespace) -> int:
             await rotation.begin(arguments.cluster)
             for line in await drop_history(session):
                 say(line)
+            await try_to_seal(session)
         while await rotation.go_on():
             pass
         behind = await rotation.behind()
@@ -186,6 +189,8 @@ async def _replace_key(session: Session) -> None:
         say("a rotation is already running. After a new leak, finish it and begin another")
     elif await replace_key(session):
         say(f"The cluster has a new key. {SAVE_THE_KEY}")
+        if (await ENCRYPTION.get(session)).is_used:
+            say(CONFIRM_THE_KEY)
 
 
 async def _refuse_unknown(session: Session) -> None:

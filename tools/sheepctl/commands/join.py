@@ -13,6 +13,7 @@ from pathlib import Path
 
 from sheepctl.setup import restore_source, restored_host
 from sheepctl.setup.drive_content import node_on
+from sheepctl.setup.drive_sealing import Encryption, read_encryption, seal_after_setup
 from sheepctl.setup.enrollment import (
     addresses,
     ask_for_certificate,
@@ -43,7 +44,7 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
 from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import plan_drive
+from sheepctl.setup.new_drive import before_mount, plan_drive
 from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
@@ -94,9 +95,12 @@ async def join(arguments: Namespace) -> int:
             is_restoring=cluster.is_restoring or bool(first_steps),
         )  # fmt: skip
         await _protect_member(token, plan)
-        (approved,) = await approve(arguments, partial(_plan_join, plan, cluster, address))
+        encryption = await _encryption(token, plan)
+        planner = partial(_plan_join, plan, cluster, address, encryption)
+        (approved,) = await approve(arguments, planner)
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
-        plan = dataclasses.replace(plan, before_daemon=approved.steps)
+        encrypting = before_mount(plan.disk or DISK, approved, encryption)
+        plan = dataclasses.replace(plan, before_mount=encrypting, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             get_identity = await _certificate(token, bearer, address)
@@ -141,6 +145,14 @@ async def _protect_member(token: Token, plan: HostPlan) -> None:
             )
 
 
+async def _encryption(token: Token, plan: HostPlan) -> Encryption:
+    """Ask the cluster for its keys, without which a reinstalled host cannot read its drive."""
+    if not plan.keeps_data:
+        return Encryption()
+    async with open_session(token) as session:
+        return await read_encryption(session, plan.disk)
+
+
 async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int | None) -> None:
     TCP.use_identity(IDENTITY)
     restore_source.note_finished()  # A restore may have failed here, and succeeded elsewhere.
@@ -148,6 +160,7 @@ async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int
     if resumes:
         await restored_host.update_addresses(plan)
     await take_key(token, IDENTITY)
+    await seal_after_setup(plan)
     if plan.is_restoring:
         restored_host.start_services()
     if resumes:
@@ -212,8 +225,10 @@ def _check_drive(plan: HostPlan, cluster: KnownCluster) -> int | None:
     return node_on(plan.disk or DISK, cluster.id)
 
 
-async def _plan_join(plan: HostPlan, cluster: KnownCluster, address: str | None) -> Plan:
-    storage = await _plan_storage(plan, cluster)
+async def _plan_join(
+    plan: HostPlan, cluster: KnownCluster, address: str | None, encryption: Encryption
+) -> Plan:
+    storage = await _plan_storage(plan, cluster, encryption)
     former = HostEtcd(address, IDENTITY).at_former_address() if address else None
     if former is None or not former.has_data():
         return storage
@@ -224,12 +239,12 @@ async def _plan_join(plan: HostPlan, cluster: KnownCluster, address: str | None)
     return dataclasses.replace(storage, notes=[*storage.notes, note])
 
 
-async def _plan_storage(plan: HostPlan, cluster: KnownCluster) -> Plan:
+async def _plan_storage(plan: HostPlan, cluster: KnownCluster, encryption: Encryption) -> Plan:
     """Return what the join does to its drive, with the steps before the daemon's start."""
     if not plan.keeps_data:
         return Plan()
     node = _check_drive(plan, cluster)
-    use = await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed)
+    use = await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed, encryption)
     # The drive proves that this is the same host, and not another one with the same name.
     if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
         revoke = Step("revoke this host's former certificate", partial(_revoke_former, plan))

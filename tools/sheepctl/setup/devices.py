@@ -81,6 +81,15 @@ def formatting(device: Path) -> Erasure:
     return replace(named, what="it has DATA of an unknown kind, which will be erased")
 
 
+def is_blank(device: Path) -> bool:
+    """Return whether samples from all over a device show no data. Raises UsageError."""
+    try:
+        with device.open("rb") as file:
+            return _is_blank(file.fileno(), file.seek(0, os.SEEK_END))
+    except OSError as error:
+        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+
+
 def _cleared_format(fd: int, size_bytes: int) -> str:
     start = os.pread(fd, EDGE_BYTES, 0)
     for name, offset, pattern in _CLEARED:

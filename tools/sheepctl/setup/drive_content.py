@@ -13,10 +13,10 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from sheepctl.setup import host_plan, node_files
+from sheepctl.setup import encrypted_drives, host_plan, node_files
 from sheepctl.setup.devices import erasure_on
 from sheepctl.setup.guard import Plan
 from sheepctl.setup.steps import run, sync
@@ -51,11 +51,17 @@ def content_of(drive: Path) -> Superblock | None:
 def opened(drive: Path) -> Iterator[Path]:
     """Yield a directory in which to read the files of a device or a directory.
 
-    Raises UsageError: the drive cannot be mounted or read.
+    Raises SheepError: the drive cannot be unlocked, mounted or read.
     """
     try:
-        with nullcontext(drive) if os.path.isdir(drive) else _mounted(drive) as directory:
-            yield directory
+        with ExitStack() as stack:
+            if os.path.isdir(drive):
+                yield drive
+            elif host_plan.header_of(drive):
+                mapping = stack.enter_context(encrypted_drives.unlocked(drive))
+                yield stack.enter_context(_mounted(mapping))
+            else:
+                yield stack.enter_context(_mounted(drive))
     except OSError as error:
         raise UsageError(f"cannot read {drive}: {error}") from error
 

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from sheepctl.setup import devices, node_files
+from sheepctl.setup import devices, encrypted_drives, luks, node_files
+from sheepctl.setup.encrypted_drives import LABEL as LABEL
 from sheepctl.setup.host_etcd import (
     CLIENTS,
     DEFAULT_PORTS,
@@ -46,8 +47,6 @@ LINGER = "sheepfs-linger.service"
 SYSTEMD = Path("/run/systemd/system")
 """Exists if systemd has booted the host. Source: sd_booted(3)."""
 FSTAB = Path("/etc/fstab")
-LABEL = "sheepfs"
-"""Marks a file system created here, so that a retry after a failure never reformats it."""
 HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """By ProtectHome and PrivateTmp of sheepfs-storaged@.service."""
 _ADD = "To add another: sheepctl drive add"
@@ -67,6 +66,7 @@ class HostPlan:
         rack: of all its storage daemons; None leaves the setting as it is.
         network: the storage network, in CIDR notation; empty leaves the setting as it is.
         services: the units of optional services to start.
+        before_mount: the steps that encrypt the drive.
         before_daemon: more steps, for when the drive is mounted but its daemon does not run yet.
         is_restoring: the cluster may serve nothing until more hosts have joined.
     """
@@ -84,6 +84,7 @@ class HostPlan:
     services: Sequence[str] = ()
     before_daemon: Sequence[Step] = ()
     is_restoring: bool = False
+    before_mount: Sequence[Step] = ()
 
     @property
     def etcd(self) -> str:
@@ -232,7 +233,7 @@ def _start_client(plan: HostPlan, what: str, unit: str) -> Step:
 def _storage_and_mount(plan: HostPlan) -> Iterator[Step]:
     if plan.keeps_data:
         *prepare, start = _storage(plan.disk)
-        yield from (*prepare, *plan.before_daemon, start)
+        yield from (*plan.before_mount, *prepare, *plan.before_daemon, start)
     # systemd takes a relative path for one below /, and the unit compares it with the real one.
     mount = resolve(str(plan.mount))
     unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount).strip()
@@ -326,7 +327,8 @@ def change_settings(settings: Mapping[str, str]) -> None:
 def is_used(disk: Path, place: Path) -> bool:
     """Return whether a disk or directory is the one at a data directory."""
     if disk.is_block_device():
-        return os.path.ismount(place) and place.stat().st_dev == disk.stat().st_rdev
+        device = encrypted_drives.own_mapping(disk) or disk
+        return os.path.ismount(place) and place.stat().st_dev == device.stat().st_rdev
     return os.path.islink(place) and os.path.realpath(place) == os.path.realpath(disk)
 
 
@@ -336,8 +338,16 @@ def has_node(directory: Path) -> bool:
 
 
 def is_formatted(disk: Path) -> bool:
-    """Return whether a path is a block device that sheepctl has formatted."""
+    """Return whether a path is a block device that sheepctl has formatted, encrypted or not."""
+    if header := header_of(disk):
+        return encrypted_drives.is_ours(header) and not encrypted_drives.is_unfinished(header)
     return _is_device(disk) and _is_ours(_signatures(disk))
+
+
+def header_of(disk: Path) -> luks.Header | None:
+    """Return the header of an encrypted block device; else None. Raises SheepError."""
+    is_luks = _is_device(disk) and encrypted_drives.is_luks(_signatures(disk))
+    return luks.read_header(disk) if is_luks else None
 
 
 def needs_format(disk: Path) -> bool:
@@ -363,13 +373,15 @@ def unmount(place: Path) -> None:
 
 
 def unlist(place: Path) -> None:
-    """Remove the lines of a mount point from fstab. Raises TerminalError."""
+    """Remove the lines of a mount point from fstab, and lock its drive. Raises TerminalError."""
     lines = FSTAB.read_text().splitlines(keepends=True) if FSTAB.exists() else []
     kept = [
         line
         for line in lines
         if line.lstrip().startswith("#") or list(map(Path, line.split()[1:2])) != [place]
     ]
+    for line in set(lines).difference(kept):
+        encrypted_drives.detach(line.split()[0])
     if kept != lines:
         write(FSTAB, "".join(kept), stat.S_IMODE(FSTAB.stat().st_mode))
     run("systemctl", "daemon-reload")
@@ -379,6 +391,8 @@ def listed_places(disk: Path) -> dict[Path, bool]:
     """Return the mount points in fstab, and for each whether it is this disk's."""
     table = FSTAB.read_text() if FSTAB.exists() else ""
     lines = [words for line in table.splitlines() if len(words := line.split()) > 1]
+    # The name of an encrypted drive's mapping has the UUID of its header.
+    disk = encrypted_drives.drive_below(disk)
     uuid = _uuid(disk) if is_formatted(disk) else ""
     return {Path(at): bool(uuid) and uuid in what for what, at, *_ in lines if what[0] != "#"}
 
@@ -415,12 +429,15 @@ def _check_unused(device: Path) -> None:
     signatures = _signatures(device)
     if _is_ours(signatures):
         return
-    if _is_luks(signatures):
+    if header := header_of(device):
+        encrypted_drives.refuse_administrators(device, header)
+        if encrypted_drives.is_ours(header):
+            return
         raise UsageError(
             f"{devices.describe(device)} is encrypted, and may have a node's data. Unlock it with"
-            f" `cryptsetup open {quoted(device)} NAME --key-file FILE` unless `lsblk` shows it"
-            " open, add it to /etc/crypttab, and name /dev/mapper/NAME instead. Only if nothing on"
-            f" it is needed: wipefs --all {quoted(device)}"
+            f" `cryptsetup open {quoted(device)} NAME --key-file FILE`, add it to /etc/crypttab,"
+            " and name /dev/mapper/NAME instead. Only if nothing on it is needed: wipefs --all"
+            f" {quoted(device)}"
         )
     if devices.is_busy(device):
         raise UsageError(
@@ -459,7 +476,7 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
         UsageError: something is on it, or this host has data elsewhere.
         TerminalError: it cannot be formatted or mounted.
     """
-    place = place or DISK
+    place, disk = place or DISK, encrypted_drives.drive_below(disk)
     check_disk(disk, place)
     place.parent.mkdir(parents=True, exist_ok=True)
     if not _is_device(disk):
@@ -467,10 +484,11 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
         return
     if needs_format(disk):
         run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
+    source = encrypted_drives.attach(disk) if header_of(disk) else f"UUID={_uuid(disk)}"
     place.mkdir(exist_ok=True)
     if place not in listed_places(disk):
         table = FSTAB.read_text() if FSTAB.exists() else ""
-        line = f"UUID={_uuid(disk)} {place} ext4 noatime,nofail 0 2"
+        line = f"{source} {place} ext4 noatime,nofail 0 2"
         write(FSTAB, f"{table.rstrip()}\n{line}\n".lstrip())
     run("systemctl", "daemon-reload")
     run("mount", place)
@@ -490,11 +508,9 @@ def _is_ours(signatures: Sequence[str]) -> bool:
     return list(signatures) == [f"ext4 {LABEL}"]
 
 
-def _is_luks(signatures: Sequence[str]) -> bool:
-    return any(each.startswith("crypto_LUKS") for each in signatures)
-
-
 def _uuid(disk: Path) -> str:
+    if header := header_of(disk):
+        return header.uuid
     return run("blkid", "-s", "UUID", "-o", "value", disk).strip()
 
 

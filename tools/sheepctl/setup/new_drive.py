@@ -4,6 +4,8 @@ Always holds:
 - A drive with other files or another cluster's data is refused before anything is changed.
 - If the node does not start, its unit, settings, mount and line in fstab are taken back. The
   files of a node that the cluster knows are never deleted by that.
+- A cluster that requires encryption starts no new node on a plain drive. A node that exists always
+  comes back, because the cluster may need its data.
 """
 
 from __future__ import annotations
@@ -15,30 +17,44 @@ from functools import partial
 from pathlib import Path
 
 from sheepctl.output import say
-from sheepctl.setup import devices, host_disks, host_plan, node_files
+from sheepctl.setup import devices, encrypted_drives, host_disks, host_plan, node_files
 from sheepctl.setup.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
-from sheepctl.setup.guard import Plan
+from sheepctl.setup.drive_sealing import Encryption
+from sheepctl.setup.guard import Erasure, Plan
 from sheepctl.setup.steps import Step, write
 from sheepfs.api.text import some_of
 from sheepfs.core.errors import UsageError
+from sheepfs.core.quoting import quoted
 from sheepfs.units import format_size
+from storaged.membership.drive_report import is_encrypted
 
 SMALLEST_BYTES = 64 << 20
 """A node allocates at least this much in advance. Less is a slip, such as a boot partition."""
+_LUKS_HEADER_BYTES = 16 << 20
+_NO_ENCRYPTION = Encryption()
 
 
-async def plan_drive(drive: Path, place: Path, cluster: str, removed: Collection[int] = ()) -> Plan:
+async def plan_drive(
+    drive: Path,
+    place: Path,
+    cluster: str,
+    removed: Collection[int] = (),
+    encryption: Encryption = _NO_ENCRYPTION,
+) -> Plan:
     """Return what using a drive erases. Its steps belong between mounting and the daemon's start.
 
     Args:
         drive: a device or directory that `host_plan.check_disk` accepts, or `place` itself.
         cluster: the id of the cluster that is to use it; empty if that does not exist yet.
         removed: the nodes that have left that cluster.
+        encryption: that cluster's. The steps that encrypt the drive come from `before_mount`.
 
     Raises:
         UsageError: the drive will not do.
     """
     node, undo = node_on(drive, cluster), _Attempt(drive, place).undo
+    if (not node or node in removed) and _must_encrypt(drive, encryption):
+        return replace(_plan_new_encrypted(drive, node, encryption), undo=undo)
     if node in removed:
         return replace(
             plan_erasure(drive),
@@ -52,13 +68,75 @@ async def plan_drive(drive: Path, place: Path, cluster: str, removed: Collection
     if not host_plan.needs_format(drive):
         return Plan(refusals=_other_files(drive), undo=undo)
     erasure = devices.formatting(drive)
-    if erasure.size_bytes < SMALLEST_BYTES:
-        raise UsageError(
-            f"{erasure.label} is too small: a node needs at least {format_size(SMALLEST_BYTES)}."
-            " `lsblk -o NAME,SIZE,SERIAL` lists this host's drives"
-        )
+    _check_size(erasure, SMALLEST_BYTES)
     # That a device is blank is judged from samples, so a person gets to check its name.
     return Plan(erases=[erasure], asks_at_terminal=True, undo=undo)
+
+
+def _check_size(erasure: Erasure, least_bytes: int) -> None:
+    if erasure.size_bytes < least_bytes:
+        raise UsageError(
+            f"{erasure.label} is too small: a node needs at least {format_size(least_bytes)}."
+            " `lsblk -o NAME,SIZE,SERIAL` lists this host's drives"
+        )
+
+
+def _must_encrypt(drive: Path, encryption: Encryption) -> bool:
+    """Return whether a drive needs `encrypted_drives.encrypt` before a new node may use it."""
+    if header := host_plan.header_of(drive):
+        return encrypted_drives.is_unfinished(header)
+    existing = next(path for path in (drive, *drive.absolute().parents) if path.exists())
+    return encryption.is_required and not is_encrypted(existing)
+
+
+def _plan_new_encrypted(drive: Path, node: int | None, encryption: Encryption) -> Plan:
+    if not drive.is_block_device():
+        raise UsageError(
+            f"this cluster encrypts its drives, but {drive} is a directory on a plain file system:"
+            " name a whole drive or a partition, such as with --drive /dev/sdb"
+        )
+    if host_plan.header_of(drive):
+        return plan_encryption(drive, encryption, "its encryption is unfinished", is_harmless=True)
+    if not host_plan.is_formatted(drive):
+        found = devices.formatting(drive)
+        return plan_encryption(drive, encryption, found.what, is_harmless=found.is_harmless)
+    if devices.is_busy(drive) or any(host_plan.listed_places(drive).values()):
+        raise UsageError(
+            f"this cluster encrypts its drives, but {drive} is plain and still set up here. Release"
+            f" it first: `sheepctl drive remove {quoted(drive)}`, or `sheepctl host reset` on a"
+            " host that is in no cluster"
+        )
+    what = f"the old data of node {node}, which was removed" if node else "a plain file system"
+    return plan_encryption(drive, encryption, what)
+
+
+def plan_encryption(
+    drive: Path, encryption: Encryption, what: str, *, is_harmless: bool = False
+) -> Plan:
+    """Return what encrypting a device erases, without steps. `what` is on it. Raises SheepError."""
+    encrypted_drives.check_host()
+    erasure = replace(devices.formatting(drive), what=what, is_harmless=is_harmless)
+    _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
+    note = "It will be encrypted."
+    if encrypted_drives.must_overwrite(drive, host_plan.header_of(drive)):
+        note = "It will be overwritten with zeros, which can take hours, and then be encrypted."
+    refusals = _other_files(drive) if host_plan.is_formatted(drive) else []
+    refusals += [f"no drive can be encrypted: {encryption.problem}"] if encryption.problem else []
+    return Plan(erases=[erasure], notes=[note], refusals=refusals, asks_at_terminal=True)
+
+
+def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
+    """Return the step that encrypts a drive, if its plan from `plan_drive` calls for that."""
+    if not (any(each.is_format for each in plan.erases) and _must_encrypt(drive, encryption)):
+        return []
+
+    def encrypt() -> None:
+        header = host_plan.header_of(drive)
+        if not (header or host_plan.needs_format(drive) or host_plan.is_formatted(drive)):
+            raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
+        encrypted_drives.encrypt(drive, header, encryption.keyring)
+
+    return [Step(f"encrypt {drive}", encrypt)]
 
 
 def _other_files(drive: Path) -> list[str]:

@@ -6,10 +6,12 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from sheepctl.setup.drive_sealing import note_key
 from sheepctl.setup.token import Token
 from sheepfs.api.alerts.status import ServiceRecord, service_key
 from sheepfs.api.schedules.records import HostRecord, ScheduleKeys
 from sheepfs.api.session import Session
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.api.text import printable
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
@@ -106,7 +108,12 @@ async def replace_key(session: Session) -> bool:
             f" {name_some(absent) or 'their nodes'}. If one answers, a witness or an admin"
             " can run this too"
         )
+    opens_drives = (await ENCRYPTION.get(session)).is_used
+    if opens_drives:
+        await note_key(session)
     await secrets.change_key(old, new, copies)
+    if opens_drives:
+        await note_key(session)
     return True
 
 

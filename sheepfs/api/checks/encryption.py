@@ -1,0 +1,46 @@
+"""Checks that drives are encrypted, and that a saved key opens them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from sheepfs.api.checks.facts import Facts
+from sheepfs.api.checks.finding import Finding, finding, some
+from sheepfs.core.records import NodeRecord
+from sheepfs.core.security_records import OTHERWISE_ENCRYPTED, PLAIN, UNMANAGED
+
+
+def check_encryption(facts: Facts) -> Iterator[Finding]:
+    """Name the drives that a thief could read, and those that the administrator could lose."""
+    setting = facts.encryption
+    if not setting.is_used:
+        return
+    if setting.saved_key != setting.key:
+        text = (
+            f"no saved copy of the cluster key {setting.key} is confirmed, and without one the"
+            " encrypted drives are lost with the hosts' systems"
+        )
+        yield finding("cluster-key-unsaved", "", text, gist=setting.key)
+    places = [facts.places.get(node, NodeRecord(node, "")) for node in sorted(facts.map.nodes)]
+    unsealed = [
+        place
+        for place in places
+        if place.encryption not in ("", PLAIN, OTHERWISE_ENCRYPTED)
+        and (setting.required or place.encryption in setting.drives)
+        and setting.drives.get(place.encryption) not in (setting.key, UNMANAGED)
+    ]
+    if unsealed:
+        text = f"the current cluster key does not open the drive of {_nodes(unsealed)} yet"
+        yield finding("drive-key-unsealed", "", text, amounts={"drives": len(unsealed)})
+    if not setting.required:
+        return
+    if plain := [place for place in places if place.encryption == PLAIN]:
+        text = f"the drive of {_nodes(plain)} is not encrypted"
+        yield finding("drive-plain", "", text, amounts={"drives": len(plain)})
+    if unknown := [place for place in places if not place.encryption]:
+        text = f"an older version runs {_nodes(unknown)}, and does not encrypt new drives"
+        yield finding("drive-encryption-unknown", "", text, amounts={"drives": len(unknown)})
+
+
+def _nodes(places: Sequence[NodeRecord]) -> str:
+    return some(f"node {place.id}{place.host and f' on {place.host}'}" for place in places)

@@ -1,0 +1,206 @@
+"""Making an encrypted drive, and unlocking it on this host: for a moment, or at each boot.
+
+Always holds:
+- A new header is marked as unfinished until the drive has its file system. An unfinished drive is
+  never mounted, so it can always be made anew. A finished header is never overwritten.
+- A drive has its key file, and the sealed copies if the cluster has a key, before it has data.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from uuid import uuid4
+
+from sheepctl.output import say
+from sheepctl.progress_bar import progress
+from sheepctl.setup import crypttab, devices, drive_keys, luks
+from sheepctl.setup.drive_keys import Keyring
+from sheepctl.setup.steps import UNITS, missing_programs, run, write
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.core.quoting import quoted
+
+LABEL = "sheepfs"
+"""Marks a header or a file system created here, so that a retry never reformats it."""
+UNFINISHED, UNWIPED = "unfinished", "unfinished, not overwritten"
+"""A new header's subsystem. With the second, the drive may still have plain data."""
+UPKEEP_DROP_IN = Path("/etc/systemd/system/sheepfs-upkeep.service.d/encrypted-drives.conf")
+_UPKEEP_ACCESS = """\
+# Written by sheepctl. The upkeep seals the keys of encrypted drives in their headers.
+[Service]
+PrivateDevices=no
+DeviceAllow=block-* rw
+ReadWritePaths=-/etc/sheepfs/drive-keys -/run/cryptsetup
+"""
+_PREFIX = "sheepfs-"
+_ZEROS_BYTES = 8 << 20
+
+
+def check_host() -> None:
+    """Raise UsageError if this host could not make an encrypted drive, or unlock it at boot."""
+    missing = ["cryptsetup-bin"] if missing_programs("cryptsetup") else []
+    generators = (units.with_name("system-generators") for units in UNITS)
+    if not any((each / "systemd-cryptsetup-generator").exists() for each in generators):
+        missing.append("systemd-cryptsetup")
+    if missing:
+        raise UsageError(f"encrypted drives need more: apt-get install {' '.join(missing)}")
+    if not (Path("/sys/module/dm_crypt").exists() or _can_load("dm-crypt")):
+        raise UsageError("encrypted drives need the module dm-crypt, which this kernel lacks")
+
+
+def _can_load(module: str) -> bool:
+    if missing_programs("modprobe"):
+        return False
+    return subprocess.run(["modprobe", "-q", "--dry-run", module], check=False).returncode == 0
+
+
+def is_luks(signatures: list[str]) -> bool:
+    """Return whether a device is encrypted. With other signatures, its header is a leftover."""
+    return bool(signatures) and all(each.startswith("crypto_LUKS") for each in signatures)
+
+
+def is_ours(header: luks.Header) -> bool:
+    """Return whether sheepctl has made a header, or has adopted it."""
+    return header.label == LABEL or drive_keys.has_tokens(header)
+
+
+def is_unfinished(header: luks.Header) -> bool:
+    """Return whether `encrypt` was interrupted on a drive, which so has no node."""
+    return header.label == LABEL and header.subsystem in (UNFINISHED, UNWIPED)
+
+
+def name_of(header: luks.Header) -> str:
+    """Return the name of a drive's mapping. Unlike the drive's own name, it never changes."""
+    return f"{_PREFIX}{header.uuid}"
+
+
+def own_mapping(device: Path) -> Path | None:
+    """Return a drive's mapping if sheepctl has named it. Reads no drive."""
+    mapping = luks.mapping_of(device)
+    return mapping if mapping and mapping.name.startswith(_PREFIX) else None
+
+
+def drive_below(path: Path) -> Path:
+    """Return the drive that one of sheepctl's mappings shows; any other path as it is."""
+    for device in luks.open_devices().values() if path.is_block_device() else ():
+        if (mapping := own_mapping(device)) and mapping.resolve() == path.resolve():
+            return device
+    return path
+
+
+def refuse_administrators(device: Path, header: luks.Header) -> None:
+    """Raise UsageError if the administrator unlocks a drive under a name of their own."""
+    line, mapping = crypttab.line_of(header.uuid), luks.mapping_of(device)
+    for name in (line and line.name, mapping and mapping.name):
+        if name and name != name_of(header):
+            raise UsageError(
+                f"{device} is encrypted, and this host unlocks it as {name}: name"
+                f" {quoted(luks.MAPPER / name)} instead"
+            )
+
+
+def must_overwrite(device: Path, header: luks.Header | None) -> bool:
+    """Return whether a drive that is to be encrypted may have plain data. Raises UsageError."""
+    return header.subsystem == UNWIPED if header else not devices.is_blank(device)
+
+
+def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -> None:
+    """Erase a drive, and give it an empty, encrypted file system. Raises SheepError.
+
+    Args:
+        former: the header that it has now.
+        keyring: None while the cluster is being made, and has no key yet.
+    """
+    if former and not is_unfinished(former):
+        raise TerminalError(f"{device} is encrypted already, and is left as it is")
+    if former:
+        luks.close(name_of(former))
+    overwrites = must_overwrite(device, former)
+    uuid, key = str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
+    luks.create(device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
+    header = luks.read_header(device)
+    if overwrites:
+        overwrite(device, header.data_offset_bytes)
+        luks.relabel(device, LABEL, UNFINISHED)
+    drive_keys.store(uuid, key)
+    if keyring:
+        drive_keys.seal(device, keyring)
+    with unlocked(device) as mapping:
+        # -F, because what a new key decrypts is random, and may look like a partition table.
+        run("mkfs.ext4", "-q", "-F", "-m", "0", "-L", LABEL, mapping)
+    luks.relabel(device, LABEL, "")
+
+
+def overwrite(device: Path, start_bytes: int) -> None:
+    """Write zeros from an offset to a device's end. A discard might leave the data readable."""
+    try:
+        with open(os.open(device, os.O_WRONLY | os.O_EXCL), "wb", buffering=0) as file:
+            end, zeros = file.seek(0, os.SEEK_END), memoryview(bytes(_ZEROS_BYTES))
+            with progress(f"overwriting {device}", end - start_bytes) as moved:
+                at = file.seek(start_bytes)
+                while at < end:
+                    count = file.write(zeros[: end - at])
+                    # Terabytes of dirty pages would slow the VMs on this host down.
+                    os.fdatasync(file.fileno())
+                    os.posix_fadvise(file.fileno(), at, count, os.POSIX_FADV_DONTNEED)
+                    at += count
+                    moved(count)
+    except OSError as error:
+        raise TerminalError(f"cannot overwrite {device}: {error.strerror}") from error
+
+
+@contextmanager
+def unlocked(device: Path) -> Iterator[Path]:
+    """Yield a drive's mapping, and lock the drive again if it was locked. Raises SheepError."""
+    if mapping := luks.mapping_of(device):
+        yield mapping
+        return
+    header = luks.read_header(device)
+    key = drive_keys.key_of(device, header)
+    try:
+        yield luks.open_as(device, name_of(header), key)
+    finally:
+        luks.close(name_of(header))
+
+
+def unlock(device: Path, header: luks.Header) -> Path:
+    """Store a drive's key on this host, and return its mapping. Raises SheepError."""
+    key = drive_keys.key_of(device, header)
+    drive_keys.store(header.uuid, key)
+    return luks.mapping_of(device) or luks.open_as(device, name_of(header), key)
+
+
+def attach(device: Path) -> Path:
+    """Like `unlock`, now and at each boot."""
+    header = luks.read_header(device)
+    if is_unfinished(header):
+        raise UsageError(f"the encryption of {device} is unfinished: sheepctl drive add {device}")
+    check_host()
+    mapping = unlock(device, header)
+    crypttab.add(name_of(header), header.uuid, drive_keys.key_file(header.uuid))
+    give_upkeep_access()
+    return mapping
+
+
+def detach(source: str) -> None:
+    """Undo `attach`, if this source from fstab is its mapping. The key file stays."""
+    name = Path(source).name
+    if Path(source).parent == luks.MAPPER and name.startswith(_PREFIX):
+        if not crypttab.line_of(name.removeprefix(_PREFIX)):
+            return  # It is a volume of LVM, for example.
+        try:
+            luks.close(name)
+        except SheepError as error:  # A drive that has failed must still be removable.
+            say(f"{source} stays unlocked until the next boot: {error}")
+        crypttab.remove(name)
+
+
+def give_upkeep_access() -> None:
+    """Let the daily upkeep reach this host's drives, which its sandbox otherwise hides."""
+    if not UPKEEP_DROP_IN.exists():
+        write(UPKEEP_DROP_IN, _UPKEEP_ACCESS)
+        run("systemctl", "daemon-reload")
