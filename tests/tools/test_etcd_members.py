@@ -16,6 +16,7 @@ import pytest
 from sheepctl.commands import join as join_command
 from sheepctl.commands import metadata_members
 from sheepctl.setup import host_etcd
+from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.etcd_states import Members
 from sheepctl.setup.host_etcd import MARK, HostEtcd
 from sheepfs.api.analysis import hosts
@@ -215,7 +216,7 @@ async def test_a_join_at_a_new_address_sets_the_data_aside_and_says_so(host):
     make_member("snap/db", "wal/0.wal")
     host_etcd.SETTINGS.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
     (host_etcd.DATA / "former-1").mkdir()
-    plan = await join_command._plan_join(Namespace(keeps_data=False), None, "h9")
+    plan = await join_command._plan_join(Namespace(keeps_data=False), None, "h9", Encryption())
     assert "former-2" in plan.notes[0]
     HostEtcd("h9", Path("identity")).join(["h2", "h3"])
     assert host.members == {2, 3}

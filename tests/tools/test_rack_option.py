@@ -9,6 +9,7 @@ import trio
 from sheepctl.commandline.parser import build_parser, parse
 from sheepctl.commands import cluster_setup, join
 from sheepctl.setup import guard, host_plan
+from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.known_cluster import KnownCluster
 from sheepctl.setup.token import Token
 from sheepfs.identity.roles import Role
@@ -35,6 +36,7 @@ def test_the_daemon_gets_the_rack_and_a_rerun_keeps_it(
         monkeypatch.setattr(module, name, lambda *_, **__: True)
     monkeypatch.setattr(guard, "perform", AsyncMock())
     monkeypatch.setattr(join, "_look", AsyncMock(return_value=KnownCluster("id")))
+    monkeypatch.setattr(join, "_encryption", AsyncMock(return_value=Encryption()))
     monkeypatch.setattr(module, "DISK", tmp_path / "disk1")
     monkeypatch.setattr(module, "own_address", lambda _: HOST)
     monkeypatch.setattr(module, "steps", lambda plan, *_: [host_plan._set(plan)])
