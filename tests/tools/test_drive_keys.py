@@ -232,3 +232,13 @@ async def test_a_drive_that_cannot_be_sealed_is_reported(site, drive):
     drive.with_name("sdb.key").unlink()
     assert "no copy of its key" in (await drive_sealing.seal_drives(session))[1]
     assert [*(await ENCRYPTION.get(session)).drives.values()] == [""]
+
+
+async def test_the_sandboxed_upkeep_passes_over_a_drive_with_a_passphrase(site, drive):
+    session = site.session("host1")
+    crypttab.CRYPTTAB.write_text(f"sheep-sdb UUID={UUID} none luks\n")
+    await drive_sealing.note_key(session, requires=True)
+    assert not await drive_sealing.seal_drives(session)
+    drive.unlink()
+    assert not await drive_sealing.seal_drives(session)
+    assert [*(await ENCRYPTION.get(session)).drives.values()] == ["unmanaged"]

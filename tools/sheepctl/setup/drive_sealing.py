@@ -122,6 +122,9 @@ async def seal_drives(session: Session) -> dict[int, str]:
     current = [place for place in places if place.id not in removed]
     sealed, failures = {}, {}
     for place in (place for place in current if place.encryption in here):
+        is_unmanaged = setting.drives.get(place.encryption) == UNMANAGED
+        if is_unmanaged and not here[place.encryption].exists():
+            continue  # The daily upkeep's sandbox hides the drives until one of them is sealed.
         try:
             if key_id := _seal(here[place.encryption], place, keyring, setting.required):
                 sealed[place.encryption] = key_id
