@@ -180,6 +180,17 @@ def test_crypttab_keeps_the_lines_of_others(drive):
     assert crypttab.CRYPTTAB.read_text() == theirs
 
 
+@pytest.mark.parametrize(("name", "is_own"), [(f"sheepfs-{UUID}", True), ("sheepfs-1", False)])
+def test_an_administrators_mapping_is_not_taken_for_ours(drive, monkeypatch, name, is_own):
+    closed = []
+    monkeypatch.setattr(luks, "close", closed.append)
+    monkeypatch.setattr(luks, "mapping_of", lambda _: luks.MAPPER / name)
+    crypttab.add(name, UUID, Path("/key"))
+    assert bool(encrypted_drives.own_mapping(drive)) is is_own
+    encrypted_drives.detach(f"/dev/mapper/{name}")
+    assert (bool(closed), crypttab.line_of(UUID) is None) == (is_own, is_own)
+
+
 @pytest.fixture
 async def site(drive, tmp_path, monkeypatch):
     """A cluster whose node 1 is on the drive, which the administrator has encrypted."""

@@ -9,6 +9,7 @@ Always holds:
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import subprocess
 from collections.abc import Iterator
@@ -37,6 +38,8 @@ DeviceAllow=block-* rw
 ReadWritePaths=-/etc/sheepfs/drive-keys -/run/cryptsetup
 """
 _PREFIX = "sheepfs-"
+_OWN_NAME = re.compile(_PREFIX + r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+"""The prefix alone is not enough: an administrator may call a mapping `sheepfs-1`."""
 _ZEROS_BYTES = 8 << 20
 
 
@@ -81,7 +84,7 @@ def name_of(header: luks.Header) -> str:
 def own_mapping(device: Path) -> Path | None:
     """Return a drive's mapping if sheepctl has named it. Reads no drive."""
     mapping = luks.mapping_of(device)
-    return mapping if mapping and mapping.name.startswith(_PREFIX) else None
+    return mapping if mapping and _OWN_NAME.fullmatch(mapping.name) else None
 
 
 def drive_below(path: Path) -> Path:
@@ -189,9 +192,9 @@ def attach(device: Path) -> Path:
 def detach(source: str) -> None:
     """Undo `attach`, if this source from fstab is its mapping. The key file stays."""
     name = Path(source).name
-    if Path(source).parent == luks.MAPPER and name.startswith(_PREFIX):
+    if Path(source).parent == luks.MAPPER and _OWN_NAME.fullmatch(name):
         if not crypttab.line_of(name.removeprefix(_PREFIX)):
-            return  # It is a volume of LVM, for example.
+            return
         try:
             luks.close(name)
         except SheepError as error:  # A drive that has failed must still be removable.
