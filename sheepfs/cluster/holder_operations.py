@@ -13,10 +13,12 @@ from functools import partial
 
 import trio
 
+from sheepfs.callbacks import completion
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import GroupSnapshots, decode_group
 from sheepfs.cluster.holder_requests import (
+    FLUSH,
     GIVE_WAY,
     HAND_OVER,
     NoAnswerError,
@@ -85,6 +87,7 @@ class HolderOperations:
             "grow": lambda volume, words, _: _grow(volume, int(words["size"])),
             "limit": lambda volume, words, _: _limit(volume, words),
             "sweep": lambda volume, words, _: volume.as_holder(sweep),
+            FLUSH: lambda volume, words, _: completion(volume.flush),
             GIVE_WAY: lambda volume, words, _: volume.give_way(),
             HAND_OVER: lambda volume, words, _: self._hand_over(volume),
         }

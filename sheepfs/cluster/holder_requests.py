@@ -50,6 +50,7 @@ RENEW_S = ANSWER_TIMEOUT_S / 3
 RELEASE_S = 2.0
 GIVE_WAY = "give way"
 HAND_OVER = "hand over"
+FLUSH = "flush"
 WAY_TIMEOUT_S = 5.0
 WAY_TRIES = 3
 """Another mount may pick a move up just after its holder has yielded."""

@@ -12,16 +12,24 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
 
-from sheepfs.cluster.holder_requests import HAND_OVER, NoAnswerError, ask_to_release
+from sheepfs.cluster.holder_requests import (
+    FLUSH,
+    HAND_OVER,
+    NoAnswerError,
+    ask_holder,
+    ask_to_release,
+    ignore_progress,
+)
 from sheepfs.cluster.open_volumes import OpenVolumes
 from sheepfs.cluster.reservations import Reservations, has_handover
 from sheepfs.core.backend import Sharing
-from sheepfs.core.errors import SheepError, VdiNotFoundError
+from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, VdiNotFoundError
 from sheepfs.core.records import OpenerRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError
@@ -75,6 +83,30 @@ class HostSharing(Sharing):
     def note_attach_wait(self, vdi: int, why: str) -> None:
         """See `Sharing`."""
         self._volumes.note_attach_wait(vdi, why)
+
+    async def flush_sibling(self, vdi: int, are_siblings: Callable[[str, str], bool]) -> None:
+        """See `Sharing`."""
+        # Not the owner of the lock: a holder that has lost its lease goes on writing (I10).
+        holder = await self._catalog.claims.last_owner(vdi)
+        if not are_siblings(self._owner, holder):
+            return
+
+        async def has_let_go() -> bool:
+            if await self._catalog.claims.last_owner(vdi) != holder:
+                return True
+            with suppress(VdiNotFoundError):  # A disk in the trash may still be written.
+                return await self._attachments.is_free(vdi)
+            return False
+
+        while not await has_let_go():
+            try:
+                lease = (await self._attachments.lease()).lease
+                await ask_holder(self._catalog, vdi, FLUSH, {}, lease, ignore_progress, has_let_go)
+                return
+            except UnreachableError:
+                raise
+            except RetryableError as error:
+                log.info("flush of disk %d by %s: %s", vdi, holder, error)
 
     # -- openers ----------------------------------------------------------------------------
 

@@ -225,6 +225,12 @@ class Sharing:
     async def wait_taken(self, vdi: int) -> None:
         """Wait, for a few seconds at most, until another host has attached a VDI."""
 
+    async def flush_sibling(self, vdi: int, are_siblings: Callable[[str, str], bool]) -> None:
+        """Have a VDI's holder flush it, if `are_siblings(this mount's name, the holder's)`.
+
+        Raises SheepError: writes that the holder has acknowledged may not be durable.
+        """
+
 
 class Namespace(Protocol):
     """All VDIs of the cluster and their snapshots. Errors are SheepError, made errno by `to_errno`.

@@ -168,6 +168,7 @@ class Handles:
 
     Args:
         journal: tells the process after this one what is open and locked.
+        has_siblings: the mount has workers, or is one.
 
     Attributes:
         interrupts: the requests that tasks work on.
@@ -175,7 +176,11 @@ class Handles:
         unattached: the open files whose disk is not attached.
     """
 
-    def __init__(self, namespace: Namespace, nursery: trio.Nursery, journal: Journal) -> None:
+    def __init__(
+        self, namespace: Namespace, nursery: trio.Nursery, journal: Journal,
+        *, has_siblings: bool = False,
+    ) -> None:  # fmt: skip
+        self.has_siblings = has_siblings
         self.interrupts = Interrupts()
         self.by_fh: dict[int, Handle] = {}
         self.on_removed: list[Callable[[int], None]] = []

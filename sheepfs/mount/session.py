@@ -196,7 +196,8 @@ async def serve(
         # Closed when no task uses them any more; libfuse closes its end itself.
         library = cleanup.enter_context(contextlib.ExitStack())
         async with trio.open_nursery() as nursery:
-            handles = Handles(namespace, nursery, journal)
+            has_siblings = place.is_worker or redirects is not None
+            handles = Handles(namespace, nursery, journal, has_siblings=has_siblings)
             wishes.is_in_use = lambda: bool(handles.by_fh)
             directory = Directory(
                 namespace, handles, place.create_mask, place.hide_snapshots, redirects,

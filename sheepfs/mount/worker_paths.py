@@ -40,6 +40,14 @@ def front_of(mountpoint: str) -> str:
     return found[1] if found else mountpoint
 
 
+def are_siblings(one: str, other: str) -> bool:
+    """Return whether two holders, named `host:pid:mountpoint`, are two processes of one mount."""
+    first, second = (
+        (name.partition(":")[0], front_of(name.split(":", 2)[-1])) for name in (one, other)
+    )
+    return one != other and first == second
+
+
 def is_in_worker(file: str) -> bool:
     """Return whether a path leads through the mount point of a worker."""
     return any(number_of(str(above)) for above in PurePath(file).parents)

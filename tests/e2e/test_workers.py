@@ -163,6 +163,11 @@ def test_a_vm_in_a_worker_excludes_other_writers_and_keeps_the_mount_from_stoppi
     disks = [site.disk(name) for name in "ab"]
     vms = [site.vm(disks[0]), site.vm(disks[1], "writeback")]
     assert [site.worker_of(name) for name in "ab"] == [1, 0]
+    # Only a flush puts this new object into the map that the front reads.
+    vms[0].do("write -q -P 7 4M 4k")
+    run("sync", disks[0])
+    with disks[0].open("rb") as file:
+        assert os.pread(file.fileno(), 1, 4 << 20) == b"\7"
     for disk in disks:
         for cache in ("none", "writeback"):
             assert NO_LOCK in second_writer(disk, cache)

@@ -221,6 +221,8 @@ class SimMount:
     def __init__(self, world: World, name: str, *, has_bursts: bool = False) -> None:
         self.world = world
         self.name = name
+        self.owner = f"{name}:1:/mnt"
+        self.has_siblings = False
         self.host = world.network.host(name)
         self.cluster: Cluster | None = None
         self.process: _Process | None = None
@@ -389,10 +391,10 @@ class SimMount:
         journal, store = self.journal, self.world.etcd_client(self.host)
         journal.writes.is_used = self.world.has_write_cache
         async with join(
-            store, CLUSTER, f"{self.name}:1:/mnt", stays=True, journal=journal, network=self.host
+            store, CLUSTER, self.owner, stays=True, journal=journal, network=self.host
         ) as self.cluster:
             async with trio.open_nursery() as nursery:
-                handles = Handles(self.cluster, nursery, journal)
+                handles = Handles(self.cluster, nursery, journal, has_siblings=self.has_siblings)
                 handles.processes = self
                 await self._serve(_Process(self, handles, nursery))
                 nursery.cancel_scope.cancel()
