@@ -4,6 +4,8 @@ Always holds:
 - Blocks, version and lineage change in one row, so no crash leaves half a patch.
 - A block is shared, or rewritten for all that share it, only on the word of its origin. What a
   client wrote to one object reaches no other, whatever its checksum.
+- A vague origin is no such word: its block is shared only if the bytes are equal, and never
+  rewritten for others.
 - A relative's block is read before it stands in for data. A bad one is repaired if that data is
   at hand, and otherwise not shared. Only recovery may skip that read (recovery/index_trust.py).
 """
@@ -22,6 +24,7 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from sheepfs.turns import Turn
 from storaged.store import rows
+from storaged.store.entry import is_vague
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 from storaged.store.rows import NOT_PACKED, Block, Contents, Packed, Slot, Stat, Table
@@ -49,8 +52,10 @@ async def apply_patch(store: Store, oid: int, patch: Patch, floor: Floor) -> Non
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended), floor)
         blocks = {n: block for n, block in blocks.items() if n not in mended}
+    # A block that is damaged at the source comes without bytes to compare.
+    provable = {n: b for n, b in blocks.items() if b.data or not is_vague(oid, b.source)}
     with store.keep_addresses():
-        shared, like = await from_relatives(store, oid, blocks, floor, packed)
+        shared, like = await from_relatives(store, oid, provable, floor, packed)
         if not patch.damaged and unsent.difference(shared):
             raise _changed(oid)
         stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
@@ -181,17 +186,20 @@ async def from_relatives(
         if sent := {n: bytes(data) for n in slots if (data := blocks[n].data)}:
             read = await read_held(store, holder, {n: slots[n] for n in sent})
             bad = {n: sent[n] for n in sent if not is_intact(slots[n][1], read.found[n])}
-            if bad:
-                await _change(store, rows.Repair(holder, read.table.stat.version, bad), floor)
-            for n in (n for n in sent if n not in bad and read.data[n] != sent[n]):
-                del shared[n]
+            mended = {n: data for n, data in bad.items() if not is_vague(oid, blocks[n].source)}
+            if mended:
+                await _change(store, rows.Repair(holder, read.table.stat.version, mended), floor)
+            for n in sent.keys() - mended.keys():
+                if n in bad or read.data[n] != sent[n]:
+                    del shared[n]
     return shared, like
 
 
 def _is_repair(table: Table, n: int, block: Block) -> bool:
     """Return whether data is that of a stored block: one of its own, or inherited by both."""
     oid, layer = table.stat.name, layer_of(table.stat.name)
-    is_same = table.sources[n] == layer or block.source not in (0, layer) or is_map_object(oid)
+    is_inherited = block.source not in (0, layer) and not is_vague(oid, block.source)
+    is_same = table.sources[n] == layer or is_inherited or is_map_object(oid)
     return is_same and bool(table.addresses[n]) and block.checksum == table.checksums[n]
 
 

@@ -138,7 +138,7 @@ def is_vague(oid: int, origin: int) -> bool:
 
     For small writes in a device class, releases 0.4 and 0.5 stored the writer's `kind_and_layer`,
     which the family's layers in one row of serials share. A real layer that is old enough to be
-    taken for such a number counts as vague too, which only costs time.
+    taken for such a number counts as vague too, which costs time, and some room after a repair.
     """
     return origin & CLASS_BITS == CLASS_BITS and origin <= kind_and_layer(oid)
 
