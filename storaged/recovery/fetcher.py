@@ -57,7 +57,8 @@ class Fetcher:
 
         def is_wanted() -> bool:
             is_unchanged = self._version(oid) == before and join.lacked[oid] == lacked
-            return is_unchanged and replica.local.joins.is_current(join)
+            # A DELETE puts an absent object in sync without changing it here.
+            return is_unchanged and oid not in join.in_sync and replica.local.joins.is_current(join)
 
         try:
             header, is_whole = await self._gather(transfer)

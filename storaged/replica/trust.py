@@ -144,6 +144,30 @@ class Trust:
         else:
             self._missed.confirm(*request)
 
+    def confirm_deletion(self, header: Header, join: Join) -> None:
+        """Keep this joining node from fetching an uncompared object whose DELETE it has accepted.
+
+        The source may get that DELETE later, or have sent its copy already. No map would name the
+        fetched copy, and nobody would delete it again.
+        """
+        if not join.is_complete:
+            self._requests.hold(header.oid)
+            self._requests.release_after(header.oid, self._confirm_deletion, header, join)
+
+    async def _confirm_deletion(self, header: Header, join: Join) -> None:
+        local, oid, version = self._local, header.oid, 0
+        try:
+            with suppress(ObjectNotFoundError):
+                source = local.peers.source(header.pool, header.pg)
+                reply, _ = await local.peers.ask(source, Op.STAT, oid)
+                version = reply.version
+        except SheepError as error:
+            log.debug("%s may be fetched although it is deleted: %s", describe_oid(oid), error)
+            return
+        # A newer copy survives this DELETE on the sync members, so this node needs it too.
+        if version <= header.prev and not local.store.has(oid):
+            join.resynced(oid)
+
 
 class Copies:
     """Prepares parents to be copied."""

@@ -216,6 +216,54 @@ async def test_an_object_that_is_created_again_is_not_taken_for_deleted(tmp_path
         assert away.joiner.store.has(oid(0))
 
 
+async def delete_on_joiner(away, prev):
+    """Send the joining node its part of a holder's DELETE."""
+    await away.source.replica.peers.ask(
+        away.source.replica.peers.link(1), Op.DELETE, oid(0),
+        vdi=1, token=1, prev=prev, version=prev + 1,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("asker", [Batch, Transfer])
+@pytest.mark.parametrize("is_source_late", [False, True])
+async def test_a_deleted_object_is_not_fetched(tmp_path, monkeypatch, asker, is_source_late):
+    async def ask_and_delete(*request, **part):
+        monkeypatch.setattr(asker, name, ask)
+        reply = await ask(*request, **part)
+        if not is_source_late:
+            await when_ready(away.source.store.delete, oid(0))
+        await delete_on_joiner(away, 1)
+        return reply
+
+    name = "_ask" if asker is Batch else "ask"
+    ask = getattr(asker, name)
+    monkeypatch.setattr(asker, name, ask_and_delete)
+    async with absence(tmp_path) as away:
+        if asker is Transfer:
+            del away.source.server.handlers[Op.PULL_MANY]
+        await away.write(oid(1), 0, noise(1), nodes=(1, 2))
+        await away.write(oid(0), 0, noise(3))
+        away.cluster.publish([2, 3], [1])
+        await wait_until(lambda: away.joiner.replica.local.joins.of_group(3, 0).is_complete)
+        assert not away.joiner.store.has(oid(0))
+
+
+async def test_a_delete_of_an_older_version_does_not_keep_an_object_away(tmp_path, monkeypatch):
+    async def delete_and_ask(*request):
+        monkeypatch.setattr(Batch, "_ask", ask)
+        await delete_on_joiner(away, 1)
+        return await ask(*request)
+
+    ask = Batch._ask
+    monkeypatch.setattr(Batch, "_ask", delete_and_ask)
+    async with absence(tmp_path) as away:
+        await away.create(1)
+        for number in range(2):
+            await away.write(oid(0), number, noise(1))
+        await away.rejoin()
+        assert away.joiner.store.get(oid(0)).version == 3
+
+
 async def test_a_base_that_arrives_after_its_heir_shares_the_blocks(tmp_path):
     async with absence(tmp_path) as away:
         await away.create(1)
