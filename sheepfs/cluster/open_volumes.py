@@ -149,8 +149,14 @@ class OpenVolumes:
         """Note what a program's attach of a VDI waits for; empty: it has ended."""
         wait = self._attach_waits.setdefault(vdi, AttachWait(vdi))
         wait.why = why
-        if not why:
-            self._attach_waits.pop(vdi).watch.look()
+        if why:
+            return
+        del self._attach_waits[vdi]
+        volume = self._volumes.get(vdi)
+        if wait.watch.reason and isinstance(volume, Volume) and volume.attached:
+            volume.attached.replicator.stalls.take_over(wait.watch.reason)
+        else:
+            wait.watch.look()
 
     def _why_stalled(self, volume: AnyVolume) -> str:
         wait = self._attach_waits.get(volume.record.id)

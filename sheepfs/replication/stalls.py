@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from math import inf
 from typing import Protocol
 
 import trio
@@ -17,6 +18,8 @@ from sheepfs.replication.object_writes import Group
 log = logging.getLogger(__name__)
 
 STALL_LOG_S = 5.0
+_LASTING_S = 0.5
+"""An operation that is seen for this long is not just one of a busy disk's many."""
 
 
 class Waits(Protocol):
@@ -33,41 +36,62 @@ class Waits(Protocol):
 
 
 class StallWatch:
-    """Watches the oldest of a holder's pending operations of one kind.
+    """Watches the oldest pending operation of each kind, for one disk.
+
+    A program's request may wait for one thing after another, such as an attach and then a group.
+    So a stall goes on while an operation waits that was already pending when its cause ended.
 
     Attributes:
-        reason: why it is stalled, or empty.
+        reason: why the disk is stalled, or empty.
     """
 
-    def __init__(self, vdi: int, waits: Waits) -> None:
+    def __init__(self, vdi: int, *kinds: Waits) -> None:
         self.reason = ""
+        self.kinds = list(kinds)
         self._vdi = vdi
-        self._waits = waits
-        self._oldest: object = None
-        self._since = 0.0
+        self._pending: dict[Waits, tuple[object, float]] = {}
+        """For each kind, its oldest operation and when that was first seen."""
+        self._cause_ended_at = inf
 
-    def look(self) -> None:
-        """Poll the oldest operation, and log a stall if it has waited too long."""
-        oldest = self._waits.oldest
-        if oldest is None and self._oldest is None:
-            return
-        now = trio.current_time()
-        if oldest != self._oldest:
-            self._oldest, self._since = oldest, now
-        if oldest is None or now - self._since < STALL_LOG_S:
-            if self.reason:
-                log.warning(
-                    "disk %d goes on", self._vdi, extra=fields(event="goes-on", vdi=self._vdi)
-                )
-                self.reason = ""
-            return
-        reason = self._waits.why_stalled()
+    def look(self) -> str:
+        """Poll the oldest operations, log a change, and return `reason`."""
+        oldest = [(kind, found) for kind in self.kinds if (found := kind.oldest) is not None]
+        if not (oldest or self._pending or self.reason):
+            return ""
+        now, before = trio.current_time(), self._pending
+        self._pending = {}
+        for kind, operation in oldest:
+            is_same = kind in before and before[kind][0] == operation
+            self._pending[kind] = before[kind] if is_same else (operation, now)
+        for kind, (_, since) in self._pending.items():
+            if now - since >= STALL_LOG_S:
+                self._report(kind.why_stalled())
+                return self.reason
+        if self.reason and not self._is_continued(now):
+            log.warning("disk %d goes on", self._vdi, extra=fields(event="goes-on", vdi=self._vdi))
+            self.reason = ""
+        return self.reason
+
+    def take_over(self, reason: str) -> None:
+        """Continue a stall that was noticed elsewhere, if operations wait at the next look."""
+        self.reason, self._cause_ended_at = reason, inf
+
+    def _report(self, reason: str) -> None:
         if reason != self.reason:
             log.warning(
                 "disk %d is stalled: %s", self._vdi, reason,
                 extra=fields(event="stalled", vdi=self._vdi),
             )  # fmt: skip
-        self.reason = reason
+        self.take_over(reason)
+
+    def _is_continued(self, now: float) -> bool:
+        self._cause_ended_at = min(self._cause_ended_at, now)
+        since = min([since for _, since in self._pending.values()], default=inf)
+        if since > self._cause_ended_at:
+            return False
+        if now - since >= _LASTING_S:
+            self._cause_ended_at = inf  # This operation is the cause now, and may have a successor.
+        return True
 
 
 def why_silent(router: Router, group: Group) -> str:

@@ -96,8 +96,7 @@ class MapReader:
 
         A holder watches more than its reads (`Replicator.stalled`).
         """
-        self._watch.look()
-        return self._watch.reason
+        return self._watch.look()
 
     def read(self, offset: int, length: int, done: ReadDone) -> None:
         """Read a range that does not pass the end; buffers are valid during `done` only."""

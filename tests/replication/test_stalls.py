@@ -71,3 +71,47 @@ async def test_a_read_without_holding_the_disk_says_so_too(
             nursery.start_soon(read_bytes, volume, 0, BLOCK)
             await wait_until(lambda: volume.stalled.startswith("a read waits: no connection"))
             nursery.cancel_scope.cancel()
+
+
+class Kind:
+    oldest = None
+
+    def __init__(self, name):
+        self.why_stalled = lambda: name
+
+
+async def reasons(watch, kinds, seconds):
+    """Look once a second. Each item of `seconds` has the oldest operation of each kind."""
+    found = []
+    for operations in seconds:
+        for kind, operation in zip(kinds, operations, strict=True):
+            kind.oldest = None if operation == "-" else operation
+        found.append(watch.look() or "-")
+        await trio.sleep(1)
+    return "".join(found)
+
+
+@pytest.mark.parametrize(
+    ("afterwards", "expected"),
+    [
+        (["--", "-b"], "--"),
+        (["-b"] * 6 + ["--"], "AAAAAB-"),
+        (["-b", "-b", "c-", "c-", "--"], "AAAA-"),
+        (["-b", "-c", "-d", "-d"], "A---"),
+    ],
+    ids=["idle", "a second wait", "a third wait", "busy"],
+)
+async def test_a_stall_lasts_while_its_request_waits_for_something_else(
+    autojump_clock, afterwards, expected
+):
+    kinds = Kind("A"), Kind("B")
+    watch = stalls.StallWatch(1, *kinds)
+    assert await reasons(watch, kinds, ["a-"] * 6) == "-----A"
+    assert await reasons(watch, kinds, afterwards) == expected
+
+
+async def test_a_stall_of_the_attach_is_continued_by_the_first_write(autojump_clock):
+    kinds = [Kind("W")]
+    watch = stalls.StallWatch(1, *kinds)
+    watch.take_over("A")
+    assert await reasons(watch, kinds, "wwwwww-") == "AAAAAW-"
