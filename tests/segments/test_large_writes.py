@@ -85,4 +85,4 @@ def test_masks_agree_with_sets():
         addresses = sorted({at for run in runs for at in range(*run)})
         assert (mask := mask_of(runs, 64)) == sum(1 << at - 64 for at in addresses)
         assert [at for run in runs_in(mask, 64) for at in run] == addresses
-        assert pieces_of(addresses, 64, 8) == sum({1 << at % 64 // 8 for at in addresses})
+        assert pieces_of(runs, 64, 8) == sum({1 << at % 64 // 8 for at in addresses})

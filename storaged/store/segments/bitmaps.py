@@ -11,7 +11,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import product
@@ -21,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.store.disk import FileDisk, fits, write_all
-from storaged.store.segments.files import TABLES, Files, extents
+from storaged.store.segments.files import TABLES, Extents, Files, extents
 from storaged.store.superblock import LOST_SEGMENT
 
 log = logging.getLogger(__name__)
@@ -70,7 +69,8 @@ class Bitmaps:
     def mend(self, taken: Iterable[int]) -> set[int]:
         """Report and complete the segments that lack data, after a replay; return those to sync."""
         files, mended = self._files, set()
-        ends = {index: some[-1] % files.span + 1 for index, some in self.by_file(taken).items()}
+        taken_runs = self.by_file(extents(taken))
+        ends = {index: runs[-1][1] - index * files.span for index, runs in taken_runs.items()}
         while len(self.summaries) <= max(ends, default=-1):
             self._open(len(self.summaries))
             self.summaries.append(Bitmap())
@@ -106,22 +106,19 @@ class Bitmaps:
         fitted = [files.fill_holes(fd, blocks) for n in numbers for fd in files.segments[n]]
         return all(fitted)
 
-    def by_file(self, addresses: Iterable[int]) -> dict[int, list[int]]:
-        """Return those addresses that lie in these files, by index and in ascending order."""
-        ordered, span, found = sorted(addresses), self._files.span, {}
-        first_page = bisect_left(ordered, TABLES)
-        at, stop = (0, first_page) if self._is_data else (first_page, len(ordered))
-        while at < stop:
-            number = ordered[at] // span
-            end = bisect_left(ordered, (number + 1) * span, at)
-            found[number - self.first], at = ordered[at:end], end
+    def by_file(self, runs: Extents) -> dict[int, list[Sequence[int]]]:
+        """Return those runs that lie in these files, by index and in their order."""
+        span, found = self._files.span, dict[int, list[Sequence[int]]]()
+        for run in runs:
+            if (run[0] < TABLES) == self._is_data:
+                found.setdefault(run[0] // span - self.first, []).append(run)
         return found
 
-    def change(self, index: int, taken: Iterable[int], freed: Iterable[int]) -> None:
+    def change(self, index: int, taken: Extents, freed: Extents) -> None:
         """Write a file's bitmap for the next checkpoint."""
         data = bytearray(self.load(index))
-        for addresses, is_used in ((taken, True), (freed, False)):
-            for address, end in extents(addresses):
+        for runs, is_used in ((taken, True), (freed, False)):
+            for address, end in runs:
                 start, count = address % self._files.span, end - address
                 low, high = start // 8, (start + count + 7) // 8
                 bits, mask = int.from_bytes(data[low:high], "little"), (1 << count) - 1 << start % 8

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 
 from storaged.store.segments.audit import Audit
-from storaged.store.segments.files import TABLES
+from storaged.store.segments.files import TABLES, extents
 from storaged.store.segments.journal import Journal
 from storaged.store.segments.manifest import Manifest, Manifests
 from storaged.store.segments.state import State
@@ -30,8 +30,8 @@ class Checkpoint:
         self._manifest = Manifest(*state.sizes[:3], nonce, tail, state.objects, state.index.root)
         self._changes = state.index.freeze()
         self._taken, self._freed, state.taken, state.freed = state.taken, state.freed, [], []
-        self._freed_pages: list[int] = []
-        """`write` moves them out of `_freed`."""
+        self._freed_runs: list[list[int]] = []
+        """Known after `write`."""
         self._pages = {at: page for at, page in state.cache.unwritten.items() if at >= TABLES}
         count = state.index.root.pages_for(len(self._changes))
         self._pool = state.tables.pool[-count:]
@@ -42,11 +42,11 @@ class Checkpoint:
         state = self._state
         rewrite = Rewrite(state.files, self._pool, write_pages)
         root = rewrite.apply(self._manifest.root, sorted(self._changes.items()))
-        taken_blocks, taken_pages = _blocks_and_pages(self._taken + rewrite.taken)
-        self._freed, self._freed_pages = _blocks_and_pages(self._freed + rewrite.freed)
+        # Find the runs once, because a stream of large writes changes very many addresses.
+        taken = extents(self._taken + rewrite.taken)
+        self._freed_runs = freed = extents(self._freed + rewrite.freed)
         unsynced = unsynced | rewrite.unsynced | write_pages(self._pages)
-        unsynced |= state.data.record(taken_blocks, self._freed)
-        unsynced |= state.tables.record(taken_pages, self._freed_pages)
+        unsynced |= state.data.record(taken, freed) | state.tables.record(taken, freed)
         state.files.sync(unsynced)
         segments, tables = state.data.bitmaps, state.tables.bitmaps
         manifests.store(self._manifest._replace(root=root, segments=segments, tables=tables))
@@ -62,15 +62,8 @@ class Checkpoint:
 
     def release(self, wanted: int = 0) -> list[int]:
         """Free what it no longer names; return up to `wanted` blocks for the pool. Blocks."""
-        self._state.tables.release(self._freed_pages)
-        return self._state.data.release(self._freed, wanted)
-
-
-def _blocks_and_pages(addresses: list[int]) -> tuple[list[int], list[int]]:
-    """Sort and split addresses once, because a stream of large writes changes very many."""
-    addresses.sort()
-    first_page = bisect_left(addresses, TABLES)
-    return addresses[:first_page], addresses[first_page:]
+        self._state.tables.release(self._freed_runs)
+        return self._state.data.release(self._freed_runs, wanted)
 
 
 class Checkpoints:

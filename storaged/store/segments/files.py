@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
+from typing import TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
@@ -45,6 +46,8 @@ LEAST_RUNS = 2
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
+Extents: TypeAlias = Iterable[Sequence[int]]
+"""Runs [start, end) of addresses."""
 
 
 def extents(addresses: Iterable[int]) -> list[list[int]]:

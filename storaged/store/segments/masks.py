@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 
 
@@ -85,13 +85,11 @@ def mask_of(runs: Iterable[Sequence[int]], span: int) -> int:
     return int.from_bytes(bits, "little")
 
 
-def pieces_of(addresses: Sequence[int], span: int, piece: int) -> int:
-    """Return a bit for each piece of one file that has any of these ascending addresses."""
-    mask = at = 0
-    while at < len(addresses):
-        number, within = divmod(addresses[at] % span, piece)
-        mask |= 1 << number
-        at = bisect_left(addresses, addresses[at] - within + piece, at)
+def pieces_of(runs: Iterable[Sequence[int]], span: int, piece: int) -> int:
+    """Return a bit for each piece of one file that has any address of the runs [start, end)."""
+    mask = 0
+    for start, end in runs:
+        mask |= (2 << (end - 1) % span // piece) - (1 << start % span // piece)
     return mask
 
 

@@ -26,7 +26,7 @@ from sheepfs.core.errors import ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.store.disk import copies_on_write, fits, is_full
 from storaged.store.segments.bitmaps import Bitmap, Bitmaps
-from storaged.store.segments.files import PIECE, TABLES, Files, extents
+from storaged.store.segments.files import PIECE, TABLES, Extents, Files, extents
 from storaged.store.segments.masks import (
     Runs,
     SparseMask,
@@ -230,14 +230,14 @@ class Space:
         self._recalled = {at & -self.piece for at in kept}
         self._pooled_pieces -= pieces
         if returned:
-            yield from tasks.write(self.release, returned)
+            yield from tasks.write(self.release, extents(returned))
 
     # -- at a start -------------------------------------------------------------------------
 
-    def claim(self, taken: Iterable[int]) -> None:
-        """Keep distinct addresses out of the pools, such as those that a replayed log took."""
-        for index, some in self.stored.by_file(taken).items():
-            self._out.setdefault(index, SparseMask(self._files.span)).add(extents(some))
+    def claim(self, taken: Extents) -> None:
+        """Keep addresses out of the pools, such as those that a replayed log took."""
+        for index, runs in self.stored.by_file(taken).items():
+            self._out.setdefault(index, SparseMask(self._files.span)).add(runs)
 
     def find_leftovers(self) -> None:
         """Estimate the gaps of earlier runs, their pools included. `give_back` then counts them."""
@@ -345,7 +345,7 @@ class Space:
 
     def _take_gaps(self, index: int, runs: Iterable[range], count: int) -> list[range]:
         taken = list(first_blocks(runs, count))
-        self.claim(chain.from_iterable(taken))
+        self.claim([(run.start, run.stop) for run in taken])
         self._count_gaps(index, self._gaps[index] - sum(map(len, taken)))
         return taken
 
@@ -367,7 +367,7 @@ class Space:
                 files.health.refuse(error, "allocation"), ShortageError
             ):
                 raise
-        self.claim(found)
+        self.claim(extents(found))
         files.sync(self._first + index for index in changed)
         if self._is_data and changed:
             files.update_free_space()
@@ -407,7 +407,7 @@ class Space:
 
     # -- taking back ------------------------------------------------------------------------
 
-    def record(self, taken: Iterable[int], freed: Sequence[int]) -> set[int]:
+    def record(self, taken: Extents, freed: Sequence[Sequence[int]]) -> set[int]:
         """Write the bitmaps of the next checkpoint; return the segments to sync."""
         new, gone = self.stored.by_file(taken), self.stored.by_file(freed)
         for index in sorted(new | gone):
@@ -416,7 +416,7 @@ class Space:
         self.claim(freed)
         return {self._first + index for index in new | gone}
 
-    def release(self, freed: Iterable[int], wanted: int = 0) -> list[int]:
+    def release(self, freed: Extents, wanted: int = 0) -> list[int]:
         """Let addresses be used again, which no manifest names and nobody reads.
 
         Returns up to `wanted` free blocks for `pool`, which saves punching them and allocating
@@ -424,13 +424,14 @@ class Space:
         to the file system.
         """
         span, piece, is_in_debt = self._files.span, self.piece, self._is_data and self._debt() > 0
-        for index, some in self.stored.by_file(freed).items():
-            self._unclaim(index, some)
+        for index, runs in self.stored.by_file(freed).items():
+            self._unclaim(index, runs)
             if self._is_data:
-                self._count_gaps(index, self._gaps[index] + len(some))
+                blocks = sum([end - start for start, end in runs])
+                self._count_gaps(index, self._gaps[index] + blocks)
                 self._only_short_gaps.discard(index)
                 if is_in_debt or self.bitmaps[index].has_long_run:
-                    pieces = pieces_of(some, span, piece)
+                    pieces = pieces_of(runs, span, piece)
                     self._surplus[index] = self._surplus.get(index, 0) | pieces
         if not self._is_data:
             return []
@@ -528,9 +529,9 @@ class Space:
                 elif start in self._pooled_pieces:
                     self._recalled.add(start)
 
-    def _unclaim(self, index: int, addresses: Iterable[int]) -> None:
+    def _unclaim(self, index: int, runs: Extents) -> None:
         if out := self._out.get(index):
-            out.discard(extents(addresses))
+            out.discard(runs)
             if not out:
                 del self._out[index]
 

@@ -18,7 +18,7 @@ from sheepfs.core.errors import CorruptError
 from storaged.store.disk import make_directory
 from storaged.store.segments.checkpoints import Checkpoint
 from storaged.store.segments.effects import Effects
-from storaged.store.segments.files import Files
+from storaged.store.segments.files import Files, extents
 from storaged.store.segments.manifest import Manifest, Manifests
 from storaged.store.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
 from storaged.store.segments.ring import Ring
@@ -57,7 +57,7 @@ def recover(
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
     tail, blocks = _replay_for_good(state, ring, tail, recorded)
-    state.tables.claim(state.taken)
+    state.tables.claim(extents(state.taken))
     unsynced = state.data.stored.mend(state.taken)
     for address, data in blocks:
         unsynced |= files.write({address: data})

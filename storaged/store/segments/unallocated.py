@@ -53,7 +53,8 @@ class Unallocated:
     def allocate(self, tasks: Tasks, addresses: list[int], borrow: float) -> Task[None]:
         """Durably allocate the blocks that a row waits for, if the drive has room now."""
         if (yield from tasks.write(self._allocate, set(addresses), borrow)):
-            yield from tasks.write(self._files.sync, self._space.stored.by_file(addresses))
+            files = self._space.stored.by_file(extents(addresses))
+            yield from tasks.write(self._files.sync, files)
             self.forget(addresses)
 
     def allocate_some(self, tasks: Tasks, most: int) -> Task[None]:
@@ -77,5 +78,5 @@ class Unallocated:
         return len(addresses) <= room and self._space.stored.allocate_again(addresses)
 
     def _masks_of(self, addresses: Iterable[int]) -> Iterator[tuple[int, int]]:
-        for index, some in self._space.stored.by_file(addresses).items():
-            yield index, mask_of(extents(some), self._files.span)
+        for index, runs in self._space.stored.by_file(extents(addresses)).items():
+            yield index, mask_of(runs, self._files.span)
