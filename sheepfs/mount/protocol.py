@@ -276,6 +276,11 @@ def decode_fh(request: Buffer) -> int:
     return _unpack(_FH, request)[0]
 
 
+def decode_read_size(request: Buffer) -> int:
+    """Return how many bytes a READ asks for."""
+    return _unpack(TRANSFER, request)[2]
+
+
 def decode_interrupt(request: Buffer) -> int:
     """Return the number of the request that an INTERRUPT is about."""
     return _unpack(_UNIQUE, request)[0]

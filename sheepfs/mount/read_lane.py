@@ -80,6 +80,10 @@ class ReadLane:
         self.commits = CommitLane(poller, files, requests, self._links)
         self.switch = LaneSwitch(poller, self._run, self._forget_sources)
 
+    def read_into(self, buffer: memoryview) -> None:
+        """Let later runs read the kernel's requests into another buffer."""
+        self._shared = self._shared._replace(buffer=buffer)
+
     def lease_disk(self, fh: int, is_large: bool) -> FileLease | None:
         """See `mount_lane.Side`."""
         handle = self._files.get(fh)

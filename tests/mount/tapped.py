@@ -76,7 +76,7 @@ def burst(tap, *requests):
     for each in requests:
         tap._socket.send(each)  # Here it is the other end of the tap's device.
     with open(tap._device, "rb", 0, closefd=False) as device:
-        assert tap._read(device.readinto, memoryview(bytearray(4096)))
+        assert tap._read(device.readinto)
 
 
 @asynccontextmanager

@@ -58,5 +58,5 @@ async def test_free_slots_of_the_journal_count_against_the_budget(nursery: trio.
     async with tap_with_a_disk(nursery) as (tap, _, _):
         tap._limit, tap._kept = QueueLimit(told.append, STEP * MAX_WRITE), kept
         tap._asked = MAX_BACKGROUND
-        tap._read(lambda _: None, kept.buffer)
+        tap._read(lambda _: None)
     assert told == [MAX_BACKGROUND]
