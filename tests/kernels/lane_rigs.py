@@ -57,6 +57,8 @@ class Peer:
 
     def __init__(self, rig, is_sealed):
         self.fd, self.socket = rig.pair(socket.SOCK_STREAM)
+        # By default, the largest reply would not fit.
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
         self.owner, self.last, self.unsent = {}, 0, b""
         self.buffer = memoryview(bytearray(200_000))
         self.seal = self.lanes_seal = None
