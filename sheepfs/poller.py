@@ -8,7 +8,8 @@ Always holds:
 - Handlers run in trio's thread between two steps of tasks, so code between two awaits stays atomic.
   They may wake and start tasks, but have no current task, and must not set an earlier deadline.
 - Neither side starves. Trio gets its turn after the round of handlers in which a task, a deadline
-  or one of its descriptors became ready; handlers get a round with each turn of trio.
+  or one of its descriptors became ready; handlers get a round with each turn of trio. While a
+  lane is on, trio's turns within `_TURNS_S` count as one.
 - What a handler raises is raised in the task that waits for it.
 """
 
@@ -43,6 +44,9 @@ _START_S = 100_000.0
 _LONGEST_WAIT_S = 3600.0
 _ROUND = 16
 """Maximum number of descriptors served before checking on trio; epoll rotates through them."""
+_TURNS_S = 0.0005
+"""A task that wakes often needs several short turns. Each round between them would cost a lane new
+leases, or leave its requests to Python."""
 
 
 class Poller(trio.abc.Clock, trio.abc.Instrument):
@@ -66,6 +70,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._from_threads: deque[Callable[[], None]] = deque()
         self._is_trios_turn = False
         self._has_polled = False
+        self._polled_at = 0.0
+        """When trio went on after the last round."""
         # A file object: a thread that ends after `close` must not write to a reused number.
         self._bell = open(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b", 0)  # noqa: SIM115
         self._watch(self._bell.fileno(), self._hear_bell)
@@ -182,12 +188,17 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         """See trio.abc.Instrument. Tasks that keep trio busy must not hold up the handlers."""
-        if self.prefers_lane and not self._has_polled:
+        if self._has_polled:
+            self._has_polled = False
+        elif self._wait != self._epoll.poll and monotonic() < self._polled_at + _TURNS_S:
+            self.serve([])
+            return
+        elif self.prefers_lane:
             self.serve([])  # As before any run, nothing that was left to do may be pending.
             self.serve(self._wait(0, _ROUND))
-        elif not self._has_polled:
+        else:
             self.serve(self._epoll.poll(0, _ROUND))
-        self._has_polled = False
+        self._polled_at = monotonic()
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
         """See trio.abc.Instrument."""

@@ -32,6 +32,11 @@ def tick_after(seconds: float) -> float:
     return round(trio.current_time() / tick_s) * tick_s + seconds
 
 
+def until_tick(seconds: float) -> float:
+    """Return the delay until `tick_after(seconds)`, for a timer of the poller."""
+    return tick_after(seconds) - trio.current_time()
+
+
 async def sleep_about(seconds: float) -> None:
     """Sleep until `tick_after(seconds)`."""
     await poller.sleep_until(tick_after(seconds))

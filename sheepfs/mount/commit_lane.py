@@ -28,6 +28,7 @@ from sheepfs.poller import Poller
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.sending import Sender
 from sheepfs.scheduler import REQUEST_COST, SMALL_COST
+from sheepfs.tasks import until_tick
 from sheepfs.volume.write_back import CONTENDED_AHEAD_COST, MOST_AHEAD
 
 TICK_S = lane.RUN_S
@@ -117,7 +118,7 @@ class CommitLane:
         self.shared.files[disk.replicator] = fh
         self._gathering.setdefault(disk.sender)
         if not self._is_ticking:
-            self._tick_later()
+            self._tick_after(TICK_S)
         return lease
 
     def _may_flush(self, handle: Handle) -> bool:
@@ -222,9 +223,9 @@ class CommitLane:
 
     # -- the timer ------------------------------------------------------------------------------
 
-    def _tick_later(self) -> None:
+    def _tick_after(self, delay_s: float) -> None:
         self._is_ticking = True
-        self._poller.call_later(TICK_S, self._tick)
+        self._poller.call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
         if self._requests.is_closed:
@@ -242,7 +243,8 @@ class CommitLane:
             del self.shared.files[replicator]
         self._is_ticking = False
         if self.shared.flights or self._slow or self._resting or self.shared.files:
-            self._tick_later()
+            # Together with the other timers, because each of them ends a run.
+            self._tick_after(until_tick(TICK_S))
 
     def _send_unflushed(self) -> None:
         """Send the writes that no flush has followed for a whole tick."""

@@ -88,6 +88,19 @@ def test_a_busy_task_holds_up_no_handler(run: Run, ready: int) -> None:
     run(main)
 
 
+def test_short_turns_of_trio_share_one_round_of_a_lane(monkeypatch):
+    now, rounds = [0.0], []
+    monkeypatch.setattr(poller, "monotonic", lambda: now[0])
+    loop = poller.Poller()
+    loop.replace_wait(loop.epoll.poll, lambda timeout_s, most: rounds.append(now[0]) or [])
+    loop.prefers_lane = True
+    for now[0] in (1, 1.0002, 1.0004, 1.0006, 1.0008):
+        loop.call_soon(lambda: rounds.append("soon"))
+        loop.before_io_wait(0)
+    loop.close()
+    assert rounds == ["soon", 1, "soon", "soon", "soon", 1.0006, "soon"]
+
+
 def test_who_waits_for_a_connection_is_told_when_it_is_closed(run: Run) -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as server:
