@@ -14,9 +14,11 @@ from sheepctl.output import answer, say
 from sheepctl.setup.drive_content import content_of
 from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
 from sheepctl.setup.enrollment import (
+    init_encrypts,
     is_init_begun,
     keep_authority,
     make_authority,
+    note_init_encrypts,
     refuse_second_cluster,
 )
 from sheepctl.setup.guard import Plan, guarded
@@ -38,6 +40,7 @@ from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import before_mount, plan_drive
 from sheepctl.setup.sealing import SAVE_THE_KEY
+from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import Address, open_session
@@ -66,11 +69,14 @@ async def cluster_init(arguments: Namespace) -> int:
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
         network=arguments.network or "",
     )  # fmt: skip
-    await guarded(arguments, partial(_plan_init, plan, address, Encryption(arguments.encrypt)))
+    encrypts = arguments.encrypt or init_encrypts()
+    if encrypts and not arguments.encrypt:
+        say("--encrypt still holds from the earlier attempt. `sheepctl leave` undoes that attempt")
+    await guarded(arguments, partial(_plan_init, plan, address, Encryption(encrypts)))
     print(where_data_goes(plan.disk))
     if not arguments.dry_run:
         TCP.use_identity(IDENTITY)
-        if arguments.encrypt:  # First, because the command cannot be run again after the next step.
+        if encrypts:  # First, because the command cannot be run again after the next step.
             async with open_session(plan) as session:
                 await ENCRYPTION.change(session, required=True)
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
@@ -82,12 +88,12 @@ async def cluster_init(arguments: Namespace) -> int:
         token = await make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(SAVE_THE_KEY)
-        if arguments.encrypt:
+        if encrypts:
             print(CONFIRM_THE_KEY)
         print(
             "Other hosts join with the line below for a day; `sheepctl cluster token` prints more."
         )
-        print(f"To that line, {'add --drive DEVICE' if arguments.encrypt else _ADD_A_DRIVE}.")
+        print(f"To that line, {'add --drive DEVICE' if encrypts else _ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
 
@@ -116,7 +122,10 @@ async def _plan_init(plan: HostPlan, address: str, encryption: Encryption) -> Pl
     get_identity = None if has_identity() else partial(make_authority, plan.cluster, address)
     use = await plan_drive(drive, DISK, await _begun_cluster(plan), encryption=encryption)
     plan = replace(plan, before_mount=before_mount(drive, use, encryption))
-    return replace(use, steps=list(steps(plan, address, get_identity, [])))
+    # Etcd gets the setting only after the last step, and a second attempt may lack the flag.
+    note = Step("note that the cluster encrypts its drives", note_init_encrypts, init_encrypts)
+    first = [note] if encryption.is_required else []
+    return replace(use, steps=[*first, *steps(plan, address, get_identity, [])])
 
 
 async def _begun_cluster(plan: HostPlan) -> str:

@@ -21,6 +21,7 @@ from sheepfs.core.errors import MALFORMED, TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
+from sheepfs.identity import files
 from sheepfs.identity.authority import DAYS, Authority, new_id
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import TOKEN, Identity, Peer, describe, is_early, read_certificate
@@ -37,6 +38,7 @@ from sheepfs.net.transport import TCP
 
 NEW = IDENTITY.parent / "authority"
 """Where a new cluster's authority is until etcd runs."""
+_ENCRYPTS = "encrypt"
 MARGIN_S = 1800.0
 """A new certificate must also suit peers whose clocks are so far behind: half its backdating."""
 RENEW_BEFORE_S = DAYS * DAY_S / 3
@@ -60,9 +62,9 @@ def _new_authority() -> Authority | None:
     return Authority.load(NEW) if is_whole else None
 
 
-def _remove(directory: Path, *files: str) -> None:
-    for file in files:
-        (directory / file).unlink(missing_ok=True)
+def _remove(directory: Path, *names: str) -> None:
+    for name in names:
+        (directory / name).unlink(missing_ok=True)
 
 
 def refuse_second_cluster(authorities: str = "") -> None:
@@ -91,6 +93,16 @@ def refuse_second_cluster(authorities: str = "") -> None:
 def is_init_begun() -> bool:
     """Return whether `sheepctl cluster init` was started here and did not finish."""
     return NEW.exists()
+
+
+def note_init_encrypts() -> None:
+    """Record --encrypt until `sheepctl cluster init` has finished, or is undone."""
+    files.write(NEW / _ENCRYPTS, b"", 0o644)
+
+
+def init_encrypts() -> bool:
+    """Return whether an unfinished `sheepctl cluster init` was given --encrypt."""
+    return (NEW / _ENCRYPTS).exists()
 
 
 def host_name() -> str:

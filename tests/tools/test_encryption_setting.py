@@ -1,0 +1,49 @@
+"""Turning encryption on. test_drive_keys.py has what needs cryptsetup."""
+
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from sheepctl.commandline.parser import build_parser, parse
+from sheepctl.commands import cluster_setup
+from sheepctl.setup import enrollment, host_plan
+from sheepctl.setup.guard import Plan
+from sheepctl.setup.steps import Step
+from sheepfs.core.errors import TerminalError
+
+HOST = "192.0.2.1"
+
+
+@pytest.mark.parametrize("flags", [["--encrypt"], []])
+def test_a_repeated_init_encrypts_if_the_interrupted_one_did(tmp_path, monkeypatch, flags):
+    def init(*more):
+        words = ["cluster", "init", HOST, *more]
+        trio.run(cluster_setup.cluster_init, parse(build_parser(words), words))
+
+    step = Step("etcd", Mock(side_effect=[TerminalError("no power"), None]))
+    setting, plan_drive = AsyncMock(), AsyncMock(return_value=Plan())
+    stand_ins = {
+        **{name: Mock() for name in ("check_host", "refuse_second_cluster", "TCP")},
+        **{name: AsyncMock() for name in ("try_to_seal", "expect_exports", "copy_to_drives")},
+        **dict.fromkeys(("open_session", "Etcd"), lambda *_, **__: nullcontext()),
+        "own_address": lambda _: HOST,
+        "has_identity": lambda: False,
+        "_ports": lambda *_: host_plan.DEFAULT_PORTS,
+        "steps": lambda *_: [step],
+        "plan_drive": plan_drive,
+        "make_token": AsyncMock(),
+        "ENCRYPTION": setting,
+    }
+    for name, stand_in in stand_ins.items():
+        monkeypatch.setattr(cluster_setup, name, stand_in)
+    monkeypatch.setattr(enrollment, "NEW", tmp_path / "authority")
+
+    init("--encrypt", "--dry-run")
+    with pytest.raises(TerminalError, match="no power"):
+        init(*flags)
+    init()
+    assert plan_drive.call_args.kwargs["encryption"].is_required == bool(flags)
+    assert setting.change.called == bool(flags)
+    assert not enrollment.init_encrypts()
