@@ -6,12 +6,17 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
+from fakes.sheepctl_bench import CLUSTER
+from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser, parse
-from sheepctl.commands import cluster_setup
+from sheepctl.commands import cluster, cluster_setup
 from sheepctl.setup import enrollment, host_plan
 from sheepctl.setup.guard import Plan
 from sheepctl.setup.steps import Step
+from sheepfs.api.session import Session
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import TerminalError
+from sheepfs.core.records import NodeRecord
 
 HOST = "192.0.2.1"
 
@@ -47,3 +52,26 @@ def test_a_repeated_init_encrypts_if_the_interrupted_one_did(tmp_path, monkeypat
     assert plan_drive.call_args.kwargs["encryption"].is_required == bool(flags)
     assert setting.change.called == bool(flags)
     assert not enrollment.init_encrypts()
+
+
+def test_encryption_stays_off_while_a_node_has_an_older_release(sheepctl, monkeypatch):
+    def start(node, encryption):
+        place = NodeRecord(node, "", host=f"host{node}", encryption=encryption)
+        sheepctl.put(KEYS.place(node), place.encode())
+
+    monkeypatch.setattr(Session, "reports", AsyncMock(return_value={}))
+    monkeypatch.setattr(cluster, "_require_encryption", turn_on := AsyncMock())
+    nodes = {n: Node(n, NodeState.DOWN, f"{HOST}:700{n}", n, f"host{n}", 1.0) for n in (1, 2, 3)}
+    sheepctl.put(KEYS.map, ClusterMap(1, CLUSTER, nodes).encoded)
+    start(1, "none")
+    start(2, "")
+    start(4, "")  # It was removed.
+    before = sheepctl.server.revision
+    assert "runs node 2 on host2, node 3, and" in sheepctl.bad(
+        1, "cluster security --encrypt --open"
+    )
+    assert (turn_on.called, sheepctl.server.revision) == (False, before)
+    start(2, "none")
+    start(3, "none")
+    sheepctl.good("cluster security --encrypt")
+    assert turn_on.called

@@ -69,6 +69,11 @@ async def cluster_security(arguments: Namespace) -> int:
                 "certificates are still optional, because these programs would be shut out:"
                 f" {'; '.join(strangers)}. --force does it anyway"
             )
+        if arguments.encrypt and not (await ENCRYPTION.get(session)).required:
+            # Imported late: the cryptography library is slow to load.
+            from sheepctl.setup.drive_sealing import refuse_older_hosts
+
+            await refuse_older_hosts(session)
         if arguments.limit_etcd:
             await _limit_etcd(session, statuses, is_forced=arguments.force)
         changes = {"required": arguments.require} if arguments.require or arguments.open else {}

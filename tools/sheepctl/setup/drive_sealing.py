@@ -24,6 +24,7 @@ from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
 from sheepfs.core.security_records import UNMANAGED, EncryptionRecord
 from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.metadata.older_programs import name_some
 from sheepfs.metadata.secret_records import NoKeyError
 from sheepfs.metadata.transactions import Draft
 
@@ -71,6 +72,19 @@ async def _keyring(session: Session, setting: EncryptionRecord) -> Keyring:
         raise UsageError(_NO_KEY)
     known = await secrets.read_all(session.keys.former_keys, lambda k: ClusterKey.parse(k.decode()))
     return Keyring(session.config.cluster, current, known, setting.saved_key)
+
+
+async def refuse_older_hosts(session: Session) -> None:
+    """Raise TerminalError if a storage host would ignore the setting, and format plain drives."""
+    places = {place.id: place for place in await session.catalog.places.all()}
+    # By each node's last start, so a host that is switched off counts too.
+    known = (places.get(n, NodeRecord(n, "")) for n in sorted((await session.cluster_map()).nodes))
+    if older := [f"node {p.id}{p.host and f' on {p.host}'}" for p in known if not p.encryption]:
+        raise TerminalError(
+            f"encryption stays off, because an older version runs {name_some(older)}, and would not"
+            " encrypt new drives. Upgrade there and run `sheepctl host restart`, or remove a node"
+            " that is gone for good"
+        )
 
 
 async def note_key(
