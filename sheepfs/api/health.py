@@ -196,6 +196,11 @@ async def _with_encryption(session: Session, facts: Facts) -> Facts:
     with suppress(ProtocolError):  # An unreadable record must not hide the other findings.
         if (setting := await ENCRYPTION.get(session)).is_used:
             places = {place.id: place for place in await session.catalog.places.all()}
+            # An older sheepctl replaces the key without noting that in the setting.
+            if session.catalog.secrets.may_hold_key:
+                setting = replace(
+                    setting, key=await session.catalog.secrets.key_id() or setting.key
+                )
             return replace(facts, encryption=setting, places=places)
     return facts
 

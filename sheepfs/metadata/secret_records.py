@@ -131,6 +131,10 @@ class Secrets:
         """Return the cluster key; None if the secrets are plain."""
         return await self._key(await self._snapshot())
 
+    async def key_id(self) -> str:
+        """Return the id of the cluster key, without fetching the key; empty if there is none."""
+        return (await self._records.get(self._keys.seal, SealRecord) or SealRecord()).key_id
+
     async def install(self, key: ClusterKey, exported: Mapping[str, bytes] | None = None) -> None:
         """Give this identity a saved key, or a cluster without a key its first. Idempotent.
 

@@ -12,8 +12,11 @@ from pathlib import Path
 import pytest
 from metadata.secret_site import KEYS, make_site
 
+from fakes.health_facts import facts
 from sheepctl.setup import crypttab, drive_keys, drive_sealing, encrypted_drives, luks, sealing
 from sheepctl.setup.drive_keys import Keyring, LockedError
+from sheepfs.api import health
+from sheepfs.api.checks.encryption import check_encryption
 from sheepfs.api.settings import ENCRYPTION
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
@@ -235,6 +238,20 @@ async def test_the_cluster_opens_a_drive_that_has_missed_two_rotations(site, dri
     await drive_sealing.read_encryption(site.session("host2"), None)
     assert key_of(drive) == DRIVE_KEY
     assert not any(b"SHEEPFS-KEY" in kv.value for kv in site.server.keys.values())
+
+
+async def test_health_sees_at_once_that_an_older_release_has_replaced_the_key(site):
+    async def findings():
+        known = await health._with_encryption(site.session("host2"), facts())
+        return {each.code for each in check_encryption(known)} - {"drive-encryption-unknown"}
+
+    session = site.session("host1")
+    first = await session.catalog.secrets.key()
+    await drive_sealing.note_key(session, requires=True, saved=first)
+    await drive_sealing.seal_drives(session)
+    assert not await findings()
+    await session.catalog.secrets.change_key(first, ClusterKey.generate(2))
+    assert await findings() == {"cluster-key-unsaved", "drive-key-unsealed"}
 
 
 async def test_a_drive_that_cannot_be_sealed_is_reported(site, drive):
