@@ -270,3 +270,16 @@ async def test_the_sandboxed_upkeep_passes_over_a_drive_with_a_passphrase(site, 
     drive.unlink()
     assert not await drive_sealing.seal_drives(session)
     assert [*(await ENCRYPTION.get(session)).drives.values()] == ["unmanaged"]
+
+
+@pytest.mark.parametrize("die", [Path.unlink, lambda path: path.write_bytes(b"")])
+async def test_an_unreadable_drive_fails_the_upkeep_only_while_its_node_runs(site, drive, die):
+    session = site.session("host1")
+    await drive_sealing.note_key(session, requires=True)
+    await drive_sealing.seal_drives(session)
+    before = await ENCRYPTION.get(session)
+    die(drive)
+    assert not await drive_sealing.seal_drives(session)
+    assert await ENCRYPTION.get(session) == before
+    site.write({KEYS.alive_node(1): b"{}"})
+    assert [*await drive_sealing.seal_drives(session)] == [1]

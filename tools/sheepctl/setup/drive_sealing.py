@@ -53,6 +53,10 @@ class Encryption:
     problem: str = ""
 
 
+class _UnreadableError(TerminalError):
+    """A drive's mapping is open, but the drive itself is gone or does not answer."""
+
+
 async def read_encryption(session: Session, drive: Path | None) -> Encryption:
     """Read the setting, and let this process open the cluster's drives. Changes no setting."""
     setting = await ENCRYPTION.get(session)
@@ -143,19 +147,37 @@ async def seal_drives(session: Session) -> dict[int, str]:
             if key_id := _seal(here[place.encryption], place, keyring, setting.required):
                 sealed[place.encryption] = key_id
         except SheepError as error:
+            # A dead drive's mapping stays open until its node is removed. Health reports that node.
+            if isinstance(error, _UnreadableError) and not await _runs(session, place.id):
+                continue
             sealed[place.encryption], failures[place.id] = "", str(error)
     gone = {place.encryption for place in places} - {place.encryption for place in current}
     await _record(session, sealed, gone)
     return failures
 
 
+async def _runs(session: Session, node: int) -> bool:
+    # Not by the map: if the only node has died, no leader marks it as down.
+    return await session.store.get(session.keys.alive_node(node)) is not None
+
+
+def _header_of(device: Path, place: NodeRecord) -> luks.Header:
+    if not device.exists():
+        raise _UnreadableError(f"{device} is out of reach: run `sheepctl host upkeep` as root")
+    try:
+        header = luks.read_header(device)
+    except TerminalError as error:
+        raise _UnreadableError(str(error)) from error
+    if header.uuid.replace("-", "") != place.encryption:
+        raise _UnreadableError(f"{device} is another drive now")
+    return header
+
+
 def _seal(device: Path, place: NodeRecord, keyring: Keyring, adopts: bool) -> str:
     """Return what `EncryptionRecord.drives` is to say of a drive; empty for nothing."""
     if place.mount_point != place.directory:  # Such as the system's own drive.
         return UNMANAGED if adopts else ""
-    if not device.exists():
-        raise TerminalError(f"{device} is out of reach: run `sheepctl host upkeep` as root")
-    header = luks.read_header(device)
+    header = _header_of(device, place)
     if not encrypted_drives.is_ours(header):
         line = crypttab.line_of(header.uuid)
         if not (adopts and line and line.key_file):
