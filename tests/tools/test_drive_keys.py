@@ -8,12 +8,21 @@ import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from metadata.secret_site import KEYS, make_site
 
 from fakes.health_facts import facts
-from sheepctl.setup import crypttab, drive_keys, drive_sealing, encrypted_drives, luks, sealing
+from sheepctl.setup import (
+    crypttab,
+    devices,
+    drive_keys,
+    drive_sealing,
+    encrypted_drives,
+    luks,
+    sealing,
+)
 from sheepctl.setup.drive_keys import Keyring, LockedError
 from sheepfs.api import health
 from sheepfs.api.checks.encryption import check_encryption
@@ -171,6 +180,20 @@ def test_an_interrupted_overwrite_is_taken_up_again(drive, monkeypatch):
         encrypted_drives.encrypt(drive, luks.read_header(drive), BEFORE)
     assert b"plain data" not in drive.read_bytes()
     assert luks.read_header(drive).subsystem == encrypted_drives.UNFINISHED
+
+
+def test_data_between_the_samples_is_overwritten_and_blank_space_is_not(drive, monkeypatch):
+    monkeypatch.setattr(devices, "SAMPLES", 2)
+    monkeypatch.setattr(devices, "EDGE_BYTES", 4096)
+    monkeypatch.setattr(encrypted_drives, "_PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(luks, "open_as", Mock(side_effect=KeyboardInterrupt))
+    # Across two pieces, on a drive that ends with a short piece of ones.
+    blank, last = bytes((17 << 20) - 5), b"\xff" * 4096
+    drive.write_bytes((blank + b"plain data").ljust(20 << 20, b"\0") + last)
+    assert devices.formatting(drive).is_harmless
+    with pytest.raises(KeyboardInterrupt):
+        encrypted_drives.encrypt(drive, None, None)
+    assert drive.read_bytes()[16 << 20 :] == bytes(4 << 20) + last
 
 
 def test_crypttab_keeps_the_lines_of_others(drive):

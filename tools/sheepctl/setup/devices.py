@@ -81,13 +81,18 @@ def formatting(device: Path) -> Erasure:
     return replace(named, what="it has DATA of an unknown kind, which will be erased")
 
 
-def is_blank(device: Path) -> bool:
-    """Return whether samples from all over a device show no data. Raises UsageError."""
+def looks_blank(device: Path, start_bytes: int) -> bool:
+    """Return whether samples from an offset to a device's end show no data. Raises UsageError."""
     try:
         with device.open("rb") as file:
-            return _is_blank(file.fileno(), file.seek(0, os.SEEK_END))
+            return _is_blank(file.fileno(), file.seek(0, os.SEEK_END), start_bytes)
     except OSError as error:
         raise UsageError(f"cannot read {device}: {error.strerror}") from error
+
+
+def has_no_data(piece: bytes) -> bool:
+    """Return whether bytes are as on a new drive. Some new SSDs read as all ones."""
+    return piece == bytes(len(piece)) or piece == b"\xff" * len(piece)
 
 
 def _cleared_format(fd: int, size_bytes: int) -> str:
@@ -105,12 +110,11 @@ def _cleared_format(fd: int, size_bytes: int) -> str:
     return ""
 
 
-def _is_blank(fd: int, size_bytes: int) -> bool:
+def _is_blank(fd: int, end_bytes: int, start_bytes: int = 0) -> bool:
+    size_bytes = end_bytes - start_bytes
     ranges = [(0, EDGE_BYTES), (max(0, size_bytes - EDGE_BYTES), EDGE_BYTES)]
     ranges += [(size_bytes * n // SAMPLES, SAMPLE_BYTES) for n in range(SAMPLES)]
-    pieces = (os.pread(fd, length, offset) for offset, length in ranges)
-    # Some new SSDs read as all ones.
-    return all(piece in (bytes(len(piece)), b"\xff" * len(piece)) for piece in pieces)
+    return all(has_no_data(os.pread(fd, length, start_bytes + at)) for at, length in ranges)
 
 
 def describe(device: Path) -> str:

@@ -4,6 +4,7 @@ Always holds:
 - A new header is marked as unfinished until the drive has its file system. An unfinished drive is
   never mounted, so it can always be made anew. A finished header is never overwritten.
 - A drive has its key file, and the sealed copies if the cluster has a key, before it has data.
+- A header is finished only after each byte behind it was overwritten, or read and found blank.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import re
 import secrets
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
@@ -40,7 +41,7 @@ ReadWritePaths=-/etc/sheepfs/drive-keys -/run/cryptsetup
 _PREFIX = "sheepfs-"
 _OWN_NAME = re.compile(_PREFIX + r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """The prefix alone is not enough: an administrator may call a mapping `sheepfs-1`."""
-_ZEROS_BYTES = 8 << 20
+_PIECE_BYTES = 8 << 20
 
 
 def check_host() -> None:
@@ -106,9 +107,9 @@ def refuse_administrators(device: Path, header: luks.Header) -> None:
             )
 
 
-def must_overwrite(device: Path, header: luks.Header | None) -> bool:
-    """Return whether a drive that is to be encrypted may have plain data. Raises UsageError."""
-    return header.subsystem == UNWIPED if header else not devices.is_blank(device)
+def may_have_plain_data(header: luks.Header | None) -> bool:
+    """Return whether a drive that is to be encrypted, and has this header, needs `overwrite`."""
+    return header is None or header.subsystem == UNWIPED
 
 
 def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -> None:
@@ -122,7 +123,7 @@ def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -
         raise TerminalError(f"{device} is encrypted already, and is left as it is")
     if former:
         luks.close(name_of(former))
-    overwrites = must_overwrite(device, former)
+    overwrites = may_have_plain_data(former)
     uuid, key = str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
     luks.create(device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
     header = luks.read_header(device)
@@ -139,21 +140,39 @@ def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -
 
 
 def overwrite(device: Path, start_bytes: int) -> None:
-    """Write zeros from an offset to a device's end. A discard might leave the data readable."""
+    """Leave no data from an offset to a device's end. A discard might leave it readable.
+
+    Samples only choose the cheaper way. A drive that looks blank is read whole, and is written only
+    where it has data, which spares an SSD and keeps a thin volume thin. Raises SheepError.
+    """
+    reads_first = devices.looks_blank(device, start_bytes)
+    title = f"{'checking' if reads_first else 'overwriting'} {device}"
     try:
-        with open(os.open(device, os.O_WRONLY | os.O_EXCL), "wb", buffering=0) as file:
-            end, zeros = file.seek(0, os.SEEK_END), memoryview(bytes(_ZEROS_BYTES))
-            with progress(f"overwriting {device}", end - start_bytes) as moved:
-                at = file.seek(start_bytes)
-                while at < end:
-                    count = file.write(zeros[: end - at])
-                    # Terabytes of dirty pages would slow the VMs on this host down.
-                    os.fdatasync(file.fileno())
-                    os.posix_fadvise(file.fileno(), at, count, os.POSIX_FADV_DONTNEED)
-                    at += count
+        with open(os.open(device, os.O_RDWR | os.O_EXCL), "r+b", buffering=0) as file:
+            fd, end = file.fileno(), file.seek(0, os.SEEK_END)
+            with progress(title, end - start_bytes) as moved:
+                for at in range(start_bytes, end, _PIECE_BYTES):
+                    count = min(_PIECE_BYTES, end - at)
+                    if not (reads_first and _is_blank(fd, at, count)):
+                        _write_zeros(fd, at, count)
+                    os.posix_fadvise(fd, at, count, os.POSIX_FADV_DONTNEED)
                     moved(count)
     except OSError as error:
         raise TerminalError(f"cannot overwrite {device}: {error.strerror}") from error
+
+
+def _is_blank(fd: int, at: int, count: int) -> bool:
+    with suppress(OSError):  # A sector that cannot be read may have data. A write replaces it.
+        piece = os.pread(fd, count, at)
+        return len(piece) == count and devices.has_no_data(piece)
+    return False
+
+
+def _write_zeros(fd: int, at: int, count: int) -> None:
+    end = at + count
+    while at < end:
+        at += os.pwrite(fd, bytes(end - at), at)
+    os.fdatasync(fd)  # Terabytes of dirty pages would slow the VMs on this host down.
 
 
 @contextmanager

@@ -118,8 +118,11 @@ def plan_encryption(
     erasure = replace(devices.formatting(drive), what=what, is_harmless=is_harmless)
     _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
     note = "It will be encrypted."
-    if encrypted_drives.must_overwrite(drive, host_plan.header_of(drive)):
-        note = "It will be overwritten with zeros, which can take hours, and then be encrypted."
+    if encrypted_drives.may_have_plain_data(host_plan.header_of(drive)):
+        note = (
+            "All of it will be checked or overwritten with zeros, which can take hours. Then it"
+            " will be encrypted."
+        )
     refusals = _other_files(drive) if host_plan.is_formatted(drive) else []
     refusals += [f"no drive can be encrypted: {encryption.problem}"] if encryption.problem else []
     return Plan(erases=[erasure], notes=[note], refusals=refusals, asks_at_terminal=True)
