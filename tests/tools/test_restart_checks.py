@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import time
 from argparse import Namespace
+from functools import partial
 from itertools import count
 
 import pytest
@@ -14,6 +15,7 @@ from sheepctl.commands import host_restart
 from sheepctl.setup import running_programs
 from sheepctl.setup.restart_check import BLOCKING, blocking
 from sheepctl.setup.running_programs import ETCD, Program, is_outdated
+from sheepctl.setup.steps import exclusively
 from sheepfs.api.checks.codes import CODES
 from sheepfs.api.checks.finding import finding
 from sheepfs.core.errors import TerminalError
@@ -58,22 +60,40 @@ def test_only_findings_that_make_a_restart_risky_hold_it_up():
     assert held_up_by("too-few-nodes", "groups-degraded", "node-down") == ["node-down"]
 
 
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    """`host restart --timeout 30` on a host that takes no turns."""
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(host_restart, "LOCK", tmp_path / "lock")
+    monkeypatch.setattr(host_restart, "fatal_mistakes", list)
+    monkeypatch.setattr(host_restart, "_role", lambda: Role.MONITOR)
+    arguments = Namespace(dry_run=False, all=False, timeout=30, json=False)
+    return partial(host_restart.host_restart, arguments)
+
+
+async def test_the_timeout_limits_the_wait_for_another_restart_on_this_host(
+    command, monkeypatch, autojump_clock
+):
+    monkeypatch.setattr(running_programs, "is_installing", lambda: False)
+    monkeypatch.setattr(running_programs, "programs", lambda _: [])
+    with exclusively(host_restart.LOCK), pytest.raises(TerminalError, match="another restart"):
+        await command()
+    assert trio.current_time() == 30
+    assert await command() == 0
+
+
 async def test_a_monitor_waits_for_apt_and_checks_that_its_services_stay_up(
-    tmp_path, monkeypatch, autojump_clock
+    command, monkeypatch, autojump_clock
 ):
     unit, pids, restarts = "sheepfs-console.service", count(1), []
 
     async def restart(units):
         restarts.append(trio.current_time())
 
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(host_restart, "LOCK", tmp_path / "lock")
-    monkeypatch.setattr(host_restart, "fatal_mistakes", list)
-    monkeypatch.setattr(host_restart, "_role", lambda: Role.MONITOR)
     monkeypatch.setattr(running_programs, "is_installing", lambda: trio.current_time() < 20)
     monkeypatch.setattr(running_programs, "programs", lambda _: [Program(unit, next(pids))])
     monkeypatch.setattr(running_programs, "is_outdated", lambda _: not restarts)
     monkeypatch.setattr(running_programs, "restart", restart)
     with pytest.raises(TerminalError, match=f"{unit} does not stay up"):
-        await host_restart.host_restart(Namespace(dry_run=False, all=False, timeout=30, json=False))
+        await command()
     assert restarts == [20]

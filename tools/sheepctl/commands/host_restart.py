@@ -28,7 +28,7 @@ from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.running_programs import ETCD, NODES, STAGES
-from sheepctl.setup.steps import exclusively
+from sheepctl.setup.steps import lock_file, try_to_lock
 from sheepfs import __version__
 from sheepfs.api.checks.finding import some
 from sheepfs.api.session import Session, open_session
@@ -61,7 +61,8 @@ async def host_restart(arguments: Namespace) -> int:
         return answer(arguments, {"version": __version__, "units": units}, *lines)
     if mistakes := fatal_mistakes():
         raise UsageError(f"nothing was restarted, because a setting is wrong: {mistakes[0]}")
-    with exclusively(LOCK):
+    with lock_file(LOCK) as lock:
+        await _wait("another restart to end", partial(_other_restart, lock), arguments.timeout)
         if _role() is Role.MONITOR:
             units, lines = await _restart_without_turn(arguments), list[str]()
         else:
@@ -265,6 +266,13 @@ def _due(stage: Sequence[str], everything: bool) -> list[str]:
 
 def _all_due(everything: bool) -> list[str]:
     return [unit for stage in STAGES for unit in _due(stage, everything)]
+
+
+async def _other_restart(lock: int) -> str:
+    """Take this host's lock, or say who has it."""
+    if try_to_lock(lock):
+        return ""
+    return "`sheepctl host restart` or sheepfs-restart.service is running here"
 
 
 async def _installation() -> str:

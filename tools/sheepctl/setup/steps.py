@@ -69,20 +69,33 @@ def exclusively(path: Path | None = None) -> Iterator[None]:
 
     `path` names another lock than the one for that purpose. Raises TerminalError.
     """
-    path = path or LOCK
+    with lock_file(path or LOCK) as lock:
+        if not try_to_lock(lock):
+            note("waiting for another sheepctl command that changes this host")
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def lock_file(path: Path) -> Iterator[int]:
+    """Yield a descriptor for `try_to_lock`. The lock ends with the block. Raises TerminalError."""
     try:
         lock = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise TerminalError(f"cannot open {path}: {error.strerror}") from error
     try:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            note("waiting for another sheepctl command that changes this host")
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+        yield lock
     finally:
         os.close(lock)
+
+
+def try_to_lock(lock: int) -> bool:
+    """Take a lock without waiting. False: another command has it."""
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def run(*command: str | Path, **environment: str) -> str:
