@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import time
 from argparse import Namespace
+from contextlib import nullcontext
 from functools import partial
 from itertools import count
 
@@ -20,6 +21,10 @@ from sheepfs.api.checks.codes import CODES
 from sheepfs.api.checks.finding import finding
 from sheepfs.core.errors import TerminalError
 from sheepfs.identity.roles import Role
+from sheepfs.mount import keeper, mountpoint
+
+MOUNT = Program(r"sheepfs-mount@mnt-my\x2dvdis.service", 20)
+WORKER = "/mnt/my-vdis.sheepfs-workers/1"
 
 
 def test_a_program_is_outdated_once_its_file_is_replaced(tmp_path):
@@ -97,3 +102,36 @@ async def test_a_monitor_waits_for_apt_and_checks_that_its_services_stay_up(
     with pytest.raises(TerminalError, match=f"{unit} does not stay up"):
         await command()
     assert restarts == [20]
+
+
+@pytest.fixture
+def servers(tmp_path, monkeypatch):
+    """The process of each mount, by path. A pid is also its time of start, and 10 is outdated."""
+    servers = {"/mnt/my-vdis": MOUNT.pid, WORKER: 10, "/mnt/other.sheepfs-workers/1": 10}
+    for pid in (10, 15, 20, 30):
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / f"{pid}/stat").write_text(f"{pid} (sheepfs) {'0 ' * 19}{pid}")
+    monkeypatch.setattr(running_programs, "_process", lambda pid: tmp_path / str(pid))
+    monkeypatch.setattr(running_programs, "_uses_deleted_code", lambda path: path.name == "10")
+    monkeypatch.setattr(running_programs, "_predates_source", lambda _: False)
+    monkeypatch.setattr(running_programs, "programs", lambda _: [MOUNT])
+    monkeypatch.setattr(mountpoint, "connections", lambda: {path: path for path in servers})
+    monkeypatch.setattr(keeper, "journal_of", lambda path: nullcontext(servers[path]))
+    monkeypatch.setattr(keeper, "server", lambda journal: journal)
+    return servers
+
+
+def test_a_mount_is_outdated_while_one_of_its_own_workers_is(servers):
+    assert is_outdated(MOUNT)
+    servers[WORKER] = 30
+    assert not is_outdated(MOUNT)
+
+
+@pytest.mark.parametrize(
+    "pid", [10, 15, 0, None, 99], ids=["outdated", "older", "unserved", "no keeper", "ended"]
+)
+async def test_a_restart_is_done_only_when_the_workers_are_new(servers, autojump_clock, pid):
+    servers[WORKER] = pid
+    assert f"{WORKER} is not replaced" in await host_restart._look_twice([MOUNT.unit])
+    servers[WORKER] = 30
+    assert not await host_restart._look_twice([MOUNT.unit])

@@ -27,7 +27,7 @@ from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.running_programs import ETCD, NODES, STAGES
+from sheepctl.setup.running_programs import ETCD, NODES, STAGES, Program
 from sheepctl.setup.steps import lock_file, try_to_lock
 from sheepfs import __version__
 from sheepfs.api.checks.finding import some
@@ -253,6 +253,8 @@ async def _look_twice(units: Sequence[str], other_trouble: Obstacle | None = Non
                 return f"{unit} does not run (see journalctl -u '{unit}')"
             if pid != first.setdefault(unit, pid):
                 return f"{unit} does not stay up (see journalctl -u '{unit}')"
+            if worker := running_programs.lagging_worker(Program(unit, pid)):
+                return f"the worker {worker} is not replaced (see journalctl -u '{unit}')"
         if other_trouble and (found := await other_trouble()):
             return found
     return ""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Sequence
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,14 +16,16 @@ import sheepfs
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.steps import run
 from sheepfs.core.errors import TerminalError
+from sheepfs.mount import keeper, mountpoint, worker_paths
 
 ETCD = "etcd.service"
 NODES = "sheepfs-storaged@*.service"
+MOUNTS = "sheepfs-mount@*.service"
 _SERVICES = ("follow", "scheduler", "alerts", "console", "ebs", "csi")
 STAGES = (
     (ETCD,),
     (NODES,),
-    ("sheepfs-mount@*.service",),
+    (MOUNTS,),
     tuple(f"sheepfs-{name}.service" for name in _SERVICES),
 )
 """Patterns of units, in the order of their restart. Each stage needs those before it."""
@@ -59,15 +63,57 @@ def programs(patterns: Sequence[str]) -> list[Program]:
 def is_outdated(program: Program) -> bool:
     """Return whether a running program's code has been replaced. Raises TerminalError.
 
-    Only the main process counts, since a mount's keeper outlives every restart.
+    A mount's workers count. Its keepers do not, since they outlive every restart.
     """
-    process = Path(f"/proc/{program.pid}")
+    pids = program.pid, *filter(None, _workers_of(program.unit).values())
+    return any(_runs_replaced_code(program.unit, pid) for pid in pids)
+
+
+def lagging_worker(program: Program) -> str:
+    """Return the path of a worker that a restarted mount has not replaced yet; empty if none.
+
+    A mount reports that it is ready even if a worker has kept its old process.
+    """
+    for path, pid in _workers_of(program.unit).items():
+        try:
+            if not pid or _start_ticks(_process(pid)) < _start_ticks(_process(program.pid)):
+                return path
+        except (FileNotFoundError, ProcessLookupError):
+            return path  # One of the two has just ended, so look again.
+    return ""
+
+
+def _workers_of(unit: str) -> dict[str, int]:
+    """Return the process of each worker of a mount, by its path; 0 if none is known."""
+    if not fnmatch(unit, MOUNTS):
+        return {}
+    front, found = _mount_point_of(unit), {}
+    for path, connection in sorted(mountpoint.connections().items()):
+        if path != front and worker_paths.front_of(path) == front:
+            with keeper.journal_of(connection) as journal:
+                found[path] = 0 if journal is None else keeper.server(journal)
+    return found
+
+
+def _mount_point_of(unit: str) -> str:
+    """Source: systemd.unit(5), "String escaping for inclusion in unit names"."""
+    escaped = unit.removesuffix(".service").partition("@")[2].replace("-", "/").encode()
+    plain = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped)
+    return f"/{os.fsdecode(plain)}"
+
+
+def _process(pid: int) -> Path:
+    return Path(f"/proc/{pid}")
+
+
+def _runs_replaced_code(unit: str, pid: int) -> bool:
+    process = _process(pid)
     try:
-        return _uses_deleted_code(process) or (program.unit != ETCD and _predates_source(process))
+        return _uses_deleted_code(process) or (unit != ETCD and _predates_source(process))
     except (FileNotFoundError, ProcessLookupError):
         return False  # It has just ended, and its successor gets the installed code.
     except OSError as error:
-        raise TerminalError(f"cannot inspect {program.unit}: {error.strerror}") from error
+        raise TerminalError(f"cannot inspect {unit}: {error.strerror}") from error
 
 
 def _uses_deleted_code(process: Path) -> bool:
@@ -80,12 +126,16 @@ def _uses_deleted_code(process: Path) -> bool:
 
 def _predates_source(process: Path) -> bool:
     """This finds an upgrade by pip, which may replace nothing but Python files."""
-    # Source: proc(5), field 22 of stat: clock ticks from the boot to the process's start.
-    ticks = int((process / "stat").read_text().rpartition(")")[2].split()[19])
+    ticks = _start_ticks(process)
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     installed_s_ago = time.time() - (_INSTALLATION / "version.py").stat().st_ctime
     # A time in the future comes from a wrong clock, and no restart would catch up with it.
     return 0 <= installed_s_ago < age_s
+
+
+def _start_ticks(process: Path) -> int:
+    """Return the ticks from the boot to a process's start. Source: proc(5), stat, field 22."""
+    return int((process / "stat").read_text().rpartition(")")[2].split()[19])
 
 
 def is_installing() -> bool:
