@@ -76,6 +76,16 @@ def test_an_fsync_fails_if_the_worker_stays_away() -> None:
             await read.fsync()
 
 
+def test_the_fsync_of_a_vm_that_has_not_written_yet_needs_no_etcd() -> None:
+    @after_a_write()
+    async def story(writer, written, read) -> None:
+        unwritten = await read.mount.open(DISK)
+        writer.world.etcd.is_down = True
+        with trio.fail_after(1):
+            await unwritten.fsync()
+        writer.world.etcd.elect()
+
+
 @pytest.mark.parametrize("name", ["b:2:/mnt.sheepfs-workers/1", "a:2:/other"])
 def test_an_fsync_does_not_wait_for_another_mount(name) -> None:
     @after_a_write(name)
