@@ -165,7 +165,8 @@ class Trust:
             log.debug("%s may be fetched although it is deleted: %s", describe_oid(oid), error)
             return
         # A newer copy survives this DELETE on the sync members, so this node needs it too.
-        if version <= header.prev and not local.store.has(oid):
+        # The member that was asked may still lack a write that another one has confirmed.
+        if max(version, join.missed.get(oid, 0)) <= header.prev and not local.store.has(oid):
             join.resynced(oid)
 
 

@@ -264,6 +264,29 @@ async def test_a_delete_of_an_older_version_does_not_keep_an_object_away(tmp_pat
         assert away.joiner.store.get(oid(0)).version == 3
 
 
+async def test_a_repeated_delete_does_not_cancel_a_later_write_that_was_missed(
+    tmp_path, monkeypatch
+):
+    async def delete_and_ask(*request):
+        monkeypatch.setattr(Batch, "_ask", ask)
+        replica = away.joiner.replica
+        # Another member has confirmed this version, which reaches the source only afterwards.
+        replica.local.joins.of(oid(0)).miss(oid(0), 4)
+        await delete_on_joiner(away, 2)
+        await wait_until(lambda: not replica.requests.is_held(oid(0)))
+        for number in range(2):
+            await away.write(oid(0), number, noise(1, "again"))
+        return await ask(*request)
+
+    ask = Batch._ask
+    monkeypatch.setattr(Batch, "_ask", delete_and_ask)
+    async with absence(tmp_path) as away:
+        await away.create(1)
+        await away.write(oid(0), 0, noise(1))
+        await away.rejoin()
+        assert away.joiner.store.get(oid(0)).version == 4
+
+
 async def test_a_base_that_arrives_after_its_heir_shares_the_blocks(tmp_path):
     async with absence(tmp_path) as away:
         await away.create(1)
