@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sheepfs.core.traffic import Traffic
-from sheepfs.scheduler import SMALL_COST, Lane, Party, Scheduler
+from sheepfs.scheduler import SMALL_COST, WRITE_WINDOW, Lane, Party, Scheduler
 
 LARGE = 32 << 10
 """Reads and writes of more bytes have lanes of their own. Such writes are never batched."""
@@ -26,6 +26,7 @@ class Lanes:
         self.reads = Lane(scheduler, party)
         self.large_reads = Lane(scheduler, party)
         self.writes = Lane(scheduler, party)
+        self.writes.limit = WRITE_WINDOW
         self.large_writes = Lane(scheduler, party)
         self.discards = Lane(scheduler, party)
 

@@ -27,7 +27,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
-from sheepfs.scheduler import NARROW_WINDOW, REQUEST_COST
+from sheepfs.scheduler import REQUEST_COST, WRITE_WINDOW
 from sheepfs.volume.cacheable import LARGEST as LARGEST
 from sheepfs.volume.cacheable import cacheable
 from sheepfs.volume.first_writes import FirstWrites
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 MOST_AHEAD = 192
 MOST_AHEAD_BYTES = 4 << 20
 """Up to so many incomplete writes of a VDI are acknowledged. A flush waits for them."""
-CONTENDED_AHEAD_COST = NARROW_WINDOW * 3 // 4
+CONTENDED_AHEAD_COST = WRITE_WINDOW
 """The same while disks compete. The scheduler counts a write only until it is acknowledged."""
 _WRITE = int(Op.WRITE)
 _Row = tuple[int, ObjectState, int, Buffer]

@@ -48,8 +48,8 @@ _KEY_BYTES = KEY.size + 8
 """What a key takes in an append, with its own length and that of its value."""
 _MOST_RUNS = 4
 """Each direct write costs a flush of the drive's cache: more than so many share a sync instead."""
-_WORTH_AN_APPEND = 48
-"""Blocks. Fewer hardly delay the flush that finds them in the open append."""
+_WORTH_AN_APPEND = 128
+"""Blocks. A flush logs fewer with its own rows sooner than it could wait for their own append."""
 _forget = kernels.pick(block_writes.forget)
 _NOTHING = Effects()
 """The open append while it is empty: its first draft takes its place."""
