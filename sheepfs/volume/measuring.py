@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -148,7 +149,7 @@ async def _ask(
     cluster_map = router.map
     for node in cluster_map.nodes.values():
         if node.state is not NodeState.DOWN:
-            is_stale = _staleness(cluster_map, node.id)
+            is_stale = partial(_is_stale, cluster_map, node.id)
             try:
                 async for records in usage_of(router, node.id, layers):
                     _take(records, pages, blocks, is_stale)
@@ -157,18 +158,12 @@ async def _ask(
     return have_answered
 
 
-def _staleness(cluster_map: ClusterMap, node: int) -> Callable[[int], bool]:
-    """Return a test for the objects that a node is resyncing: it may have missed a discard."""
-    if cluster_map.nodes[node].state is not NodeState.RECOVERING:
-        return lambda oid: False
-
-    def is_stale(oid: int) -> bool:
-        if pool_of(oid) not in cluster_map.pools:
-            return False
-        pool, pg = cluster_map.place(oid)
-        return node in cluster_map.pools[pool][pg].joining
-
-    return is_stale
+def _is_stale(cluster_map: ClusterMap, node: int, oid: int) -> bool:
+    """Return whether a node may have missed a discard: it is resyncing, or has left the group."""
+    if pool_of(oid) not in cluster_map.pools:
+        return False
+    pool, pg = cluster_map.place(oid)
+    return node not in cluster_map.pools[pool][pg].sync
 
 
 def _untold_layers(page: array[int], blocks: array[int]) -> set[int]:
@@ -187,8 +182,8 @@ def _take(
     for oid, _, _, count in USAGE.iter_unpack(records):
         number, entry = divmod(index_of(oid), MAP_ENTRIES_PER_BLOCK)
         page = pages.get(number)
-        if page is None or page[entry] != layer_of(oid) or is_map_object(oid) or is_stale(oid):
+        if page is None or page[entry] != layer_of(oid) or is_map_object(oid):
             continue
         told = blocks[number]
-        if told[entry] == _UNTOLD or told[entry] < count:
+        if (told[entry] == _UNTOLD or told[entry] < count) and not is_stale(oid):
             told[entry] = count

@@ -8,9 +8,9 @@ from typing import Any, cast
 
 import trio
 
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import NodeState, PlacementGroup
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, data_object
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, data_object, pool_of_layer
 from sheepfs.core.map_page import parse_pages
 from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
@@ -27,7 +27,7 @@ class Nodes:
 
     def __init__(self, *told: Mapping[int, int] | None) -> None:
         nodes = {i: SimpleNamespace(id=i, state=NodeState.ACTIVE) for i in range(len(told))}
-        self.map = SimpleNamespace(nodes=nodes)
+        self.map = SimpleNamespace(nodes=nodes, pools={})
         self._told = told
 
     def link(self, node: int) -> Any:
@@ -61,6 +61,14 @@ async def test_the_largest_replica_of_each_object_counts_and_what_nobody_has_is_
     )
     found = await data_named(vdi_map, cast(Router, nodes))
     assert found == (5 + 7 + BLOCKS_PER_OBJECT + 0) * BLOCK_SIZE
+
+
+async def test_a_node_that_is_joining_or_has_left_the_group_does_not_count():
+    oid, pool = data_object(LAYER, 0), pool_of_layer(LAYER)
+    nodes = Nodes({oid: 9}, {oid: 1}, {oid: 7})
+    nodes.map.pools[pool] = [PlacementGroup(1, sync=(1,), joining=(2,), away=(0,))]
+    nodes.map.place = lambda oid: (pool, 0)
+    assert await data_named(map_of({0: LAYER}), nodes) == BLOCK_SIZE
 
 
 async def test_others_have_their_turn_while_many_objects_are_counted() -> None:
