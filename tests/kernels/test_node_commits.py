@@ -69,6 +69,9 @@ def random_frame(rig, rng, names):
 def random_story(seed, steps, spoiled_share, rig):
     """Return the books and the replies after each step, and then the log and the view."""
     rng, names, seen = random.Random(seed), NAMES.copy(), []
+    # A spoiled frame may name a second disk. The lane charges only after its run, so the first disk
+    # would begin to give way at another moment, and its writes would join other appends.
+    rig.scheduler.rank = lambda party, now: rig.scheduler.active.setdefault(party)
     space = rig.journal._state.data
     space.gap_pool += space.pool[:40]
     del space.pool[:40]
