@@ -45,8 +45,10 @@ _LONGEST_WAIT_S = 3600.0
 _ROUND = 16
 """Maximum number of descriptors served before checking on trio; epoll rotates through them."""
 _TURNS_S = 0.0005
-"""A task that wakes often needs several short turns. Each round between them would cost a lane new
-leases, or leave its requests to Python."""
+"""While a lane is on, trio may take further turns for this long before handlers get a round.
+
+A task that wakes up usually needs several short turns. A round after each of them would make the
+lane take new leases, or would leave its requests to Python."""
 
 
 class Poller(trio.abc.Clock, trio.abc.Instrument):

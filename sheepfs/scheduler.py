@@ -39,8 +39,8 @@ NARROW_WINDOW = 512 << 10
 MEDIUM_WINDOW = 2 * NARROW_WINDOW
 """For others that give way. It lets small requests catch up with ones that exceed their window."""
 WRITE_WINDOW = 192 << 10
-"""For a mount's small writes while they give way, and again for those in its cache. A quiet disk's
-flush waits until every member has logged them."""
+"""In a mount, the window for the small writes of a disk that gives way. It is this narrow because
+a quiet disk's flush waits until every member has logged those writes."""
 SHARED_WINDOW = 3 * NARROW_WINDOW
 """The cost that all parties that give way may have in flight together."""
 SLOW_TURN_S = 0.008

@@ -19,7 +19,8 @@ log = logging.getLogger(__name__)
 
 STALL_LOG_S = 5.0
 _LASTING_S = 0.5
-"""An operation that is seen for this long is not just one of a busy disk's many."""
+"""After a stall, a disk that works again also has pending operations, but each only briefly. One
+that stays for this long shows that the disk still waits."""
 
 
 class Waits(Protocol):

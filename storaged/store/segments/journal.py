@@ -49,7 +49,8 @@ _KEY_BYTES = KEY.size + 8
 _MOST_RUNS = 4
 """Each direct write costs a flush of the drive's cache: more than so many share a sync instead."""
 _WORTH_AN_APPEND = 128
-"""Blocks. A flush logs fewer with its own rows sooner than it could wait for their own append."""
+"""Blocks. A busy disk's smaller batch stays in the open append. Another disk's flush then needs
+one append for both, instead of first waiting for a separate one."""
 _forget = kernels.pick(block_writes.forget)
 _NOTHING = Effects()
 """The open append while it is empty: its first draft takes its place."""
