@@ -108,7 +108,9 @@ class Meter:
 
     def encode(self) -> dict[str, Any]:
         """Return it as JSON; trailing empty buckets are left out."""
-        used = len(bytes(map(bool, self.buckets)).rstrip(b"\0"))
+        used = BUCKETS
+        while used and not self.buckets[used - 1]:
+            used -= 1
         return {
             "buckets": self.buckets[:used],
             "bytes": self.bytes,
