@@ -65,6 +65,7 @@ class FakeServer:
         self.history: dict[int, Revision] = {}
         self.members = [EtcdMember("host1", ("10.0.0.1",), True)]
         self._leases: dict[int, tuple[int, float]] = {}
+        self._clock: trio.abc.Clock | None = None
         self._ids = count(FIRST_LEASE)
         self._listeners: list[Callable[[Iterable[str]], None]] = []
 
@@ -104,7 +105,7 @@ class FakeServer:
 
     def grant(self, ttl_s: int) -> int:
         lease = next(self._ids)
-        self._leases[lease] = (ttl_s, trio.current_time() + ttl_s)
+        self._leases[lease] = (ttl_s, self._now() + ttl_s)
         self._notify()  # who sleeps until the next lease ends has to look again
         return lease
 
@@ -113,7 +114,7 @@ class FakeServer:
         if lease not in self._leases:
             return False
         ttl_s, _ = self._leases[lease]
-        self._leases[lease] = (ttl_s, trio.current_time() + ttl_s)
+        self._leases[lease] = (ttl_s, self._now() + ttl_s)
         return True
 
     def revoke(self, lease: int) -> None:
@@ -129,7 +130,7 @@ class FakeServer:
 
     def expire(self) -> None:
         """End the leases whose time is over."""
-        now = trio.current_time()
+        now = self._now()
         for lease, (_, end) in list(self._leases.items()):
             if end <= now:
                 self.revoke(lease)
@@ -151,7 +152,7 @@ class FakeServer:
         """
         if not is_hidden:
             self.last_write = saved.last_write
-        now = trio.current_time()
+        now = self._now()
         self.revision = saved.revision + bump
         self.history.clear()
         former, self.keys = self.keys, dict(saved.keys)
@@ -162,6 +163,14 @@ class FakeServer:
         """Call `listener` with the keys of each change; returns what ends that."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
+
+    def _now(self) -> float:
+        """Each `trio.run` has a clock with a random offset, so leases begin anew in each."""
+        now, clock = trio.current_time(), trio.lowlevel.current_clock()
+        if clock is not self._clock:
+            self._clock = clock
+            self._leases = {lease: (ttl, now + ttl) for lease, (ttl, _) in self._leases.items()}
+        return now
 
     def _record(self, keys: Sequence[str]) -> None:
         put = [self.keys[key] for key in keys if key in self.keys]
