@@ -76,6 +76,8 @@ class Fetcher:
             async with replica.requests.holding(oid):
                 if join.missed.get(oid) != missed or not replica.local.joins.is_current(join):
                     return False  # A client may have created it again since the reply.
+                if missed:
+                    return False  # Another member may have it.
                 if not replica.local.is_in_sync(oid):
                     await transfer.remove_here()
             raise

@@ -346,8 +346,23 @@ class Transfer:
         log.info("%s: its group went on with another copy; quarantined", describe_oid(oid))
 
     async def remove_here(self) -> None:
-        """Put the object here out of the way: the peer, a sync member, does not have it."""
+        """Put the object here out of the way: the peer, a sync member, does not have it.
+
+        Raises SheepError: the peer may only lack the creation that this node has acknowledged.
+        """
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
+        if join.missed.get(oid) and await self._has_other_copy():
+            raise RecoveringError(f"node {self.link.node} lacks a change of {describe_oid(oid)}")
         await local.given_up.quarantine_if(lambda _: local.joins.is_current(join), oid)
         join.resynced(oid)
+
+    async def _has_other_copy(self) -> bool:
+        """Return whether a sync member besides the peer has the object. Raises as `Link.call`."""
+        gate, peers = self._local.gate, self._local.peers
+        for node in gate.group_of(self.oid).sync:
+            if node not in (gate.node, self.link.node):
+                with suppress(ObjectNotFoundError):
+                    await peers.ask(peers.link(node), Op.STAT, self.oid)
+                    return True
+        return False

@@ -216,6 +216,20 @@ async def test_an_object_that_is_created_again_is_not_taken_for_deleted(tmp_path
         assert away.joiner.store.has(oid(0))
 
 
+@pytest.mark.parametrize("holders", [(3,), ()])
+async def test_a_missed_creation_is_forgotten_only_if_no_member_has_it(tmp_path, holders):
+    async with absence(tmp_path) as away:
+        replica = away.joiner.replica
+        await wait_until(lambda: replica.peers.can_reach(3))
+        replica.peers.source = lambda *group: replica.peers.link(2)
+        await away.write(oid(0), 0, noise(1), nodes=holders)
+        away.cluster.publish([2, 3], [1])
+        join = replica.local.joins.of(oid(0))
+        join.miss(oid(0), 1)
+        await wait_until(lambda: join.is_complete)
+        assert away.joiner.store.has(oid(0)) == bool(holders)
+
+
 async def delete_on_joiner(away, prev):
     """Send the joining node its part of a holder's DELETE."""
     await away.source.replica.peers.ask(
