@@ -26,6 +26,7 @@ class Server:
         takes_new: it runs, is wanted, and the opener can see it.
         open: the disks that it has open.
         written: those that it has open for writing, or holds.
+        held: those that it holds.
         expected: those that were just sent to it for writing, and may have been closed since.
         callers: those that the opening process has open in it.
         chosen_at: when it last got a disk for being the least busy.
@@ -35,6 +36,7 @@ class Server:
     takes_new: bool = False
     open: set[int] = field(default_factory=set)
     written: set[int] = field(default_factory=set)
+    held: set[int] = field(default_factory=set)
     expected: set[int] = field(default_factory=set)
     callers: set[int] = field(default_factory=set)
     chosen_at: float = 0.0
@@ -46,7 +48,8 @@ class Server:
             if is_writable:
                 self.written.add(vdi)
         holds = journal.get(HOLDS, {})
-        self.written |= {int(vdi) for vdi, (disk, _) in holds.items() if disk != Disk.FREE}
+        self.held |= {int(vdi) for vdi, (disk, _) in holds.items() if disk != Disk.FREE}
+        self.written |= self.held
 
 
 def choose(
@@ -58,7 +61,9 @@ def choose(
     Args:
         siblings: the disks that belong to the same VM, as far as their names tell.
     """
-    writers = [each for each in servers if vdi in each.written]
+    # The holder comes first: the front also has the writers that could not follow the link.
+    writers = [each for each in servers if vdi in each.held]
+    writers += [each for each in servers if vdi in each.written]
     # QEMU opens a disk twice, and moves its locks from the first file to the second.
     own = [each for each in servers if vdi in each.callers]
     same_vm = [each for each in servers if is_qemu and each.callers]

@@ -36,6 +36,7 @@ def test_only_direct_opens_begin_in_a_worker():
 def test_a_disk_that_is_written_stays_where_it_is_except_for_plain_readers():
     written = {"written": {DISK}}
     assert chosen(front=written) == FRONT
+    assert chosen(front=written, second={**written, "held": {DISK}}) == 2
     assert chosen(second=written) == chosen(second=written, direct=False) == 2
     assert chosen(second=written, direct=False, writable=False) == FRONT
     assert chosen(second=written, direct=False, writable=False, qemu=True) == 2
