@@ -189,7 +189,11 @@ class _FamilyCount:
 
     def _data(self, oid: int) -> int:
         if replicas := self._replicas.get(oid):
-            return max(replica.data for replica in replicas)
+            sizes = {replica.data for replica in replicas}
+            if len(sizes) > 1:  # A node that is not in sync may have missed a discard.
+                sync = self._router.map.group(oid).sync
+                sizes = {replica.data for replica in replicas if replica.node in sync} or sizes
+            return max(sizes)
         self._check_reachable(oid)
         return 0
 

@@ -24,6 +24,7 @@ from sheepfs.core.geometry import (
     is_map_object,
     layer_of,
     pool_of,
+    pool_of_layer,
 )
 from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
@@ -144,11 +145,12 @@ async def _ask(
     pages: Mapping[int, array[int]],
     blocks: Mapping[int, array[int]],
 ) -> bool:
-    """Note what the nodes have of some layers; return whether all that are up have answered."""
+    """Note what the `sync` members have of some layers; return whether all that are up answer."""
     have_answered = True
     cluster_map = router.map
+    members = _sync_members(cluster_map, {pool_of_layer(layer) for layer in layers})
     for node in cluster_map.nodes.values():
-        if node.state is not NodeState.DOWN:
+        if node.state is not NodeState.DOWN and node.id in members:
             is_stale = partial(_is_stale, cluster_map, node.id)
             try:
                 async for records in usage_of(router, node.id, layers):
@@ -156,6 +158,13 @@ async def _ask(
             except SheepError:
                 have_answered = False  # Other replicas cover most of its objects.
     return have_answered
+
+
+def _sync_members(cluster_map: ClusterMap, pools: set[int]) -> Collection[int]:
+    """Return the nodes whose answers count. The others may be sick, and slow to answer."""
+    if not pools <= cluster_map.pools.keys():
+        return cluster_map.nodes
+    return {node for pool in pools for group in cluster_map.pools[pool] for node in group.sync}
 
 
 def _is_stale(cluster_map: ClusterMap, node: int, oid: int) -> bool:

@@ -15,7 +15,7 @@ from sheepfs.core.map_page import parse_pages
 from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
 from sheepfs.replication import inventory
-from sheepfs.volume.measuring import data_named
+from sheepfs.volume.measuring import UsedSpace, data_named
 from sheepfs.volume.vdimap import VdiMap
 
 LAYER, OTHER = 7, 8
@@ -69,6 +69,14 @@ async def test_a_node_that_is_joining_or_has_left_the_group_does_not_count():
     nodes.map.pools[pool] = [PlacementGroup(1, sync=(1,), joining=(2,), away=(0,))]
     nodes.map.place = lambda oid: (pool, 0)
     assert await data_named(map_of({0: LAYER}), nodes) == BLOCK_SIZE
+
+
+async def test_a_node_that_is_in_no_group_is_not_waited_for():
+    pool = pool_of_layer(LAYER)
+    nodes = Nodes(None, {data_object(LAYER, 0): 1})
+    nodes.map.pools[pool] = [PlacementGroup(1, sync=(1,), away=(0,))]
+    nodes.map.place = lambda oid: (pool, 0)
+    assert await UsedSpace(0).count(map_of({0: LAYER}), nodes, ())
 
 
 async def test_others_have_their_turn_while_many_objects_are_counted() -> None:
