@@ -46,7 +46,7 @@ from sheepfs.recovery.admission import DivergedRecord
 from sheepfs.recovery.sources import NewerCopyRecord
 
 ROOT = Path(__file__).parents[2]
-MANUAL = (ROOT / "docs/operation/troubleshooting.md").read_text()
+MANUAL = (ROOT / "docs/reference/findings.md").read_text()
 ROWS = dict(
     re.findall(r"^\|.*?\| `([a-z-]+)` \| (down|degraded|warning|advice) \|", MANUAL, re.MULTILINE)
 )

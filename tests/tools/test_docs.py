@@ -129,8 +129,9 @@ def test_sheepctl_accepts_the_commands_of_the_examples() -> None:
 
 
 def quoted_messages() -> list[str]:
-    """Return the messages that the troubleshooting tables and the tutorial quote."""
-    tables = (REPOSITORY / "docs/operation/troubleshooting.md").read_text()
+    """Return the messages that the tables of findings and errors and the tutorial quote."""
+    pages = ("docs/reference/findings.md", "docs/operation/troubleshooting.md")
+    tables = "".join((REPOSITORY / page).read_text() for page in pages)
     rows = "".join(re.findall(r"^\| message \|.*\n((?:\|.*\n)+)", tables, re.MULTILINE))
     first_cells = "".join(row.split("|")[1] for row in rows.splitlines())
     tutorial = (REPOSITORY / "docs/guide/tutorial.md").read_text()

@@ -14,7 +14,7 @@ class Finding:
     """What a check has found. Programs go by `code` and `subject`; the sentences may change.
 
     Attributes:
-        code: the kind of trouble, as listed in docs/operation/troubleshooting.md.
+        code: the kind of trouble, as listed in docs/reference/findings.md.
         subject: a node's id, or the name of a disk, host or the like; empty for the whole cluster.
         severity: `down`, `degraded`, `warning` or `advice`.
         follows: it merely follows from another trouble, as missing copies do from a dead node.
