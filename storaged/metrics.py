@@ -1,4 +1,4 @@
-"""The metrics of a storage daemon (docs/operation/monitoring.md lists them)."""
+"""The metrics of a storage daemon (docs/reference/monitoring.md lists them)."""
 
 from __future__ import annotations
 

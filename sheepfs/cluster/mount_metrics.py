@@ -1,4 +1,4 @@
-"""The metrics of a mount (docs/operation/monitoring.md lists them)."""
+"""The metrics of a mount (docs/reference/monitoring.md lists them)."""
 
 from __future__ import annotations
 

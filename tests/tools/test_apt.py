@@ -33,7 +33,14 @@ def test_the_hook_stops_only_a_removal_for_another_python(plan, is_stopped):
 
 
 @pytest.mark.parametrize(
-    "page", ["README", "docs/guide/install", "docs/guide/proxmox", "docs/operation/upgrade"]
+    "page",
+    [
+        "README",
+        "docs/guide/install",
+        "docs/guide/proxmox",
+        "docs/operation/upgrade",
+        "docs/reference/installation",
+    ],
 )
 def test_no_install_line_names_a_package_that_conflicts_with_proxmox(page):
     assert not re.findall(r"apt-get install [^#`\n]*qemu", (REPOSITORY / f"{page}.md").read_text())

@@ -117,7 +117,9 @@ def test_the_manual_builds_without_a_warning(tmp_path: Path) -> None:
 
 def test_sheepctl_accepts_the_commands_of_the_examples() -> None:
     parser, refused = build_parser(), []
-    for page in (*REPOSITORY.glob("docs/guide/*.md"), *REPOSITORY.glob("docs/operation/**/*.md")):
+    for page in REPOSITORY.glob("docs/*/**/*.md"):
+        if page.parent.name == "internals" or page.name == "commands.md":
+            continue
         text = page.read_text().replace("\\\n", "")
         for line in re.findall(r"^(?: {4,}|\$ )sheepctl (.+?)(?:;| [&|<>]|$)", text, re.MULTILINE):
             try:

@@ -84,5 +84,5 @@ def health_metrics(health: Health | None) -> Iterator[str]:
         )
         for each in health.findings
     )
-    about = "What is wrong now. The manual's troubleshooting page explains each code."
+    about = "What is wrong now. The manual's page Findings explains each code."
     yield from family("sheepfs_health_findings", "gauge", about, counts.items())
