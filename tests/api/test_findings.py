@@ -10,6 +10,7 @@ from monitoring.scraping import parse
 
 from fakes.health_facts import NOW, cluster, facts, members
 from sheepctl.findings import exit_code, print_health
+from sheepctl.status_text import WIDTH
 from sheepfs.api.alerts.conditions import of_health
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.alerts.messages import compose
@@ -222,8 +223,11 @@ def test_a_code_reaches_the_status_an_alert_a_metric_and_the_manual(code, capsys
     health = judge(CASES[code])
     found = next(each for each in health.findings if each.code == code)
     assert found.remedy
-    print_health(health)
-    assert f"{found.text} [{found.name}]\n" in capsys.readouterr().out
+    print_health(health, WIDTH)
+    first, *lines = capsys.readouterr().out.splitlines()
+    assert max(map(len, lines)) <= WIDTH
+    told = "see the first line" if found.text in first else found.text
+    assert f"{told} [{found.name}]\n" in re.sub(r"\n +", " ", "\n".join(lines))
     assert any(found.text in line for line in (*health.reasons, *health.advice))
     series = [dict(labels) for _, labels in parse("".join(health_metrics(health))) if labels]
     assert (code, found.subject) in {(each["code"], each["subject"]) for each in series}

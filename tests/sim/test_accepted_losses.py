@@ -334,7 +334,8 @@ def test_dismissing_frees_the_copies_at_once_and_ends_the_offer(is_full, monkeyp
         await start([lost], 20)
         assert any(group.joining for group in cluster.router.map.pools[2]) == is_full
         assert any(copy.loss for copy in await quarantined(cluster))
-        assert "lacks room, sheepctl " + DISMISS in (await sheepctl(world, "cluster status"))[1]
+        _, status = await sheepctl(world, "cluster status")
+        assert "lacks room, sheepctl " + DISMISS in " ".join(status.split())
         await sheepctl(world, DISMISS)
         await sheepctl(world, f"{NEWEST} --disk v")
         assert "--keep newest" not in (await sheepctl(world, "cluster check"))[1]

@@ -7,16 +7,18 @@ import io
 import json
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from sheepctl.wrapping import wrap
 from sheepfs.api.text import message, printable
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.host_settings import BYTE_ORDER_MARK
 from sheepfs.units import format_size
 
 COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "failed": "red", "active": "green"}
+_COLUMN_GAP = 3
 
 
 def print_json(content: Any, *, in_one_line: bool = False) -> None:
@@ -96,10 +98,12 @@ def _first_line() -> str:
     return line.removeprefix(codecs.BOM_UTF8).decode(sys.stdin.encoding)
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+def print_table(
+    columns: Sequence[str], rows: Iterable[Sequence[object]], width: int | None = None
+) -> None:
     """Print a table; columns whose title starts with `>` are right-aligned.
 
-    Lines are wrapped only on a terminal.
+    Cells are wrapped so that it fits `width` columns. Without that, only on a terminal.
     """
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
@@ -114,7 +118,18 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
         table.add_row(
             *(Text(printable(str(cell)), style=COLOURS.get(str(cell), "")) for cell in row)
         )
-    Console(width=None if sys.stdout.isatty() else 500).print(table)
+    Console(width=width or (None if sys.stdout.isatty() else 500)).print(table)
+
+
+def table_width(columns: Mapping[str, Sequence[object]]) -> int:
+    """Return the width that `print_table` needs for these titles and the cells below them."""
+    from rich.cells import cell_len
+
+    widths = [
+        max(cell_len(printable(str(cell))) for cell in (title.lstrip(">"), *cells))
+        for title, cells in columns.items()
+    ]
+    return sum(widths) + _COLUMN_GAP * (len(widths) - 1)
 
 
 def print_list(
@@ -138,12 +153,13 @@ def print_list(
     return 0
 
 
-def print_facts(facts: Iterable[tuple[str, object]]) -> None:
-    """Print one fact a line, aligned."""
-    facts = [(printable(name), value) for name, value in facts]
-    width = max(len(name) for name, _ in facts)
-    for name, value in facts:
-        print(f"{name:<{width}}  {printable(str(value))}")
+def print_facts(facts: Iterable[tuple[str, object]], width: int | None = None) -> None:
+    """Print one fact a line, aligned. A value that does not fit `width` columns is wrapped."""
+    rows = [(printable(name), printable(str(value))) for name, value in facts]
+    indent = max(len(name) for name, _ in rows) + 2
+    for name, value in rows:
+        lines = [value] if width is None else wrap(value, width - indent)
+        print(name.ljust(indent) + ("\n" + " " * indent).join(lines))
 
 
 def print_verdict(verdict: str, reasons: Sequence[str]) -> None:

@@ -31,7 +31,8 @@ REQUESTS = {
 async def status_on(host, admin):
     token = HOST.set(host._unit)
     try:
-        return (await admin.run("cluster status"))[1]
+        _, status = await admin.run("cluster status")
+        return re.sub(r"\n +", " ", status)  # Join the lines that were wrapped.
     finally:
         HOST.reset(token)
 

@@ -11,8 +11,7 @@ from typing import Any
 
 import trio
 
-from sheepctl.commands.node import print_nodes
-from sheepctl.findings import exit_code, print_health
+from sheepctl.findings import exit_code
 from sheepctl.output import (
     answer,
     confirm,
@@ -21,11 +20,11 @@ from sheepctl.output import (
     print_table,
     say,
 )
+from sheepctl.status_text import print_status
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.analysis.recovery import sentence
-from sheepfs.api.checks.finding import some
 from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
 from sheepfs.api.client import open_client
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
@@ -172,7 +171,7 @@ async def cluster_status(arguments: Namespace) -> int:
                 in_one_line=arguments.watch is not None,
             )
         else:
-            _print_status(f"{arguments.cluster} ({found.uuid})", found, backups)
+            print_status(arguments.cluster, found, backups)
         return exit_code(found.health)
 
     try:
@@ -185,78 +184,6 @@ async def cluster_status(arguments: Namespace) -> int:
         for line in await explain_outage(arguments):
             error.add_note(line)
         raise
-
-
-def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:
-    raw, total = found.provisioned_raw_bytes, found.health.total_bytes
-    promised = f"{format_size(found.provisioned_bytes)}, {format_size(raw)} with all copies"
-    stored = f"{format_size(found.stored_bytes)} with all copies, snapshots and the trash"
-    if total and all(node.answers for node in found.nodes):
-        promised += f" ({100 * raw / total:.0f} % of the space)"
-    return [("provisioned", promised), ("stored", _as_told(found, stored))]
-
-
-def _as_told(found: ClusterStatus, figure: str) -> str:
-    """Qualify a sum over the nodes, so that a silent node does not pass for one with nothing."""
-    if all(node.answers for node in found.nodes):
-        return figure
-    if any(node.answers for node in found.nodes):
-        return f"{figure}, on the nodes that answer"
-    return "unknown: no node answers"
-
-
-def _print_status(cluster: str, found: ClusterStatus, backups: Report) -> None:
-    health = found.health
-    print_health(health)
-    waiting = [each.subject for each in health.findings if each.code == "disk-stalled"]
-    hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
-    space = (
-        f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
-        " (all copies counted)"
-    )
-    blocks = (
-        f"{health.corrupt_blocks} found corrupt, {health.repaired_blocks} repaired,"
-        f" {health.restored_objects} missing objects restored,"
-        f" {health.suspects} objects to be compared"
-    )
-    print_facts(
-        (
-            ("cluster", f"{cluster}, epoch {found.epoch}"),
-            ("disks", found.vdis),
-            ("space", _as_told(found, space)),
-            *(
-                (
-                    f"on {c.device_class}",
-                    f"{format_size(c.free_bytes)} free of {format_size(c.total_bytes)}",
-                )
-                for c in health.classes
-                if len(health.classes) > 1
-            ),
-            *_provisioning(found),
-            *([("hot class", _as_told(found, hot))] if health.hot_class != "any" else []),
-            ("blocks", _as_told(found, blocks)),
-            (
-                "stalled",
-                some(waiting) or ("see above" if health.stalled else _as_told(found, "no disk")),
-            ),
-            *([("backups", str(backups))] if backups.ages else []),
-            *(("activity", line) for line in health.activity),
-        )
-    )
-    print()
-    if health.pools:
-        print_table(
-            ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">RESYNCING", ">WRITABLE"),
-            (
-                (
-                    *(p.name, p.groups, p.whole, p.degraded, p.stopped, p.joining),
-                    format_size(p.writable) if health.total_bytes else "unknown",
-                )
-                for p in health.pools
-            ),
-        )
-        print()
-    print_nodes([asdict(node) for node in found.nodes])
 
 
 # -- check ------------------------------------------------------------------------------------
