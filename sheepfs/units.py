@@ -35,6 +35,8 @@ _PER_SECOND = re.compile(r" ?/ ?s(?:ec)?$|(?<=B)ps$", _FLAGS)
 _INTEGER = re.compile(rf"[-+]?(?:\d+(?:_\d+)*|{_GROUPED})", _FLAGS)
 _REAL = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?", _FLAGS)
 _DURATION_PART = re.compile(rf"({_NUMBER}) ?([a-z]+),? ?", _FLAGS)
+_SYSTEMCTL_AGE = re.compile(r"(:\d\d [\w+-]+); \d[\w .]* ago$", re.ASCII)
+"""`systemctl status` prints `Sun 2027-01-31 22:00:05 CET; 2h 3min ago`."""
 _SECONDS = {
     name: seconds
     for names, seconds in (
@@ -276,22 +278,44 @@ def _date(text: str, what: str) -> dates.Period:
 def _is_date(text: str) -> bool:
     """Return whether it is meant as one: nobody writes `18.30` or `20270131` for seconds."""
     compact = r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])$"
-    forms = rf"\d{{4}}-|\d{{8}}T|\d+[:/]|\d+\.\d+\.|(?!0\.)[0-3]?\d\.[0-5]\d$|{compact}"
+    forms = (
+        rf"([a-z]{{3}} )?\d{{4}}-|\d{{8}}T|\d+[:/]|\d+\.\d+\.|(?!0\.)[0-3]?\d\.[0-5]\d$|{compact}"
+    )
     return re.match(forms, text, _FLAGS) is not None
 
 
 def parse_period(text: str, what: str = "time", now: float | None = None) -> dates.Period:
     """Return all that a date stands for, or seconds since 1970 as in JSON, or a time ago (`2h`).
 
+    A date may lack its day or its year, as in `22:00` and the stamps of journalctl.
+
     Raises: UsageError.
     """
-    tidy = _tidy(text, what)
+    now = time.time() if now is None else now
+    tidy = _SYSTEMCTL_AGE.sub(r"\1", _tidy(text, what))
     if stamp := re.fullmatch(r"@?([12]\d{9}(?:\.(\d+))?)", tidy, _FLAGS):
         return dates.Period(float(stamp[1]), float(stamp[1]) + 10 ** -len((stamp[2] or "")[:6]))
+    if recent := _recent_date(tidy, what, now):
+        return recent
     if _is_date(tidy):
         return _date(tidy, what)
-    then = (time.time() if now is None else now) - parse_duration(tidy.removesuffix(" ago"), what)
+    try:
+        then = now - parse_duration(tidy.removesuffix(" ago"), what)
+    except UsageError as error:
+        raise UsageError(f"{error}; or 2027-01-31, or 'yesterday 22:00'") from None
     return dates.Period(then, then)
+
+
+def _recent_date(text: str, what: str, now: float) -> dates.Period | None:
+    try:
+        if (whole := dates.complete(text, now)) is None:
+            return None
+        period, meaning = dates.read(whole)
+    except ValueError as error:
+        raise _refusal(what, text, str(error)) from None
+    shown = whole if " " in whole else f"{whole} 00:00"
+    note(f"{what} {text} means {shown}" + (f", {meaning}" if meaning else ""))
+    return period
 
 
 def parse_since(text: str, what: str = "time", now: float | None = None) -> float:

@@ -11,6 +11,7 @@ from sheepfs.api.backup_state.calendar import parse_times
 from sheepfs.api.backups import locations, points, targets
 from sheepfs.api.text import moment
 from sheepfs.core.errors import UnreachableError, UsageError
+from sheepfs.feedback import SHOW_NOTE
 from sheepfs.units import parse_since
 
 EVENING = datetime(2025, 1, 31, 18, 30, tzinfo=UTC).timestamp()
@@ -72,6 +73,59 @@ def test_a_time_of_day_is_read_right_or_refused():
     for text in (*(f"2025-01-31 {each}" for each in odd), "18.30", "20250131", "2025-01-31+01:00"):
         with pytest.raises(UsageError, match="write"):
             parse_since(text)
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin"], indirect=True)
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("19:00", "2025-01-31 19:00"),
+        ("22:00", "2025-01-30 22:00"),
+        ("10 pm", "2025-01-30 22:00"),
+        ("18:15 UTC", "2025-01-31 19:15"),
+        ("3:00 +09:00", "2025-01-31 19:00"),
+        ("today", "2025-01-31"),
+        ("Yesterday", "2025-01-30"),
+        ("yesterday 8:00", "2025-01-30 08:00"),
+        ("Jan 31 19:00:05", "2025-01-31 19:00:05"),
+        ("Jan  3 19:00:05.250000", "2025-01-03 19:00:05.25"),
+        ("Dec 31 22:00:05", "2024-12-31 22:00:05"),
+        ("Feb 29 22:00:05", "2024-02-29 22:00:05"),
+    ],
+)
+def test_a_time_without_its_day_or_year_is_the_latest_and_is_spelled_out(text, meant):
+    notes = []
+    token = SHOW_NOTE.set(notes.append)
+    try:
+        assert parse_since(text, now=EVENING) == parse_since(meant, now=EVENING)
+    finally:
+        SHOW_NOTE.reset(token)
+    (note,) = notes
+    assert parse_since(note.partition(" means ")[2]) == parse_since(meant)
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin"], indirect=True)
+@pytest.mark.parametrize("age", ["", "; 2h 3min ago", "; 1 day 4h ago"])
+def test_the_stamp_of_systemctl_is_read(age):
+    assert parse_since(f"Fri 2025-01-31 19:30:00 CET{age}") == EVENING
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("25:00", "write a date"),
+        ("22:00 or so", "write a date"),
+        ("yesterday 25:00", "write a date"),
+        ("Feb 30 22:00:05", "write a date"),
+        ("Jan 31 2024", "write a time"),
+        ("today 22:00", "in the future"),
+        ("Mon 2025-01-31 18:30:00 UTC", "that day is a Fri"),
+        ("last night", "1d or 2w; or 2027-01-31, or 'yesterday 22:00'"),
+    ],
+)
+def test_a_wrong_recent_time_is_refused(text, advice):
+    with pytest.raises(UsageError, match=advice):
+        parse_since(text, now=EVENING)
 
 
 def test_only_a_path_becomes_a_folder(tmp_path, monkeypatch):

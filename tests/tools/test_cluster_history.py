@@ -89,3 +89,13 @@ def test_a_question_without_an_answer_is_refused(sheepctl: Bench, options: str, 
     done = sheepctl(f"cluster history {options}")
     assert done.code
     assert said in done.err
+
+
+def test_a_time_of_day_is_taken_as_typed(sheepctl: Bench) -> None:
+    start = time.time() - 7200
+    since, until = (time.localtime(at) for at in (start, start + 3600))
+    typed = ("--since", time.strftime("%H:%M", since), "--until", time.strftime("%b %d %T", until))
+    told = sheepctl.good("cluster history --top --json", *typed).json
+    # In the hour that repeats when the clocks go back, a time means the first.
+    assert start - 3720 <= told["since"] <= start
+    assert told["since"] < told["until"] <= start + 3720
