@@ -11,6 +11,7 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
+import unicodedata
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 
@@ -22,6 +23,7 @@ from sheepfs.core.errors import UsageError
 KEY_BYTES = 32
 SEALED = re.compile(rb'\{"format": 3, "sealed_by": "([0-9a-f]{16})", "data": "([A-Za-z0-9+/=]+)"\}')
 _TEXT = re.compile(r"SHEEPFS-KEY-([0-9]{1,9})-([0-9A-F]{16})-([0-9A-F]{64})")
+_BREAK = re.compile(r"(SHEEPFS-KEY-[0-9][0-9A-F-]*)([^0-9A-F-])", re.ASCII | re.IGNORECASE)
 _NONCE_BYTES = 12
 
 
@@ -47,12 +49,16 @@ class ClusterKey:
 
     @classmethod
     def parse(cls, text: str) -> ClusterKey:
-        """Find the one key in a text, which may be wrapped or have comments. Raises UsageError."""
-        found = set(_TEXT.findall(re.sub(r"[\s\0]", "", text).upper()))
+        """Find the one key in a text. Raises UsageError.
+
+        The text may have comments, and what mail programs and word processors do to a key.
+        """
+        plain = "".join(map(_plain, text))
+        found = set(_TEXT.findall(plain.upper()))
         if len(found) != 1:
             raise UsageError(
                 "expected one whole cluster key: the line that starts with SHEEPFS-KEY-, as"
-                " `sheepctl cluster key` prints it"
+                f" `sheepctl cluster key` prints it{'' if found else _where_it_breaks(plain)}"
             )
         generation, id_, secret = found.pop()
         key = cls(bytes.fromhex(secret), int(generation))
@@ -93,6 +99,21 @@ class ClusterKey:
 
     def _cipher(self) -> AESGCM:
         return AESGCM(hmac.digest(self.secret, b"seal", "sha256"))
+
+
+def _plain(char: str) -> str:
+    """Undo wrapping, quoting with `>`, and typography. The checksum catches a wrong guess."""
+    category = unicodedata.category(char)
+    if char.isspace() or char in "\0>" or category == "Cf":
+        return ""
+    return "-" if category == "Pd" or char == "\N{MINUS SIGN}" else char
+
+
+def _where_it_breaks(text: str) -> str:
+    """Name the character that ends a key too early. It is no part of the secret."""
+    if not (found := _BREAK.search(text)):
+        return ""
+    return f". This one breaks off after {len(found[1])} characters, at {found[2]!a}"
 
 
 def sealed_by(data: bytes) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import sys
 from argparse import Namespace
 from contextlib import nullcontext
@@ -86,7 +87,17 @@ def read_cluster_key(path: str) -> ClusterKey:
     try:
         # Standard input stays open: the guard asks later whether it is a terminal.
         with nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
-            return ClusterKey.parse(file.read(_MOST_BYTES).decode("ascii", "replace"))
+            return ClusterKey.parse(_decode(file.read(_MOST_BYTES)))
     except OSError as error:
         # The path is not quoted: it may be the key itself, given in the file's place.
         raise UsageError(f"cannot read the key's file: {error.strerror}") from error
+
+
+def _decode(saved: bytes) -> str:
+    """Read a file as the editors of Linux and Windows save it."""
+    if saved.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return saved.decode("utf-16", "replace")
+    try:
+        return saved.decode()
+    except UnicodeDecodeError:
+        return saved.decode("cp1252", "replace")
