@@ -5,12 +5,13 @@ Errors here and in the modules that unpack say the cause only; the caller adds t
 
 from __future__ import annotations
 
+import html
 import posixpath
 import re
 import struct
 from dataclasses import dataclass
 
-from sheepfs.api.text import printable
+from sheepfs.api.text import printable, some_of
 from sheepfs.api.transfer.backup_stream import MAGIC as BACKUP_MAGIC
 from sheepfs.core.errors import ErrorCode, SheepError, UsageError
 
@@ -77,6 +78,11 @@ _NOT_DISKS = {
     rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|html|head|body)": "an HTML page, not a disk image",
     rb"(\xef\xbb\xbf)?\s*<(\?xml|Envelope|Error>)": "an XML document, not a disk image",
 }
+_OVF = re.compile(
+    r"""\ufeff? \s* (?: <[?!][^<>]*> \s* )*  # The XML declaration, and comments.
+    <(?:\w+:)?Envelope \s [^<>]* /ovf/""",
+    re.VERBOSE,
+)
 _EXTENT_NAME = re.compile(r"(.*)-(flat|[sf]\d{3,})\.vmdk", re.DOTALL | re.IGNORECASE)
 _EXTENT = re.compile(r'\w+\s+(\d{1,18})\s+(\w+)(?:\s+"([^"]+)"(?:\s+(\d{1,18}))?)?', re.ASCII)
 _OTHER_PARENT = re.compile(
@@ -153,7 +159,31 @@ def _is_tar_header(block: bytes) -> bool:
 
 def why_no_disk(head: bytes) -> str:
     """Return what a file is, if its first bytes show that it cannot be imported; else empty."""
-    return _match(_NOT_DISKS, head)
+    return _describe_ovf(head) or _match(_NOT_DISKS, head)
+
+
+def _describe_ovf(head: bytes) -> str:
+    """Name the disks of an OVF descriptor; empty if it is none.
+
+    Source: DMTF DSP0243, Open Virtualization Format, "File references" and "DiskSection".
+    """
+    text = head.decode(errors="replace")
+    if not (is_text(head) and _OVF.match(text)):
+        return ""
+    used = {_attributes(tag).get("fileRef") for tag in _tags("Disk", text)}
+    files = (_attributes(tag) for tag in _tags("File", text))
+    disks = [shown(html.unescape(f["href"])) for f in files if "href" in f and f.get("id") in used]
+    which = f": {some_of(disks)}" if disks else ""
+    return f"an OVF file, which only describes a VM. Import each of its disks instead{which}"
+
+
+def _tags(name: str, xml: str) -> list[str]:
+    return re.findall(rf"<(?:\w+:)?{name}\s[^<>]*>", xml)
+
+
+def _attributes(tag: str) -> dict[str, str]:
+    """Return them by their names without a namespace."""
+    return {name: value for name, _, value in re.findall(r"""\b(\w+)=(["'])(.*?)\2""", tag)}
 
 
 def _match(table: dict[bytes, str], head: bytes) -> str:
