@@ -5,6 +5,7 @@ import operator
 import os
 import secrets
 import stat
+import time
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -22,14 +23,17 @@ from sheepfs import __version__, service
 from sheepfs.api import session
 from sheepfs.api.alerts.cache import Cached
 from sheepfs.api.alerts.receivers import ReceiverRecord
+from sheepfs.api.analysis.history_reader import HistoryReader
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.targets import TargetRecord
 from sheepfs.api.console_users import UserRecord
 from sheepfs.api.ebs.records import KeyRecord, RegionRecord
 from sheepfs.api.report.document import UNSEARCHED, BugReport
 from sheepfs.api.report.redaction import redact
+from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import EventRecord
+from sheepfs.core.tallies import DISK, DRIVE, Tally
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.event_log import EventRecords
@@ -148,6 +152,26 @@ def test_a_report_has_the_cluster_and_none_of_its_secrets(sheepctl):
     assert UNSEARCHED not in text
     assert "too old" not in text
     assert "Older entries are left out" in text
+
+
+def test_a_report_has_the_history_since_its_start(sheepctl, monkeypatch):
+    now = time.time() // 60 * 60
+    for point in CurvePoint(now, writes=71.0), CurvePoint(now - 1800, writes=72.0):
+        sheepctl.put(KEYS.curve_point(HOUR.name, HOUR.place(point.at)), point.encode())
+    tallies = [Tally(DRIVE, 3), Tally(DISK, 9)._replace(name="slow.raw", waited_us=2_500_000)]
+    monkeypatch.setattr(HistoryReader, "tallies", AsyncMock(return_value=tallies))
+    text, _ = checked_report(sheepctl, "--since=10m")
+
+    def part(title):
+        lines = text.split(f"===== {title} =====\n")[1].split("\n\n")[0].splitlines()
+        return list(map(json.loads, lines))
+
+    assert [(one["span"], one["writes"]) for one in part("history of the cluster")] == [
+        ("hour", 71)
+    ]
+    _, drive, disk = part("history of drives and disks")
+    assert (drive["kind"], drive["id"]) == ("drive", 3)
+    assert (disk["kind"], disk["name"], disk["waited_s"]) == ("disk", "slow.raw", 2.5)
 
 
 @pytest.mark.parametrize(

@@ -15,19 +15,22 @@ from sheepfs.api.disks import all_vdis
 from sheepfs.api.drives import list_drives
 from sheepfs.api.events import list_events
 from sheepfs.api.health import get_health
+from sheepfs.api.history import get_ranking
 from sheepfs.api.hosts import all_hosts
 from sheepfs.api.report.document import BugReport, Source
 from sheepfs.api.report.redaction import secrets_in_url
 from sheepfs.api.schedules import status as schedules
 from sheepfs.api.session import Session
 from sheepfs.api.text import moment
+from sheepfs.api.traffic import get_history
+from sheepfs.feedback import SHOW_PROGRESS
 
 _PUBLIC_FIELDS = ("name", "url", "endpoint", "region")
 """Of the records among the secrets. A field that is added later counts as secret."""
 
 
 async def add_cluster(report: BugReport, client: Client, since: float = 0.0) -> None:
-    """Add the cluster's state, and its events from `since` on (in seconds since 1970)."""
+    """Add the cluster's state, and its events and history from `since` (seconds since 1970) on."""
     session = client.session
     sources: dict[str, Source] = {
         "health": partial(get_health, session),
@@ -42,6 +45,8 @@ async def add_cluster(report: BugReport, client: Client, since: float = 0.0) -> 
         "schedules": partial(_schedules, client),
         "open alerts": partial(alerts.open_alerts, client),
         "events": partial(_events, session, since),
+        "history of the cluster": partial(_curves, session, since),
+        "history of drives and disks": partial(_ranking, session, since),
     }
     await report.add("the cluster", sources)
     with report.attempt("the search for the cluster's own secrets"):
@@ -82,6 +87,30 @@ async def _events(session: Session, since: float) -> str:
             at = moment(record.at, "%Y-%m-%dT%H:%M:%S%z")
             lines.append(f"{at} {record.level} {record.source}: {event.text}")
     return "\n".join(lines) or "none"
+
+
+async def _curves(session: Session, since: float) -> list[object]:
+    curves = await get_history(session)
+    return [
+        {"span": span, **point.content()}
+        for span, points in curves.items()
+        for point in points
+        if point.at >= since
+    ]
+
+
+async def _ranking(session: Session, since: float) -> list[object]:
+    """Return the load and the waits of each, as `cluster history --top` shows them."""
+    shown = SHOW_PROGRESS.set(None)  # The report has a bar of its own.
+    try:
+        ranking = await get_ranking(session, since)
+    finally:
+        SHOW_PROGRESS.reset(shown)
+    return [
+        {"since": ranking.since, "until": ranking.until, "problems": ranking.problems},
+        *({"kind": "drive", **each.content()} for each in ranking.drives),
+        *({"kind": "disk", **each.content()} for each in ranking.disks),
+    ]
 
 
 async def _secrets(session: Session) -> set[str]:
