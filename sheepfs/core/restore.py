@@ -8,6 +8,11 @@ from sheepfs.core.geometry import serial_of
 from sheepfs.core.seen import HighestSeen
 
 STATUS = "sheepctl metadata status"
+COMPARE = (
+    f"`{STATUS}` compares it with the copies on the drives, and advises"
+    " `sheepctl cluster restore` or `sheepctl metadata accept`"
+)
+"""Follows a sentence about an etcd that was rolled back. Accepting it may give up a newer copy."""
 RELEASE = "sheepctl metadata release"
 HELD = f"unused data is not freed, because the metadata was restored: {RELEASE}"
 

@@ -22,6 +22,7 @@ from typing import NamedTuple, Protocol
 from sheepfs.core.errors import ProtocolError, UnreachableError
 from sheepfs.core.kv import Transaction
 from sheepfs.core.records import FencingRecord
+from sheepfs.core.restore import COMPARE
 from sheepfs.core.seen import LastWrite
 from sheepfs.core.timeline import describe
 from sheepfs.metadata.outcomes import MARKS, marks_of
@@ -218,8 +219,7 @@ class RevisionGuard:
 def _reason(what: str, finding: str) -> str:
     return (
         f"{what} {finding}: it was restored from older data, so sheepfs no longer writes to it."
-        " Bring the newer data back, or stop all storage daemons, accept the older metadata with:"
-        " sheepctl metadata accept, and restart daemons and mounts"
+        f" {COMPARE}"
     )
 
 

@@ -22,6 +22,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.map_log import epoch_of
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import FencingRecord
+from sheepfs.core.restore import COMPARE
 from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import Chain, id_of
 from sheepfs.metadata.store import Store
@@ -135,6 +136,5 @@ def refusal(who: str, finding: str) -> UsageError:
     """Return the error of a program that finds etcd rolled back."""
     return UsageError(
         f"etcd knows less than {who}: {finding}. It was restored from older data, or belongs to"
-        " another cluster. `sheepctl metadata status` compares it with the copies on the drives,"
-        " and advises `sheepctl cluster restore` or `sheepctl metadata accept`"
+        f" another cluster. {COMPARE}"
     )

@@ -21,6 +21,13 @@ def test_replies_that_overtake_each_other_are_fine() -> None:
         guard.note(100, guard.known)
 
 
+def test_a_refusal_points_to_newer_copies_before_it_names_accept() -> None:
+    guard = RevisionGuard("etcd")
+    guard.look(0, 50, guard.known)
+    with pytest.raises(WentBackError, match=r"metadata status.*cluster restore.*metadata accept"):
+        guard.look(0, 2, guard.known)
+
+
 def test_requests_under_way_when_it_is_vouched_for_do_not_undo_that() -> None:
     guard = RevisionGuard("etcd")
     guard.look(0, 50, guard.known)
