@@ -129,7 +129,9 @@ def test_flushed_data_comes_back_although_the_disk_was_written_since(keep):
         await fill(cluster, OLD, 0)
         await fill(cluster, LATER, 0)
         await return_and_wait(world, lost)
-        assert "quarantine" not in await succeed(world, "cluster check")
+        checked = await succeed(world, "cluster check")
+        assert "quarantine" not in checked
+        assert "does not compare the data of the copies" in checked
         assert (await sheepctl(world, "cluster damage"))[0] == 1
         await succeed(world, DISMISS)
         assert "loss" not in await succeed(world, "cluster status")

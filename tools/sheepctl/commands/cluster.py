@@ -309,6 +309,8 @@ def _print_findings(findings: CheckFindings) -> None:
         f"{findings.objects} objects, {findings.replicas} replicas,"
         f" {format_size(findings.own_bytes)} in all: {verdict}"
     )
+    if findings.clean:
+        print("This does not compare the data of the copies, but `sheepctl vdi check --deep` does.")
 
 
 def _rows(what: str, found: Mapping[int, Sequence[object]]) -> list[tuple[str, str, str]]:
