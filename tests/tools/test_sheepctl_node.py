@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -12,6 +14,8 @@ from sheepfs.api import nodes as api_nodes
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import NodeWish
+from sheepfs.core.restore import Restore
+from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 
@@ -192,6 +196,14 @@ def test_recover_has_nothing_to_do_while_every_group_has_a_member_that_is_up(
 ) -> None:
     assert "nothing to give up" in sheepctl.good("cluster recover").out
     assert sheepctl.good("cluster recover --accept-loss --yes --json").json["done"] is False
+
+
+def test_recover_warns_of_a_silent_node_after_a_recovery_of_the_metadata(sheepctl: Bench) -> None:
+    found = ClusterMap.decode(trio.run(FakeEtcd(sheepctl.server).get, KEYS.map).value)
+    sheepctl.put(KEYS.map, replace(found, restore=Restore(3, 0, HighestSeen())).encoded)
+    said = sheepctl.good("cluster recover").out
+    assert "node 1 may have the only current copies" in said
+    assert "nothing to give up" not in said
 
 
 def test_the_commands_show_wear_and_the_lack_of_room_below_etcd(sheepctl, monkeypatch):
