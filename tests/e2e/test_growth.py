@@ -1,88 +1,27 @@
 """Real daemons grow from 3 to 60 under a verifying writer, split their groups and lose a rack."""
 
-import itertools
 import os
 import signal
-import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from random import Random
 
 import pytest
-import trio
-from torture.direct_file import BLOCK, OBJECT, DirectFile
-from torture.disk_model import ZEROS, DiskModel, check
+from torture.direct_file import DirectFile
+from torture.disk_model import check
 
 from benchmarks.neighbours import raise_weight
-from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
+from e2e.many_daemons import BLOCKS, OBJECTS, RACKS, WAIT_S, RackedCluster, Writer, read_all
+from e2e.mounted_cluster import missing_for_mount, running
 from e2e.soak import only_at_full_length
 from sheepctl.quickstart import local_cluster
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.cluster.connecting import fetch_map
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.keys import Keys
-from sheepfs.metadata.etcd import Etcd
 
 pytestmark = only_at_full_length
 
-NODES, HOSTS, RACKS = 60, 20, 5
-OBJECTS = 1024
-BLOCKS = [range(n * OBJECT, n * OBJECT + BLOCK) for n in range(OBJECTS)]
-WAIT_S = 1200
-
-
-class RackedCluster(QuickCluster):
-    def _describe(self):
-        super()._describe()
-        for n, node in self.nodes.items():
-            node.argv += [f"--zone=host{n % HOSTS}", f"--rack=rack{n % RACKS}", "--weight=100"]
-
-    def grow(self, count):
-        self.node_count = count
-        known = dict(self.nodes)
-        self._describe()
-        self._choose_ports()
-        self.nodes |= known
-        for number in sorted(self.nodes.keys() - known.keys()):
-            self.start_node(number)
-
-    def map(self):
-        async def read():
-            async with Etcd(self.etcd_address) as store:
-                return await fetch_map(store, Keys(self.cluster))
-
-        return trio.run(read)
-
-
-class Writer:
-    """Changes and reads a block in each object. Any error or wrong sector ends it."""
-
-    def __init__(self, file):
-        self.file, self.numbers = file, itertools.count(1)
-        self.model = DiskModel({sector: ZEROS for block in BLOCKS for sector in block})
-        self.stopping = threading.Event()
-        self.commits, self.longest_s = 0, 0.0
-
-    def write(self, block):
-        change = self.model.issue(block, next(self.numbers))
-        self.file.write(block, change.number)
-        self.model.acknowledge(change)
-
-    def run(self):
-        random = Random(0)
-        while not self.stopping.wait(0.05):
-            began = time.monotonic()
-            self.write(random.choice(BLOCKS))
-            self.model.check_read(self.file.read(random.choice(BLOCKS)))
-            self.file.flush()
-            self.commits += 1
-            self.longest_s = max(self.longest_s, time.monotonic() - began)
-
-
-def read_all(file):
-    return {sector: number for block in BLOCKS for sector, number in file.read(block).items()}
+NODES = 60
 
 
 def is_even(cluster_map, count):
