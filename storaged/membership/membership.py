@@ -30,6 +30,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.core.map_delta import record_delta
 from sheepfs.core.records import AliveRecord, ClusterConfig, NodeRecord, NodeWish
+from sheepfs.core.restore import COMPARE
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeeper, Store
 from sheepfs.metadata.stored_map import read_map
@@ -122,7 +123,7 @@ async def _register_again(store: Store, keys: Keys, record: NodeRecord) -> None:
     if last is None or int(last.value) < record.id:
         raise WrongClusterError(
             f"this data directory is node {record.id}, which this cluster does not know. Keep it."
-            " If etcd's data was restored from an older backup: sheepctl metadata accept"
+            f" The data in etcd may have been restored from an older backup. {COMPARE}"
         )
     await store.commit(Transaction([Unchanged(key, 0)], [Put(key, record.encode())]))
 
@@ -338,9 +339,7 @@ def refuse_older_map(found: int, known: int) -> None:
     if found < known:
         raise WentBackError(
             f"the cluster map in etcd has epoch {found}, but this daemon already has epoch"
-            f" {known}: etcd was restored from older data. Bring newer data back, or stop all"
-            " storage daemons, accept the older metadata with: sheepctl metadata accept, and"
-            " restart daemons and mounts"
+            f" {known}: etcd was restored from older data. {COMPARE}"
         )
 
 
