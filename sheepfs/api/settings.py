@@ -8,8 +8,11 @@ from typing import Any, Generic, TypeVar
 
 from sheepfs.api.client import Client, session_of
 from sheepfs.api.session import Session
+from sheepfs.core import export_record, group_counts
+from sheepfs.core.cold_records import PackingRecord
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import (
+    ClassesRecord,
     DiskPatience,
     DisksRecord,
     Patience,
@@ -77,3 +80,9 @@ DISKS = Setting("disks", DisksRecord())
 QUARANTINE = Setting("quarantine", QuarantineRecord())
 SECURITY = Setting("security", SecurityRecord())
 ENCRYPTION = Setting("encryption", EncryptionRecord())
+
+# Change these through their own operations, which check the cluster first or write more keys.
+CLASSES = Setting("classes", ClassesRecord())
+GROUPS = Setting(group_counts.SETTING, group_counts.GroupsRecord())
+PACKING = Setting("packing", PackingRecord())
+EXPORTS = Setting(export_record.EXPORTS, export_record.ExportsRecord())

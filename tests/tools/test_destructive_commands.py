@@ -91,7 +91,7 @@ DELETE_WHAT_IS_NAMED = {
 CHOOSE_A_VERSION = {"cluster": "check damage", "metadata": "import accept resume"}
 """They decide between versions of data after a loss, by an assessment of their own."""
 HARMLESS = {
-    "": "quickstart status top events inspect rescue report units completion man",
+    "": "quickstart status settings top events inspect rescue report units completion man",
     "cluster": "token key status history recovery copies groups hot-class security upgrade",
     "host": "list ok-to-stop maintenance restart check-settings await-locks linger upkeep",
     "drive": "list open",

@@ -89,7 +89,7 @@ def test_every_command_has_its_function_in_a_module_of_its_name() -> None:
     for path, child in commands(build_parser()):
         if path[0] not in ("completion", "man"):
             module = child.get_default("module")
-            assert module.partition("_")[0] == path[0]
+            assert module.partition("_")[0] == child.prog.split()[1]
             assert child.get_default("function") in functions[module]
 
 
@@ -157,6 +157,7 @@ def complete(stub: Path, line: str, *names: str, breaks: str = " @:=") -> list[s
         ("sheepctl vdi cr", ["create"]),
         ("sheepctl --etcd h:1 vdi create --cop", ["--copies"]),
         ("sheepctl completion f", ["fish"]),
+        ("sheepctl disk l", ["list", "limit"]),
         ("sheepctl vdi info v", ["vm1.raw", "vm1@daily.raw", "vm1@weekly.raw"]),
         ("sheepctl vdi delete vm1.raw w", ["web.raw"]),
         ("sheepctl vdi create v", []),

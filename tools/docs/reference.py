@@ -6,11 +6,13 @@ versions of Python.
 
 import re
 import textwrap
-from argparse import SUPPRESS, Action, ArgumentParser, _SubParsersAction
+from argparse import PARSER, SUPPRESS, Action, ArgumentParser
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from sheepctl.commandline.command_parser import CommandParser
 from sheepctl.commandline.man import PROGRAMS, parser_of
+from sheepctl.commandline.outline import DUPLICATES
 from sheepfs.host_settings import SETTINGS
 
 PAGE = Path(__file__).parents[2] / "docs/reference/commands.md"
@@ -25,7 +27,7 @@ ABOUT_SETTINGS = """\
 ## Host settings
 
 These variables go into `/etc/default/sheepfs`. [Settings](settings.md) describes the file, and how
-to apply a change. Settings of the whole cluster are options of the `sheepctl` commands below."""
+to apply a change. [sheepctl settings](#sheepctl-settings) lists those of the whole cluster."""
 
 
 def page() -> str:
@@ -43,31 +45,36 @@ def page() -> str:
 
 def _command(name: str, parser: ArgumentParser, inherited: Collection[str]) -> Iterator[str]:
     """Yield the blocks of a command and its subcommands, without the options of its parents."""
-    groups = [action for action in parser._actions if isinstance(action, _SubParsersAction)]
     own = [
         action
         for action in parser._actions
-        if action not in groups and action.help != SUPPRESS and action.dest not in inherited
+        if action.nargs != PARSER and action.help != SUPPRESS and action.dest not in inherited
     ]
     yield f"{'#' * (len(name.split()) + 1)} {name}"
     yield _verbatim(parser.description)
     yield _table("argument", [(f"`{_form(action)}`", _meaning(action)) for action in own])
     yield _verbatim(parser.epilog)
-    for group in groups:
-        listed = group._choices_actions
-        yield _table("command", [_summary(name, group, choice) for choice in listed])
-        shared = {*inherited, *(action.dest for action in own)}
-        for choice in listed:
-            yield from _command(f"{name} {choice.dest}", group.choices[choice.dest], shared)
+    if isinstance(parser, CommandParser) and parser.commands:
+        yield from _group(parser, {*inherited, *(action.dest for action in own)})
 
 
-def _summary(
-    parent: str, group: "_SubParsersAction[ArgumentParser]", choice: Action
-) -> tuple[str, str]:
+def _group(group: CommandParser, inherited: Collection[str]) -> Iterator[str]:
+    """Yield a group's examples, a table for each section of its help, and its commands."""
+    yield _verbatim(group.examples)
+    for heading, names in group.sections().items():
+        yield _table(heading, [_summary(group, name) for name in names])
+    duplicates = [group.commands[name] for name in group.duplicates()]
+    rows = [(_link(each.prog), _link(f"sheepctl {DUPLICATES[each.path]}")) for each in duplicates]
+    yield _table("other spellings", rows)
+    for name in (*group.advertised(), *group.duplicates()):
+        yield from _command(group.commands[name].prog, group.commands[name], inherited)
+
+
+def _summary(group: CommandParser, name: str) -> tuple[str, str]:
     """Return a subcommand's row: a link to it, its aliases, and what it does."""
-    parser = group.choices[choice.dest]
-    _, *aliases = (f"`{word}`" for word, other in group.choices.items() if other is parser)
-    return ", or ".join([_link(f"{parent} {choice.dest}"), *aliases]), _meaning(choice)
+    parser = group.commands[name]
+    _, *aliases = (f"`{word}`" for word, other in group.commands.items() if other is parser)
+    return ", or ".join([_link(parser.prog), *aliases]), _escape(parser.summary)
 
 
 def _form(action: Action) -> str:
@@ -82,7 +89,11 @@ def _meaning(action: Action) -> str:
     text = " ".join(((action.help or "") % vars(action)).split())
     if action.required and action.option_strings:
         text += " (required)"
-    # Escape what Markdown would interpret, except in code spans.
+    return _escape(text)
+
+
+def _escape(text: str) -> str:
+    """Escape what Markdown would interpret, except in code spans."""
     return re.sub(r"(`.*?`)|[*<|]", lambda found: found[1] or f"&#{ord(found[0])};", text)
 
 

@@ -117,7 +117,7 @@ AREA = Area(
     Command(
         "run",
         """
-        Back up disks or snapshots.
+        Back up disks or snapshots to a target, encrypted.
 
           sheepctl backup run offsite vm1 vm2
           sheepctl backup run offsite vm1@monday
@@ -140,7 +140,7 @@ AREA = Area(
     Command(
         "list",
         """
-        List the points that can be restored, oldest first.
+        List the backups (points) that can be restored, oldest first.
 
           sheepctl backup list offsite
           sheepctl backup list s3://bucket/site1 vm1 --key-file KEY    needs no cluster
@@ -153,15 +153,16 @@ AREA = Area(
     Command(
         "restore",
         """
-        Restore disks, with their owner, mode, attributes, limits and copies.
+        Restore disks from a target; for a whole VM, use vm restore.
 
           sheepctl backup restore offsite --all
           sheepctl backup restore offsite vm1 --at '2027-01-31 18:00' --name vm1-old
           sheepctl backup restore offsite vm1 --update       only what has changed
           sheepctl backup restore s3://bucket/site1 vm1 --key-file KEY --file vm1.raw
 
-        The last form needs no cluster. A disk appears, or changes, only when all its
-        data is there. After an interruption, the same command goes on with the rest.
+        The last form needs no cluster. A disk gets back its owner, mode, attributes,
+        limits and copies. It appears, or changes, only when all its data is there.
+        After an interruption, the same command goes on with the rest.
         """,
         *_TARGET,
         AS_OF,

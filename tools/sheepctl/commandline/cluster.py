@@ -21,7 +21,7 @@ class DefaultSpan(str):
 
 AREA = Area(
     "cluster",
-    "the cluster as a whole",
+    "health, history and setup of the cluster as a whole",
     Command(
         "init",
         """
@@ -60,11 +60,11 @@ AREA = Area(
     Command(
         "token",
         """
-        Print the command with which another host joins.
+        Add a host: print the command with which it joins.
 
           sheepctl cluster token
 
-        Run it on that host, with --disk for an empty drive. It is valid for a day,
+        Run it on that host, with --drive for an empty drive. It is valid for a day,
         for any number of hosts. Keep it secret: anyone who has it can read and write
         all disks.
         """,
@@ -168,7 +168,7 @@ AREA = Area(
     Command(
         "check",
         """
-        Check that maps and objects agree.
+        Check that the disks' maps and the stored objects agree.
 
           sheepctl cluster check
           sheepctl cluster check --repair
@@ -200,7 +200,7 @@ AREA = Area(
     Command(
         "recovery",
         """
-        Show the progress of recovery, or limit its speed.
+        Show how far lost copies are rebuilt, or limit the speed of that.
 
           sheepctl cluster recovery                    progress and limits
           sheepctl cluster recovery --watch            until it is done
@@ -271,7 +271,7 @@ AREA = Area(
     Command(
         "hot-class",
         """
-        Show or set the class of nodes that hold disks without a class of their own.
+        Show or set which drives hold the disks that have no class.
 
           sheepctl cluster hot-class
           sheepctl cluster hot-class ssd     move those disks to SSDs
@@ -315,11 +315,12 @@ AREA = Area(
     Command(
         "upgrade",
         """
-        Guide a rolling upgrade, one host at a time, while VMs keep running.
+        Guide an upgrade by hand; host restart does it by itself.
 
           sheepctl cluster upgrade
 
-        This is for restarts by hand: `sheepctl host restart` does it all by itself.
+        You restart one host at a time, while VMs keep running. Usually it is easier to
+        run `sheepctl host restart` on each host.
 
         Install the new version here first. This command names the next host as soon
         as the cluster can spare it, and continues once its storage daemons are back
@@ -354,7 +355,7 @@ AREA = Area(
     Command(
         "recover",
         """
-        Continue without nodes that will never come back.
+        Give up the data that only lost nodes have, and go on without it.
 
           sheepctl cluster recover                      what would be lost?
           sheepctl cluster recover --accept-loss        continue; asks first

@@ -2,15 +2,17 @@
 
 A command consists of its verbatim help and its arguments. The function of the same name runs it:
 `sheepctl vdi resize` is `vdi_resize` in sheepctl/commands/vdi.py.
+Its place in the help of its group is in outline.py.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from textwrap import dedent
 from typing import Any, TypeAlias
 
+from sheepctl.commandline.command_parser import CommandParser
 from sheepfs.core.errors import UsageError
 from sheepfs.core.pools import ANY, DEVICE_CLASSES
 from sheepfs.service import (
@@ -22,7 +24,7 @@ from sheepfs.service import (
 )
 
 Completer: TypeAlias = Callable[..., Iterable[str]]
-Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+Commands: TypeAlias = "argparse._SubParsersAction[CommandParser]"
 
 
 def existing(*lists: str) -> Completer:
@@ -197,13 +199,28 @@ class Command:
         self._needs_cluster = asks_cluster and not finds_cluster_itself
         self._parents = [where(defaults=False)] if asks_cluster else []
 
-    def add_to(self, commands: Commands, area: str = "") -> None:
-        """Add it to an area, or at the top level."""
-        summary = self._text.partition("\n")[0].removesuffix(".")
+    @property
+    def _summary(self) -> str:
+        sentence = self._text.partition("\n")[0].removesuffix(".")
+        return sentence[0].lower() + sentence[1:]
+
+    def is_among(self, words: Container[str]) -> bool:
+        """Return whether a command line names it."""
+        return any(name in words for name in (self._name, *self._aliases))
+
+    def summaries(self) -> Iterator[tuple[str, str]]:
+        """Yield its name and its summary."""
+        yield self._name, self._summary
+
+    def add_to(self, commands: Commands, area: str = "", *, is_empty: bool = False) -> None:
+        """Add it to an area, or at the top level. `is_empty`: without its arguments."""
+        if is_empty:
+            commands.add_parser(self._name, aliases=self._aliases, add_help=False)
+            return
         parser = commands.add_parser(
             self._name,
             aliases=self._aliases,
-            help=summary[0].lower() + summary[1:],
+            help=self._summary,
             description=self._text.replace("%", "%%"),
             formatter_class=argparse.RawDescriptionHelpFormatter,
             parents=self._parents,
@@ -222,24 +239,53 @@ class Command:
 
 
 class Area:
-    """A group of commands, like `sheepctl vdi`, or of groups, like `sheepctl ebs`."""
+    """A group of commands, like `sheepctl vdi`, or of groups, like `sheepctl ebs`.
 
-    def __init__(self, name: str, summary: str, *commands: Command | Area) -> None:
+    Args:
+        aliases: other names that work, but are not advertised.
+        epilog: the end of its help.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        summary: str,
+        *commands: Command | Area,
+        aliases: tuple[str, ...] = (),
+        epilog: str | None = None,
+    ) -> None:
         self._name = name
         self._summary = summary
         self._commands = commands
+        self._aliases = aliases
+        self._epilog = epilog
 
     def is_among(self, words: Container[str]) -> bool:
         """Return whether a command line names it."""
-        return self._name in words
+        return any(name in words for name in (self._name, *self._aliases))
+
+    def summaries(self) -> Iterator[tuple[str, str]]:
+        """Yield the words and the summary of the area itself, and of each command in it."""
+        yield self._name, self._summary
+        for command in self._commands:
+            for words, summary in command.summaries():
+                yield f"{self._name} {words}", summary
 
     def add_to(self, areas: Commands, area: str = "", *, is_empty: bool = False) -> None:
         """Add it to the command line, or to another area. `is_empty`: without its commands."""
-        sentence = self._summary[0].upper() + self._summary[1:] + "."
-        parser = areas.add_parser(self._name, help=self._summary, description=sentence)
         if is_empty:
+            areas.add_parser(self._name, aliases=self._aliases, add_help=False)
             return
-        verbs = parser.add_subparsers(dest="verb", metavar="COMMAND", required=True)
+        parser = areas.add_parser(
+            self._name,
+            aliases=self._aliases,
+            help=self._summary,
+            usage="%(prog)s COMMAND ...",
+            description=self._summary[0].upper() + self._summary[1:] + ".",
+            epilog=self._epilog,
+            formatter_class=argparse.RawDescriptionHelpFormatter,
+        )
+        verbs = parser.add_commands(dest="verb")
         for command in self._commands:
             command.add_to(verbs, f"{area}_{self._name}" if area else self._name)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 from sheepctl.commandline.command import Argument, Command
+from sheepctl.commandline.command_parser import CommandParser
 
 AREA = Command(
     "completion",
@@ -30,8 +31,26 @@ def script(shell: str) -> str:
 
 def complete(parser: argparse.ArgumentParser) -> None:
     """Complete the line that the shell passes in the environment, and exit."""
-    from argcomplete import autocomplete
+    from argcomplete import CompletionFinder
     from argcomplete.completers import ChoicesCompleter
 
+    class Finder(CompletionFinder):
+        def collect_completions(
+            self,
+            active_parsers: list[argparse.ArgumentParser],
+            parsed_args: argparse.Namespace,
+            cword_prefix: str,
+        ) -> list[str]:
+            words = super().collect_completions(active_parsers, parsed_args, cword_prefix)
+            return _advertised(active_parsers[-1], words)
+
     # Files are offered only where an argument is a file.
-    autocomplete(parser, always_complete_options=False, default_completer=ChoicesCompleter(()))
+    Finder()(parser, always_complete_options=False, default_completer=ChoicesCompleter(()))
+
+
+def _advertised(parser: argparse.ArgumentParser, words: list[str]) -> list[str]:
+    """Of a group's commands, keep those that its help lists, in that order."""
+    if not (isinstance(parser, CommandParser) and parser.commands):
+        return words
+    options = [word for word in words if word not in parser.commands]
+    return [name for name in parser.advertised() if name in words] + options

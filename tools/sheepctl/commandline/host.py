@@ -17,7 +17,7 @@ WAIT = flag("--wait", "wait until other hosts have the data, too")
 
 AREA = Area(
     "host",
-    "hosts and what runs on them",
+    "list hosts, upgrade or reboot one, or remove a dead one",
     Command(
         "list",
         """
@@ -49,7 +49,7 @@ AREA = Area(
     Command(
         "maintenance",
         """
-        Announce that a host will be switched off for a while.
+        Prepare to reboot a host, or to switch it off for a while.
 
           sheepctl host maintenance host2 --wait && ssh host2 poweroff
           sheepctl host maintenance host2 --for 2d     waiting for a spare part
@@ -70,7 +70,7 @@ AREA = Area(
     Command(
         "restart",
         """
-        Restart this host's outdated programs, while VMs keep running.
+        Restart this host's programs after an upgrade.
 
           apt-get install sheepfs
           sheepctl host restart
@@ -78,7 +78,7 @@ AREA = Area(
         A program is outdated if sheepfs or a library was updated after its start.
         The command waits for this host's turn. It then restarts etcd, the storage
         daemons, the mounts and the other services, and waits after each step until
-        the cluster has recovered. It does not reboot the host.
+        the cluster has recovered. VMs keep running, and the host is not rebooted.
 
         You can start it on all hosts at once. The last host finishes the upgrade.
         If the cluster does not recover, it exits with 1, and so do the hosts that

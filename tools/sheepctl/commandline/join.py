@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import SUPPRESS
 from pathlib import Path
 
 from sheepctl.commandline.command import Argument, Command, files, flag
@@ -34,9 +35,10 @@ _DRIVE = (
         completer=files,
         generation=2,
         help="where this host stores data: a drive, which is formatted if it is empty, or a"
-        " directory (default: /var/lib/sheepfs/disk1, usually on the root file system)",
+        " directory (default: /var/lib/sheepfs/disk1, usually on the root file system);"
+        " --disk is its former name",
     ),
-    Argument("--disk", metavar="DEVICE|DIR", type=Path, completer=files, help="same as --drive"),
+    Argument("--disk", metavar="DEVICE|DIR", type=Path, completer=files, help=SUPPRESS),
 )
 HOST_SETTINGS = (
     Argument(
@@ -68,7 +70,7 @@ HOST = (*_DRIVE, *HOST_SETTINGS)
 AREA = Command(
     "join",
     """
-    Make this host a member of a cluster.
+    Add this host to a cluster, with the line from cluster token.
 
       sheepctl join TOKEN --drive /dev/sdb
 

@@ -8,7 +8,7 @@ from sheepctl.commandline.join import ACCEPT_LOSS, DRY_RUN, YES
 AREA = Command(
     "leave",
     """
-    Remove this host from its cluster for good.
+    Move this host's data away, and remove it from the cluster.
 
       sheepctl leave --dry-run
       sheepctl leave

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sheepctl.commandline.command import Argument, Command, files
+from sheepctl.commandline.command_parser import CommandParser
 from sheepfs import __version__
 
 WIDTH = 72
@@ -123,8 +124,8 @@ def _sections(text: str) -> Iterator[str]:
 
 
 def _commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """Yield the commands that can be run, each once."""
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for child in dict.fromkeys(action.choices.values()):
-                yield from list(_commands(child)) or [child]
+    """Yield each group and command once, in the order of the help."""
+    if isinstance(parser, CommandParser) and parser.commands:
+        for name in (*parser.advertised(), *parser.duplicates()):
+            yield parser.commands[name]
+            yield from _commands(parser.commands[name])

@@ -11,7 +11,7 @@ _REPAIR = (DRY_RUN, YES, flag("--accept-loss", "go on even if this gives up newe
 
 AREA = Area(
     "metadata",
-    "back up and restore the metadata in etcd",
+    "repair etcd, and back up or restore the metadata in it",
     Command(
         "status",
         """
@@ -43,7 +43,7 @@ AREA = Area(
     Command(
         "backup",
         """
-        Add an export to a directory that keeps a week of them.
+        Add an export of the metadata to those of the last week.
 
           sheepctl metadata backup
           sheepctl metadata backup /backup/sheepfs --json
@@ -121,7 +121,7 @@ AREA = Area(
     Command(
         "recover",
         """
-        Continue with this host's member of etcd, after most are lost.
+        Continue with this host's member alone, after most of etcd is lost.
 
           sheepctl metadata recover --dry-run
           sheepctl metadata recover --lost 10.0.0.2 10.0.0.3

@@ -12,7 +12,7 @@ SEVERAL = Argument(
 
 AREA = Area(
     "node",
-    "storage daemons",
+    "the storage daemons, one for each drive",
     Command(
         "list",
         """
@@ -38,7 +38,7 @@ AREA = Area(
     Command(
         "ok-to-stop",
         """
-        Check whether nodes may be stopped now, for an upgrade or a repair.
+        Check whether nodes may be stopped now.
 
           sheepctl node ok-to-stop 2
           sheepctl node ok-to-stop 3 4           both at once, e.g. on one host
@@ -75,7 +75,7 @@ AREA = Area(
     Command(
         "remove",
         """
-        Remove nodes from the cluster for good.
+        Remove nodes for good; drive remove also unmounts the drive.
 
           sheepctl node remove 4 --drain    empty it, wait, remove it
           sheepctl node remove 4            if it is empty, or down and not needed
@@ -140,7 +140,7 @@ AREA = Area(
     Command(
         "flapping",
         """
-        Limit how often nodes may come and go.
+        Set when a flapping, slow or hung node is taken out.
 
           sheepctl node flapping                 show the limits
           sheepctl node flapping --returns 5 --longest 60

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
+from functools import cache
 
 from sheepctl.commandline import (
     alert,
@@ -30,6 +31,7 @@ from sheepctl.commandline import (
     rescue,
     schedule,
     scrub,
+    settings,
     snapshot,
     status,
     top,
@@ -38,69 +40,51 @@ from sheepctl.commandline import (
     vdi,
     vm,
 )
-from sheepctl.commandline.command import Area, where
-from sheepfs.service import Parser, add_version
+from sheepctl.commandline.command import where
+from sheepctl.commandline.command_parser import CommandParser
+from sheepfs.service import add_version
 
 AREAS = (
     *(quickstart, status, cluster, join, leave, host, drive, node, scrub, top, events),
-    *(vdi, object, snapshot, trash, quota, cold, backup, schedule, vm, alert),
+    *(vdi, object, snapshot, trash, quota, cold, backup, schedule, vm, alert, settings),
     *(console, ebs, identity, metadata, inspect, rescue, report, units, completion, man),
 )
-DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."
+DESCRIPTION = "Administer a sheepfs cluster. Add --help to any command to see its examples."
 EPILOG = """\
-examples:
-  sheepctl cluster status                  is all well?
-  sheepctl top                             load and latency
-  sheepctl events                          what happened last night?
-  sheepctl vdi create vm1 20G              the mount shows it as vm1.raw
-  sheepctl vdi resize vm1 40G
-  sheepctl vdi snapshot vm1 --tag daily
-  sheepctl snapshot list vm1               its snapshots
-  sheepctl vdi delete vm1                  into the trash, for an hour
-  sheepctl trash restore vm1               and back
-  sheepctl metadata backup                 in case etcd is lost
-
-names:
-  vm1 means the disk vm1.raw.
-  vm1@daily means its snapshot daily. In the mount that is vm1@daily.raw.
-  vol-0… and snap-0…, the ids of the Amazon EBS API, work as names, too.
-
 environment:
-  SHEEPFS_ETCD      where etcd is, as --etcd     (default 127.0.0.1:2379)
-  SHEEPFS_CLUSTER   which cluster, as --cluster  (default: default)
-  SHEEPFS_IDENTITY  directory with a certificate, as --identity  (default: none)
-  Where SHEEPFS_ETCD is not set, /etc/default/sheepfs sets all of them.
+  Unless SHEEPFS_ETCD is set, /etc/default/sheepfs sets these three variables.
 
 exit status:
-  0    done
-  1    failed, or found a problem
-  2    wrong usage
-  130  interrupted
+  0: done   1: failed, or found a problem   2: wrong usage   130: interrupted
 """
 
 
-def build_parser(words: Container[str] = ()) -> argparse.ArgumentParser:
+def build_parser(words: Container[str] = ()) -> CommandParser:
     """Return the whole command line; if `words` name areas, the others stay empty, to save time."""
-    parser: argparse.ArgumentParser = Parser(
+    parser = CommandParser(
+        _summaries,
         prog="sheepctl",
+        usage="%(prog)s [OPTIONS] COMMAND ...",
         description=DESCRIPTION,
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         parents=[where(defaults=True)],
     )
     add_version(parser)
-    commands = parser.add_subparsers(dest="area", metavar="COMMAND", required=True)
+    commands = parser.add_commands(dest="area")
     areas = [module.AREA for module in AREAS]
-    named = [area for area in areas if isinstance(area, Area) and area.is_among(words)]
+    named = [area for area in areas if area.is_among(words)] or areas
     for area in areas:
-        if named and isinstance(area, Area):
-            area.add_to(commands, is_empty=area not in named)
-        else:
-            area.add_to(commands)
+        area.add_to(commands, is_empty=area not in named)
     return parser
 
 
-def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+@cache
+def _summaries() -> dict[str, str]:
+    return {words: summary for module in AREAS for words, summary in module.AREA.summaries()}
+
+
+def parse(parser: CommandParser, words: Sequence[str]) -> argparse.Namespace:
     """Parse like `parse_args`, but let options stand before and between a command's `names`."""
     arguments, rest = parser.parse_known_args(words)
     takes_names = isinstance(getattr(arguments, "names", None), list)
@@ -109,8 +93,17 @@ def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Nam
     elif _is_late_tag(arguments, rest):
         arguments.tag = rest[-1]
     elif rest:
-        parser.error(f"unrecognized arguments: {' '.join(rest)}")
+        chosen = (
+            each for each in _all(parser) if each.get_default("function") == arguments.function
+        )
+        next(chosen).refuse(rest)
     return arguments
+
+
+def _all(parser: CommandParser) -> Iterator[CommandParser]:
+    yield parser
+    for command in parser.commands.values():
+        yield from _all(command)
 
 
 def _is_late_tag(arguments: argparse.Namespace, rest: Sequence[str]) -> bool:

@@ -7,7 +7,7 @@ from sheepctl.commandline.command import Argument, Command, data_directories, fi
 AREA = Command(
     "rescue",
     """
-    Rebuild a disk from data directories alone.
+    Rebuild a disk from data directories alone, without a cluster.
 
       sheepctl rescue --list --data /mnt/disk1 /mnt/disk2
       sheepctl rescue 0x413 --out vm1.img --data /mnt/disk1 /mnt/disk2

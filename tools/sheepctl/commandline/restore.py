@@ -11,7 +11,7 @@ from sheepctl.commandline.join import HOST_SETTINGS, YES
 RESTORE = Command(
     "restore",
     """
-    Bring a cluster back from its drives, after all of etcd's data was lost.
+    Bring the cluster back from its drives, after etcd lost all data.
 
       sheepctl cluster restore --drive /dev/sdb --drive /dev/sdc --key cluster.key
       sheepctl cluster restore          on a host that still has its system
@@ -62,7 +62,7 @@ RESTORE = Command(
 FETCH = Command(
     "fetch",
     """
-    Get the newest metadata, and the backups' keys, from a backup target.
+    Get the newest metadata and the backups' keys from a backup target.
 
       sheepctl metadata fetch /mnt/backups/sheepfs /root/fetched --key cluster.key
 

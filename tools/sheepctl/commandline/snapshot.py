@@ -9,7 +9,7 @@ ONE_VDI = Argument("vdi", metavar="VDI", nargs="?", help="only of this disk", co
 
 AREA = Area(
     "snapshot",
-    "snapshots of disks",
+    "list, delete and protect snapshots; vdi snapshot takes one",
     Command(
         "create",
         """

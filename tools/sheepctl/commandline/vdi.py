@@ -75,10 +75,17 @@ ROLLING_BACK = (
     ),
     *NAMING,
 )
+NAMES = """\
+names:
+  vm1 means the disk vm1.raw.
+  vm1@daily means its snapshot daily. In the mount that is vm1@daily.raw.
+  vol-0… and snap-0…, the ids of the Amazon EBS API, work as names, too.
+  `sheepctl disk` is the same as `sheepctl vdi`.
+"""
 
 AREA = Area(
     "vdi",
-    "virtual disks",
+    "disks of VMs (vdi means disk): create, resize, snapshot, clone",
     Command(
         "create",
         """
@@ -181,7 +188,7 @@ AREA = Area(
     Command(
         "unlock",
         """
-        Take a disk from a mount that is dead.
+        Unlock a disk that a dead mount still holds.
 
           sheepctl vdi unlock vm1 --force
           sheepctl vdi unlock vm1 --holder host2   only if host2 holds it
@@ -220,7 +227,7 @@ AREA = Area(
     Command(
         "snapshot",
         """
-        Take a snapshot of a disk, or of several as of the same moment.
+        Take a snapshot of a disk, or of several at the same moment.
 
           sheepctl vdi snapshot vm1@daily          the mount shows vm1@daily.raw
           sheepctl vdi snapshot vm1                the tag is the time
@@ -367,7 +374,7 @@ AREA = Area(
     Command(
         "cold",
         """
-        Have a disk's unchanged data packed into a cold pool, or unpack it.
+        Pack a disk's unchanged data into a cold pool, or unpack it.
 
           sheepctl vdi cold vm1                    show its policy
           sheepctl vdi cold vm1 archive --after 7d
@@ -421,4 +428,6 @@ AREA = Area(
         Argument("key", metavar="KEY", nargs="?", help="only this one"),
         *NAMING,
     ),
+    aliases=("disk",),
+    epilog=NAMES,
 )

@@ -85,13 +85,15 @@ COMMANDS = (
     Command(
         "backup",
         """
-        Write a snapshot, or the changes since an older one, to a backup.
+        Write a snapshot to an unencrypted file (unlike backup run).
 
           sheepctl vdi backup vm1@monday /backup/vm1-full
           sheepctl vdi backup vm1@tuesday /backup/vm1-tue --since vm1@monday
           sheepctl vdi backup vm1@monday - | ssh other sheepctl vdi restore - vm1
 
-        An incremental backup has only blocks of 4 KiB that changed. Checksums
+        For regular backups, use `sheepctl backup run`, which encrypts them.
+
+        With --since, the file has only the blocks of 4 KiB that changed. Checksums
         protect all of it: `sheepctl vdi restore` checks them first.
         """,
         snapshot(),
@@ -106,10 +108,12 @@ COMMANDS = (
     Command(
         "restore",
         """
-        Make a disk from a backup, or apply an incremental backup to it.
+        Make or update a disk from a file that vdi backup wrote.
 
           sheepctl vdi restore /backup/vm1-full vm1
           sheepctl vdi restore /backup/vm1-tue vm1
+
+        For the backups in a target, use `sheepctl backup restore` instead.
 
         A full backup makes a new disk. An incremental one needs a disk that did
         not change since the backup before. The result has a snapshot with the

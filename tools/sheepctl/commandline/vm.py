@@ -14,7 +14,7 @@ AREA = Area(
     Command(
         "list",
         """
-        List the VMs with their last complete backups, and what those do not cover.
+        List the VMs, their last complete backups, and what those lack.
 
           sheepctl vm list                  the VMs that use this cluster
           sheepctl vm list offsite          the VMs that a target has
