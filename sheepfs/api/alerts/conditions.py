@@ -113,7 +113,6 @@ def of_etcd(host: str, error: str) -> Condition:
         " writes may wait until etcd is back. Otherwise open disks keep working. Nothing"
         " can be opened or changed, no backup runs, and there are no other alerts.",
         "start a majority of etcd's members, and check the network. `journalctl -u etcd` on their"
-        " hosts says why they ended, such as a full file system. `sheepctl status` shows each"
-        " member; see"
-        " docs/operation/runbooks/lost-etcd.md",
+        " hosts says why they ended, such as a full file system. `sheepctl cluster status` shows"
+        " each member; see docs/operation/runbooks/lost-etcd.md",
     )

@@ -106,8 +106,8 @@ AREA = Area(
           sheepctl cluster status
           sheepctl cluster status --watch 5
 
-        Each finding has a line, causes first, which ends with its code and subject.
-        The manual's troubleshooting page explains the codes; see also `alert mute`.
+        Findings are listed with causes first. Each ends with its code and subject.
+        The manual's page Findings explains the codes; see also `alert mute`.
 
         Exits with 1 if some placement group or cold data is not served. Trouble of
         single disks or mounts also makes the verdict `down`, but exits with 0.
@@ -157,7 +157,7 @@ AREA = Area(
         Argument(
             "--since",
             metavar="TIME",
-            help="with --disk, --node or --top, instead of a span: 12h, or '2027-01-31 22:00'",
+            help="with --disk, --node or --top, instead of a span: 12h, 22:00 or '2027-01-31 22:00'",
             generation=5,
         ),
         Argument(

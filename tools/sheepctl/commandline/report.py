@@ -30,7 +30,7 @@ AREA = Command(
         "--since",
         metavar="TIME",
         default="2d",
-        help="how far logs and events go back: 2h, 7d, or a date (default 2d)",
+        help="how far logs, events and history go back: 2h, 7d, or a date (default 2d)",
     ),
     Argument(
         "--lines",

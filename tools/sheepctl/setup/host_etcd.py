@@ -239,7 +239,9 @@ class HostEtcd:
         Raises TerminalError: the others have no majority, or would not admit a new member here.
         """
         if not self.serves(others):
-            raise TerminalError("etcd does not work on the other hosts: see `sheepctl status`")
+            raise TerminalError(
+                "etcd does not work on the other hosts: see `sheepctl cluster status`"
+            )
         self.check_version(others)
         self.stop()
         # If this member was the leader, the others first have to elect another.

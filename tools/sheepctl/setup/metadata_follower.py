@@ -216,7 +216,7 @@ class Follower:
     async def _refuse_older_etcd(self, path: Path, tip: Tip) -> None:
         who = f"the copy in {path}"
         if tip.revision > self._changes.revision:
-            raise TerminalError(f"etcd knows less than {who}: see `sheepctl status`")
+            raise TerminalError(f"etcd knows less than {who}: see `sheepctl cluster status`")
         base = FencingRecord.decode(tip.fencing).base if tip.fencing else 0
         memory = EtcdMemory(base, tip.last_write)
         await refuse_lost_write(self._session.store, self._session.keys, who, memory)
