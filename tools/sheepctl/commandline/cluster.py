@@ -157,7 +157,7 @@ AREA = Area(
         Argument(
             "--since",
             metavar="TIME",
-            help="with --disk, --node or --top, instead of a span: 12h, 22:00 or '2027-01-31 22:00'",
+            help="with --disk, --node or --top, instead of a span: 12h, 22:00, or a date",
             generation=5,
         ),
         Argument(
