@@ -16,6 +16,7 @@ from sheepfs.hold_table import FILES, HOLDS
 from sheepfs.journal import Document
 
 FRONT = 0
+_MAY_HAVE_WRITES = (Disk.HELD, Disk.RELEASING, Disk.RESUMING)
 
 
 @dataclass
@@ -26,7 +27,7 @@ class Server:
         takes_new: it runs, is wanted, and the opener can see it.
         open: the disks that it has open.
         written: those that it has open for writing, or holds.
-        held: those that it holds.
+        held: those of which it may have unflushed writes.
         expected: those that were just sent to it for writing, and may have been closed since.
         callers: those that the opening process has open in it.
         chosen_at: when it last got a disk for being the least busy.
@@ -48,8 +49,8 @@ class Server:
             if is_writable:
                 self.written.add(vdi)
         holds = journal.get(HOLDS, {})
-        self.held |= {int(vdi) for vdi, (disk, _) in holds.items() if disk != Disk.FREE}
-        self.written |= self.held
+        self.written |= {int(vdi) for vdi, (disk, _) in holds.items() if disk != Disk.FREE}
+        self.held |= {int(vdi) for vdi, (disk, _) in holds.items() if disk in _MAY_HAVE_WRITES}
 
 
 def choose(

@@ -352,17 +352,18 @@ class Transfer:
         """
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
-        if join.missed.get(oid) and await self._has_other_copy():
+        if (missed := join.missed.get(oid)) and await self._is_elsewhere(missed):
             raise RecoveringError(f"node {self.link.node} lacks a change of {describe_oid(oid)}")
         await local.given_up.quarantine_if(lambda _: local.joins.is_current(join), oid)
         join.resynced(oid)
 
-    async def _has_other_copy(self) -> bool:
-        """Return whether a sync member besides the peer has the object. Raises as `Link.call`."""
+    async def _is_elsewhere(self, version: int) -> bool:
+        """Return whether another sync member has at least this version. Raises as `Link.call`."""
         gate, peers = self._local.gate, self._local.peers
         for node in gate.group_of(self.oid).sync:
             if node not in (gate.node, self.link.node):
                 with suppress(ObjectNotFoundError):
-                    await peers.ask(peers.link(node), Op.STAT, self.oid)
-                    return True
+                    header, _ = await peers.ask(peers.link(node), Op.STAT, self.oid)
+                    if header.version >= version:
+                        return True
         return False

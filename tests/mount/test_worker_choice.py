@@ -56,6 +56,8 @@ def test_a_disk_is_written_until_its_holder_has_released_it():
         {"files": {"1": [5, False, 0]}, "holds": {"5": ["free", {}], "6": ["releasing", {}]}}
     )
     assert (server.open, server.written) == ({5}, {6})
+    server.note({"holds": {"7": ["claiming", {}]}})
+    assert (server.written, server.held) == ({6, 7}, {6})
 
 
 async def test_no_thread_gets_estale_twice_even_from_two_processes():

@@ -216,8 +216,9 @@ async def test_an_object_that_is_created_again_is_not_taken_for_deleted(tmp_path
         assert away.joiner.store.has(oid(0))
 
 
-@pytest.mark.parametrize("holders", [(3,), ()])
-async def test_a_missed_creation_is_forgotten_only_if_no_member_has_it(tmp_path, holders):
+@pytest.mark.parametrize(("holders", "missed"), [((3,), 1), ((), 1), ((3,), 2)])
+async def test_a_missed_write_is_forgotten_only_if_no_member_has_it(tmp_path, holders, missed):
+    """In the last case, a member has only an older version. The join must not wait for more."""
     async with absence(tmp_path) as away:
         replica = away.joiner.replica
         await wait_until(lambda: replica.peers.can_reach(3))
@@ -225,7 +226,7 @@ async def test_a_missed_creation_is_forgotten_only_if_no_member_has_it(tmp_path,
         await away.write(oid(0), 0, noise(1), nodes=holders)
         away.cluster.publish([2, 3], [1])
         join = replica.local.joins.of(oid(0))
-        join.miss(oid(0), 1)
+        join.miss(oid(0), missed)
         await wait_until(lambda: join.is_complete)
         assert away.joiner.store.has(oid(0)) == bool(holders)
 
