@@ -108,6 +108,7 @@ OUTLINES = {
     ),
     "alert": Outline(
         """
+        sheepctl alert add 'mailtos://USER:PASSWORD@example.com?to=ops@example.com'
         sheepctl alert add https://example.com/hook --name pager
         sheepctl alert test
         sheepctl alert mute drive-failed 3 --for 2d

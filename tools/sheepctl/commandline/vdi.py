@@ -85,7 +85,7 @@ names:
 
 AREA = Area(
     "vdi",
-    "disks of VMs (vdi means disk): create, resize, snapshot, clone",
+    "disks of VMs (vdi means disk): create, snapshot, clone, limit",
     Command(
         "create",
         """
