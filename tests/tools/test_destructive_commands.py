@@ -23,9 +23,10 @@ from e2e.soak import slow
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
-from sheepctl.commands import cluster_recover, cluster_restore, join
+from sheepctl.commands import cluster_recover, cluster_restore, drive_encrypt, join
 from sheepctl.setup import (
     drive_content,
+    drive_conversion,
     encrypted_drives,
     etcd_alone,
     etcd_states,
@@ -33,8 +34,10 @@ from sheepctl.setup import (
     host_disks,
     host_etcd,
     host_plan,
+    new_drive,
     node_files,
 )
+from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_sources import HostSources
 from sheepctl.setup.restore_source import Source
@@ -65,6 +68,7 @@ GUARDED = {
     ("host add-disk", "USED"): (YES, YES, NEVER),
     ("drive replace", "3 BLANK"): (YES, YES, NEVER),
     ("drive remove", "3"): (YES, NEVER, NEVER),
+    ("drive encrypt", "3"): (YES, NEVER, NEVER),
     ("node remove", "4 --drain"): (FREE, FREE, NEVER),
     ("node remove", "3 --drain"): (YES, NEVER, NEVER),
     ("leave", ""): (YES, NEVER, NEVER),
@@ -118,7 +122,7 @@ HARMLESS = {
 """They erase no drive, and drop a copy only after another has taken its place."""
 DESTROYERS = {
     *(drive_content.erase, node_files.delete, host_plan.use_disk, host_disks.release_place),
-    *(encrypted_drives.encrypt, encrypted_drives.overwrite),
+    *(encrypted_drives.begin, encrypted_drives.encrypt, encrypted_drives.overwrite),
     *(nodes.remove, losses.accept_loss, HostEtcd.end, HostEtcd.set_aside, HostEtcd.remove_dead),
 }
 """Functions that only a guarded command may use."""
@@ -214,7 +218,7 @@ class Site:
             state = NodeState.DOWN if n in down else NodeState.ACTIVE
             nodes[n] = Node(n, state, f"10.0.0.{host}:700{n}", n, f"host{host}", 1.0)
             unit = f"sheepfs-storaged@disk{hosts[:n].count(host)}.service"
-            place = NodeRecord(n, f"u{n}", 0, f"host{host}", "/data", "/", unit)
+            place = NodeRecord(n, f"u{n}", 0, f"host{host}", "/data", "/", unit, encryption="none")
             self.sheepctl.put(KEYS.place(n), place.encode())
         pool = tuple(PlacementGroup(1, sync) for sync in groups)
         self.map = ClusterMap(1, CLUSTER, nodes, {3: pool})
@@ -248,6 +252,15 @@ class Site:
         self.sheepctl.put(KEYS.map, restored.encoded)
         self.sheepctl.put(KEYS.unadopted, b"1")
         self.monkeypatch.setattr("sheepctl.commands.metadata.at_stake", AsyncMock(return_value=[]))
+
+    def require_encryption(self):
+        encryption = AsyncMock(return_value=Encryption(is_required=True))
+        self.monkeypatch.setattr(drive_encrypt, "read_encryption", encryption)
+        self.monkeypatch.setattr(
+            drive_conversion, "find_device", lambda *_, **__: self.root / "sdc"
+        )
+        self.monkeypatch.setattr(drive_conversion, "other_mounts", lambda *_: [])
+        self.monkeypatch.setattr(new_drive, "SMALLEST_BYTES", 0)
 
     def set_up_host(self):
         member = "ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.3:2379\n"
@@ -367,6 +380,8 @@ def test_a_command_needs_consent_to_what_it_destroys(
     site.enter(state)
     if name == "metadata release":
         site.await_adoption()
+    if name == "drive encrypt":
+        site.require_encryption()
     before, known = site.state(), commands[name]._option_string_actions
     tried = [flags for flags in (FREE, YES, LOSS) if all(flag in known for flag in flags.split())]
     results = {flags: site.type(f"{name} {rest} {flags}") for flags in tried}

@@ -172,7 +172,7 @@ CODES: dict[str, Code] = {
     ),
     "drive-plain": Code(
         WARNING,
-        "run `sheepctl drive replace NODE DEVICE` there, with a new drive",
+        "run `sheepctl drive encrypt NODE` there, for one drive at a time",
         key="encryption:plain",
     ),
     "drive-encryption-unknown": Code(

@@ -106,6 +106,27 @@ AREA = Area(
         has_json=False,
     ),
     Command(
+        "encrypt",
+        """
+        Encrypt a plain drive of this host, while the cluster runs.
+
+          sheepctl drive encrypt 4
+
+        Needs `sheepctl cluster security --encrypt` first. The drive's node is removed,
+        the drive is overwritten and encrypted, and it joins as a new node. If other
+        drives have room, the data moves there first. Otherwise it has one copy fewer
+        meanwhile. The command ends when all copies are back, which can take hours.
+
+        It asks first. It refuses if another node is down or recovering, if another
+        drive is being encrypted, or if a last copy would be lost. After Ctrl-C or a
+        failure, run it again to resume.
+        """,
+        OLD,
+        DRY_RUN,
+        YES,
+        module="drive_encrypt",
+    ),
+    Command(
         "open",
         """
         Unlock an encrypted drive with the saved cluster key.

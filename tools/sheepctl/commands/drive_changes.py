@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import socket
 from argparse import Namespace
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +21,7 @@ import trio
 from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.drive_content import content_of, erase, node_on, plan_erasure
+from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasure
 from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
@@ -137,7 +136,7 @@ async def _plan_addition(
 async def _admit(session: Session, arguments: Namespace, former: int | None) -> int:
     """Return the new drive's node once the cluster uses it. `former` was on the drive before."""
     drive, device_class = arguments.disk, arguments.device_class
-    node = await _wait_admitted(session, host_disks.place_for(drive))
+    node = await wait_admitted(session, host_disks.place_for(drive))
     found = (await session.cluster_map()).nodes[node].device_class
     if device_class:
         # The daemon's option counts from its first moment, but only this outlasts a reinstall.
@@ -160,7 +159,7 @@ def _compare_classes(found: ClusterMap, old: int, new: int) -> None:
         )
 
 
-async def _wait_admitted(session: Session, place: Path) -> int:
+async def wait_admitted(session: Session, place: Path) -> int:
     """Return the node at a data directory once the cluster map has it."""
     node = node_on(place, session.config.cluster)
     with trio.move_on_after(ADMITTED_S):
@@ -236,7 +235,7 @@ async def plan_removal(
     if old.id in view.map.nodes:
         is_new = successor and node_on(successor, session.config.cluster) not in view.running
         plan = await _plan_node(view.with_successor(old.id) if is_new else view, arguments, old.id)
-    place = await _own_place(session, old)
+    place = await own_place(session, old)
     if place is None or (successor and host_disks.place_for(successor) == place):
         return plan
     steps = [*plan.steps, host_disks.stop_daemon(place)]
@@ -272,7 +271,7 @@ async def _drain(session: Session, node: int) -> None:
     await empty(session, await session.cluster_map(), [node])
 
 
-async def _own_place(session: Session, old: NodeRecord) -> Path | None:
+async def own_place(session: Session, old: NodeRecord) -> Path | None:
     """Return a node's data directory; None if it has none here, or another node has it now."""
     if (place := host_disks.place_of(old)) is None:
         return None
@@ -280,18 +279,12 @@ async def _own_place(session: Session, old: NodeRecord) -> Path | None:
     others = (each for each in await read_places(session.catalog.records) if each.id not in gone)
     # The drive is read only if the records leave a doubt, because a failed drive may hang.
     is_shared = any(each.host == old.host and host_disks.place_of(each) == place for each in others)
-    return place if not is_shared or _has_data_of(place, old) else None
-
-
-def _has_data_of(place: Path, node: NodeRecord) -> bool:
-    with suppress(UsageError):
-        return (found := content_of(place)) is not None and found.uuid == node.uuid
-    return False
+    return place if not is_shared or has_data_of(place, old) else None
 
 
 def _is_left_behind(place: Path, old: NodeRecord) -> bool:
     """Return whether a node's files are on the host's own file system, where they would stay."""
-    return not (host_plan.is_mounted(place) or os.path.islink(place)) and _has_data_of(place, old)
+    return not (host_plan.is_mounted(place) or os.path.islink(place)) and has_data_of(place, old)
 
 
 def _report_removal(arguments: Namespace, old: NodeRecord) -> int:

@@ -170,7 +170,7 @@ class HostRestart:
                 # The queue moves, and may be of any length.
                 self._last_holder = holder.host, holder.machine
                 self._patience.deadline = trio.current_time() + self._timeout_s
-            return f"`sheepctl host restart` on {holder.host} has not finished"
+            return holder.unfinished
         # A host that cannot begin must not keep the turn from one that can.
         if holder is None and (obstacle := await self._obstacle()):
             return obstacle

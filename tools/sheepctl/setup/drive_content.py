@@ -23,10 +23,13 @@ from sheepctl.setup.steps import run, sync
 from sheepfs.api.text import some_of
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import quoted
+from sheepfs.core.records import NodeRecord
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.superblock import Superblock
 
+TEMPORARY_MOUNTS = Path("/run/sheepctl-")
+"""How their paths begin. A command that is killed may leave one behind."""
 _START_OVER = "docs/operation/runbooks/lost-etcd.md#start-anew-instead"
 
 
@@ -45,6 +48,13 @@ def content_of(drive: Path) -> Superblock | None:
             return superblock.read(ReadOnlyDisk(directory))
         except SheepError as error:
             raise UsageError(f"cannot read {drive}: {error}") from error
+
+
+def has_data_of(drive: Path, node: NodeRecord) -> bool:
+    """Return whether a device or a directory can be read, and has this node's superblock."""
+    with suppress(UsageError):
+        return (found := content_of(drive)) is not None and found.uuid == node.uuid
+    return False
 
 
 @contextmanager
@@ -69,7 +79,7 @@ def opened(drive: Path) -> Iterator[Path]:
 @contextmanager
 def _mounted(device: Path) -> Iterator[Path]:
     # Not a TemporaryDirectory: if the unmount failed, its cleanup would delete the drive's files.
-    directory = Path(tempfile.mkdtemp(prefix="sheepctl-", dir="/run"))
+    directory = Path(tempfile.mkdtemp(prefix=TEMPORARY_MOUNTS.name, dir=TEMPORARY_MOUNTS.parent))
     try:
         _mount(device, directory)
         yield directory

@@ -13,7 +13,7 @@ import os
 import re
 import secrets
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
@@ -112,23 +112,36 @@ def may_have_plain_data(header: luks.Header | None) -> bool:
     return header is None or header.subsystem == UNWIPED
 
 
-def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -> None:
+def begin(device: Path, uuid: str) -> None:
+    """Replace what a drive has by an unfinished header, for `encrypt`. Raises SheepError."""
+    luks.create(device, secrets.token_bytes(drive_keys.KEY_BYTES), uuid, LABEL, UNWIPED)
+
+
+def encrypt(
+    device: Path,
+    former: luks.Header | None,
+    keyring: Keyring | None,
+    uuid: str = "",
+    check_cancelled: Callable[[], None] = lambda: None,
+) -> None:
     """Erase a drive, and give it an empty, encrypted file system. Raises SheepError.
 
     Args:
         former: the header that it has now.
         keyring: None while the cluster is being made, and has no key yet.
+        uuid: of the new header; empty for a random one.
+        check_cancelled: is called often while the drive is overwritten, and may raise.
     """
     if former and not is_unfinished(former):
         raise TerminalError(f"{device} is encrypted already, and is left as it is")
     if former:
         luks.close(name_of(former))
     overwrites = may_have_plain_data(former)
-    uuid, key = str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
+    uuid, key = uuid or str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
     luks.create(device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
     header = luks.read_header(device)
     if overwrites:
-        overwrite(device, header.data_offset_bytes)
+        overwrite(device, header.data_offset_bytes, check_cancelled)
         luks.relabel(device, LABEL, UNFINISHED)
     drive_keys.store(uuid, key)
     if keyring:
@@ -139,7 +152,9 @@ def encrypt(device: Path, former: luks.Header | None, keyring: Keyring | None) -
     luks.relabel(device, LABEL, "")
 
 
-def overwrite(device: Path, start_bytes: int) -> None:
+def overwrite(
+    device: Path, start_bytes: int, check_cancelled: Callable[[], None] = lambda: None
+) -> None:
     """Leave no data from an offset to a device's end. A discard might leave it readable.
 
     Samples only choose the cheaper way. A drive that looks blank is read whole, and is written only
@@ -152,6 +167,7 @@ def overwrite(device: Path, start_bytes: int) -> None:
             fd, end = file.fileno(), file.seek(0, os.SEEK_END)
             with progress(title, end - start_bytes) as moved:
                 for at in range(start_bytes, end, _PIECE_BYTES):
+                    check_cancelled()
                     count = min(_PIECE_BYTES, end - at)
                     if not (reads_first and _is_blank(fd, at, count)):
                         _write_zeros(fd, at, count)

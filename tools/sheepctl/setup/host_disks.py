@@ -9,7 +9,7 @@ import socket
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import count, pairwise
+from itertools import chain, count, pairwise
 from pathlib import Path
 
 from sheepctl.setup import departure, devices, host_plan
@@ -49,9 +49,9 @@ def refuse_other_cluster(etcd: str, cluster: str) -> None:
         )
 
 
-def disk_steps(disk: Path, device_class: str = "") -> Iterator[Step]:
+def disk_steps(disk: Path, device_class: str = "", preferred: Path | None = None) -> Iterator[Step]:
     """Yield the steps that add a block device or an empty directory. Raises UsageError."""
-    place = place_for(disk)
+    place = place_for(disk, preferred)
     settings = settings_of(place)
     *use, start = host_plan.storage_steps(disk, place)
     if not all(step.is_done() for step in use):
@@ -66,12 +66,24 @@ def disk_steps(disk: Path, device_class: str = "") -> Iterator[Step]:
             lambda: "--listen" in _options(settings),
         )
     if device_class:
-        yield Step(
-            f"its class {device_class} in {settings}",
-            lambda: _give_class(settings, device_class),
-            lambda: _setting(settings, _OPTIONS).endswith(f"--class {device_class}"),
-        )
+        yield set_class(place, device_class)
     yield start
+
+
+def set_class(place: Path, device_class: str) -> Step:
+    """Return the step that gives the daemon of a data directory a class, from its next start."""
+    settings = settings_of(place)
+    return Step(
+        f"its class {device_class} in {settings}",
+        lambda: _give_class(settings, device_class),
+        lambda: class_of(place) == device_class,
+    )
+
+
+def class_of(place: Path) -> str:
+    """Return the class that `set_class` has given; empty if it has not."""
+    found = re.search(r"--class (ssd|hdd)$", _setting(settings_of(place), _OPTIONS))
+    return found[1] if found else ""
 
 
 def repeat_failed_export() -> None:
@@ -169,14 +181,18 @@ def has_drives() -> bool:
     return bool(_enabled())
 
 
-def place_for(disk: Path) -> Path:
-    """Return the data directory for a disk: where it is already, or else the first free one."""
+def place_for(disk: Path, preferred: Path | None = None) -> Path:
+    """Return the data directory for a disk: where it is already, or else the first free one.
+
+    `preferred` is tried before the others.
+    """
     parent = host_plan.DISK.parent
     listed = host_plan.listed_places(disk)
     for place in sorted(parent.glob("*")):
         if place == disk.absolute() or host_plan.is_used(disk, place) or listed.get(place):
             return place
-    places = (parent / f"disk{number}" for number in count(1))
+    numbered = (parent / f"disk{number}" for number in count(1))
+    places = chain([preferred] if preferred else [], numbered)
     return next(place for place in places if place not in listed and _is_free(place))
 
 

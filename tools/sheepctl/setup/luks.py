@@ -146,9 +146,11 @@ def _cryptsetup(*words: str | Path, given: bytes = b"") -> str:
     """Run cryptsetup, and return what it prints. Raises SheepError."""
     line, pipe = ["cryptsetup", *map(str, words)], subprocess.PIPE
     try:
+        # In a session of its own, so that Ctrl-C leaves no header half written.
         process = subprocess.Popen(
-            line, stdin=pipe, stdout=pipe, stderr=pipe, env={**os.environ, "LC_ALL": "C"}
-        )
+            line, stdin=pipe, stdout=pipe, stderr=pipe, env={**os.environ, "LC_ALL": "C"},
+            start_new_session=True,
+        )  # fmt: skip
     except OSError as error:
         raise UsageError(
             f"encrypted drives need cryptsetup ({error.strerror}): apt-get install cryptsetup-bin"

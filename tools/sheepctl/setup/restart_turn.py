@@ -13,6 +13,8 @@ from sheepfs.api.session import Session
 from sheepfs.core.records import Record
 from sheepfs.metadata.transactions import Draft
 
+RESTART = "host restart"
+
 
 @dataclass(frozen=True, slots=True)
 class TurnRecord(Record):
@@ -22,12 +24,19 @@ class TurnRecord(Record):
         units: those that it has begun to restart, separated by spaces.
         failure: why its command has ended early.
         machine: tells apart hosts that have the same name.
+        command: `drive encrypt` takes the turn too, because it stops a node.
     """
 
     host: str
     units: str = ""
     failure: str = ""
     machine: str = ""
+    command: str = RESTART
+
+    @property
+    def unfinished(self) -> str:
+        """Why others must wait."""
+        return f"`sheepctl {self.command}` on {self.host} has not finished"
 
 
 class Turn:
@@ -37,12 +46,14 @@ class Turn:
         lasts_s: how long the turn outlives its last change.
     """
 
-    def __init__(self, session: Session, host: str, machine: str, lasts_s: float) -> None:
+    def __init__(
+        self, session: Session, host: str, machine: str, lasts_s: float, command: str = RESTART
+    ) -> None:
         self._store = session.store
         self._records = session.catalog.records
         self._key = session.keys.restart_turn
         self._lasts_s = round(lasts_s)
-        self._mine = TurnRecord(host, machine=machine)
+        self._mine = TurnRecord(host, machine=machine, command=command)
 
     def is_mine(self, turn: TurnRecord) -> bool:
         """Return whether this host has that turn."""

@@ -37,9 +37,9 @@ class Step(NamedTuple):
     is_done: Callable[[], bool] = lambda: False
 
 
-def carry_out(steps: Sequence[Step], *, dry_run: bool) -> None:
+def carry_out(steps: Sequence[Step], *, dry_run: bool, is_quiet: bool = False) -> None:
     """Run the pending steps in order. Raises SheepError: a step failed; a retry resumes there."""
-    for do in _pending(steps, dry_run):
+    for do in _pending(steps, dry_run, is_quiet):
         do()
 
 

@@ -1,0 +1,458 @@
+"""What `sheepctl drive encrypt` plans, refuses and resumes, on a made-up host.
+
+tests/sim/test_drive_encrypt.py has real nodes, and tests/e2e/guests/test_encrypted_drives.py real
+dm-crypt.
+"""
+
+import shutil
+import socket
+import subprocess
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from fakes.memory_etcd import FakeEtcd
+from fakes.sheepctl_bench import CLUSTER
+from fakes.snapshot_taker import KEYS
+from sheepctl.commands import drive_encrypt
+from sheepctl.setup import (
+    crypttab,
+    departure,
+    drive_content,
+    drive_keys,
+    encrypted_drives,
+    host_disks,
+    host_plan,
+    luks,
+    new_drive,
+    restart_check,
+    steps,
+)
+from sheepctl.setup.drive_sealing import Encryption
+from sheepctl.setup.restart_turn import Turn, TurnRecord
+from sheepfs import mountinfo
+from sheepfs.api.session import Session
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.racks import RackRecord
+from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.etcd_identity import EtcdMember
+from storaged.store import superblock
+
+pytestmark = slow
+PLAIN_DATA = b"what a VM has written"
+UNIT = "sheepfs-storaged@disk1.service"
+
+
+class Site:
+    """Hosts with one node each. This is host3, whose node 3 is on a plain drive.
+
+    Attributes:
+        changes_left: the command is interrupted after so many changes; negative for never.
+        is_killed: the interruption is a kill, after which the command changes nothing at all.
+        files: those of the drive's file system, by name; None if it has none.
+    """
+
+    def __init__(self, sheepctl, root, hosts):
+        self.sheepctl, self.root, self.place = sheepctl, root, root / "lib/disk1"
+        self.changes_left, self.is_killed, self.reports = -1, False, {}
+        self.device, self.header, self.mounts = root / "sdb", None, [self.place]
+        self.device.write_bytes(PLAIN_DATA * 1000)
+        self.files = self.superblock_of(3)
+        self.show_files(self.place)
+        self.link = root / "units/a.wants" / UNIT
+        self.link.parent.mkdir(parents=True)
+        self.link.touch()
+        self.running = 3
+        (root / "fstab").write_text(f"UUID=plain {self.place} ext4 noatime,nofail 0 2\n")
+        sheepctl.server.expire = lambda: None  # Each run of trio has its own clock.
+        self.nodes, self.pools = {}, {3: (1, 2, 3)}
+        for n in range(1, hosts + 1):
+            self.join(n, f"host{n}", "none")
+        sheepctl.server.members = [EtcdMember(f"host{n}", (f"h{n}",), True) for n in (1, 2, 3)]
+
+    # The cluster.
+
+    def put(self, key, value):
+        self.sheepctl.server.commit(Transaction([], [Put(key, value)]))
+
+    def publish(self):
+        pools = {pool: (PlacementGroup(1, sync),) for pool, sync in self.pools.items()}
+        self.put(KEYS.map, ClusterMap(1, CLUSTER, self.nodes, pools).encoded)
+
+    def join(self, n, host, encryption):
+        self.nodes[n] = Node(n, NodeState.ACTIVE, f"{host}:700{n}", n, host, 1.0)
+        place = NodeRecord(n, f"u{n}", 0, host, str(self.place), str(self.place), UNIT)
+        place = replace(place, device=str(self.device), serial=f"S{host}", encryption=encryption)
+        self.put(KEYS.place(n), place.encode())
+        self.set_state(n, NodeState.ACTIVE)
+
+    def set_state(self, n, state):
+        """Do what the leader does: a node that is down leaves its groups, and others fill them."""
+        self.nodes[n] = replace(self.nodes[n], state=state)
+        for pool, sync in self.pools.items():
+            if state is NodeState.DOWN:
+                self.pools[pool] = tuple(each for each in sync if each != n) or sync
+            elif n not in sync and len(sync) < pool:
+                self.pools[pool] = (*sync, n)
+        self.publish()
+
+    async def empty(self, _session, _map, nodes):
+        self.put(KEYS.wish(3), NodeWish(3, draining=True).encode())
+        self.set_state(3, NodeState.DRAINING)
+        self.changed()
+        self.pools = {p: tuple(4 if n == 3 else n for n in sync) for p, sync in self.pools.items()}
+        self.publish()
+
+    async def remove(self, _session, node):
+        assert all(node not in sync for sync in self.pools.values())
+        self.put(KEYS.wish(node), NodeWish(node, removed=True).encode())
+        del self.nodes[node]
+        self.publish()
+        self.changed()
+
+    async def ask(self, nodes, *_):
+        said = {"total": 100, "free": 60, "heard": False}
+        return {
+            n.id: "no answer"
+            if n.state is NodeState.DOWN
+            else {**said, "incarnation": n.id, **self.reports.get(n.id, {})}
+            for n in nodes
+        }
+
+    # The host.
+
+    def changed(self):
+        self.changes_left -= 1
+        if self.changes_left == 0:
+            raise KeyboardInterrupt
+
+    @property
+    def is_dead(self):
+        return self.is_killed and self.changes_left == 0
+
+    def superblock_of(self, node):
+        return {
+            superblock.NAME: superblock._encode(superblock.Superblock(CLUSTER, f"u{node}", node))
+        }
+
+    def show_files(self, directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        for name, content in self.files.items():
+            (directory / name).write_bytes(content)
+
+    def run(self, line, **_):
+        """Stand in for all programs."""
+        program, *words = line
+        if self.is_dead:
+            raise KeyboardInterrupt
+        printed = self.answer(program, words)
+        if printed == "":
+            self.act(program, words)
+        return subprocess.CompletedProcess(line, int(printed is None), printed or "", "")
+
+    def answer(self, program, words):
+        """Return what a program prints that changes nothing: None for a failure. Else empty."""
+        if program == "wipefs":
+            return "crypto_LUKS" if self.header else "ext4 sheepfs" if self.files else "\n"
+        if program == "blkid":
+            return "plain"
+        if program == "findfs":
+            uuid = self.header.uuid if self.header else self.files and "plain"
+            return str(self.device) if words == [f"UUID={uuid}"] else None
+        if words[0] == "is-active":
+            return "\n" if self.running else None
+        if words[0] == "list-units":
+            return UNIT if self.running and words[-1] == UNIT else "\n"
+        return ""
+
+    def act(self, program, words):
+        verb, path = words[0], Path(words[-1])
+        if program == "mount":
+            self.mounts.append(path)
+            self.show_files(path)
+        elif program == "umount":
+            self.mounts.remove(path)
+            for file in path.iterdir():
+                file.unlink()
+        elif program == "mkfs.ext4":
+            self.files = {}
+        elif verb in ("stop", "disable"):
+            if self.running in self.nodes:
+                self.set_state(self.running, NodeState.DOWN)
+            self.running = 0
+            if verb == "disable":
+                self.link.unlink()
+        elif verb == "start" and 3 in self.nodes:
+            self.running = 3
+            self.set_state(3, NodeState.ACTIVE)
+        elif verb == "enable":
+            self.link.touch()
+            self.running, self.files = 9, self.superblock_of(9)
+            self.show_files(self.place)
+            self.join(9, "host3", self.header.uuid.replace("-", ""))
+        if not path.name.startswith("sheepctl-"):  # Such a mount only reads the drive.
+            self.changed()
+
+    def create(self, _device, _key, uuid, label, subsystem):
+        assert not any((3 in self.nodes, self.mounts, self.running))
+        self.header = self.files = None
+        self.changed()
+        self.header = luks.Header(uuid, label, subsystem)
+        self.changed()
+
+    def relabel(self, _device, _label, subsystem):
+        self.header = replace(self.header, subsystem=subsystem)
+        self.changed()
+
+    def mount_table(self, *_):
+        return [mountinfo.Mount(p, 0, "/", "ext4", False, str(self.device)) for p in self.mounts]
+
+    def assert_converted(self):
+        assert (self.header.subsystem, self.running, self.mounts) == ("", 9, [self.place])
+        assert PLAIN_DATA not in self.device.read_bytes()
+        assert 3 not in self.nodes
+        assert all(len(sync) == pool for pool, sync in self.pools.items())
+        (line,) = (self.root / "fstab").read_text().splitlines()
+        assert line.startswith(f"/dev/mapper/sheepfs-{self.header.uuid} {self.place} ")
+        assert KEYS.restart_turn not in self.sheepctl.server.keys
+
+    def refusal(self, line="drive encrypt 3 --yes"):
+        """Return why a command fails, which must change nothing."""
+        before = self.sheepctl.server.revision, self.changes_left
+        done = self.sheepctl(line)
+        assert done.code in (1, 2), done
+        assert (self.sheepctl.server.revision, self.changes_left) == before
+        return done.err
+
+
+@pytest.fixture
+def make_site(sheepctl, tmp_path, monkeypatch):
+    numbers, end_turn = count(), Turn.end
+
+    def make_site(hosts=3):
+        root = tmp_path / str(next(numbers))
+        root.mkdir()
+        for key in [key for key in sheepctl.server.keys if key != KEYS.config]:
+            del sheepctl.server.keys[key]
+        site = Site(sheepctl, root, hosts)
+
+        async def end(turn):
+            if not site.is_dead:
+                await end_turn(turn)
+
+        stand_ins = {
+            socket: {"gethostname": lambda: "host3"},
+            subprocess: {"run": site.run},
+            shutil: {"chown": lambda *_: None},
+            mountinfo: {"read": site.mount_table},
+            Session: {"ask": site.ask},
+            Turn: {"end": end},
+            steps: {"LOCK": root / "lock", "durable": QuickFiles, "_ENABLED_UNITS": root},
+            crypttab: {"CRYPTTAB": root / "crypttab"},
+            departure: {"ENABLED": root / "units"},
+            restart_check: {"own_address": lambda _: None},
+            drive_content: {"TEMPORARY_MOUNTS": root / "sheepctl-"},
+            drive_keys: {"store": lambda *_: None, "key_of": lambda *_: b"key"},
+            encrypted_drives: {"check_host": lambda: None, "UPKEEP_DROP_IN": root},
+            new_drive: {"SMALLEST_BYTES": 0, "_LUKS_HEADER_BYTES": 0},
+            host_disks: {"SETTINGS": root, "ENABLED": root / "units"},
+            host_plan: {
+                "DISK": site.place,
+                "FSTAB": root / "fstab",
+                "_is_device": lambda path: path == site.device,
+                "is_used": lambda disk, place: disk == site.device and place in site.mounts,
+            },
+            luks: {
+                "create": site.create,
+                "relabel": site.relabel,
+                "read_header": lambda _: site.header,
+                "mapping_of": lambda _: None,
+                "open_as": lambda _device, name, _key: luks.MAPPER / name,
+                "close": lambda _: None,
+            },
+            drive_encrypt.drive_conversion: {"identify_drive": lambda _: {"serial": "Shost3"}},
+            drive_encrypt: {
+                "LOCK": root / "own-lock",
+                "POLL_S": 0,
+                "STEADY_S": 0,
+                "check_storage_host": lambda _: None,
+                "read_encryption": AsyncMock(return_value=Encryption(is_required=True)),
+                "copy_to_drives": AsyncMock(),
+                "try_to_seal": AsyncMock(),
+                "empty": site.empty,
+                "remove": site.remove,
+            },
+        }
+        for owner, values in stand_ins.items():
+            for name, value in values.items():
+                monkeypatch.setattr(owner, name, value)
+        return site
+
+    return make_site
+
+
+class QuickFiles:
+    """`sheepfs.durable`, without waiting for the disk."""
+
+    replace = staticmethod(Path.replace)
+    sync = make_directories = staticmethod(lambda _: None)
+
+
+@pytest.fixture
+def site(make_site):
+    return make_site()
+
+
+def test_three_hosts_are_told_that_a_copy_is_missing_meanwhile(site, sheepctl):
+    said = sheepctl.good("drive encrypt 3 --dry-run").out
+    assert f"FORMAT {site.device}" in said
+    assert "ONE COPY FEWER" in said
+    assert "add --yes" in site.refusal("drive encrypt 3")
+    assert "is now node 9" in sheepctl.good("drive encrypt 3 --yes").out
+    site.assert_converted()
+
+
+def test_with_two_copies_the_plan_names_the_host_that_has_the_last_one(make_site, sheepctl):
+    site = make_site()
+    del site.nodes[1]
+    site.pools = {2: (2, 3)}
+    site.publish()
+    assert "the loss of host2 would lose data" in sheepctl.good("drive encrypt 3 --dry-run").out
+
+
+def test_the_data_moves_first_if_there_is_room_even_with_one_copy(make_site, sheepctl):
+    site = make_site(hosts=4)
+    site.pools[1] = (3,)
+    site.publish()
+    done = sheepctl("drive encrypt 3 --yes --json").json
+    assert done["steps"][1] == "move the data of node 3 to other drives"
+    assert (done["node"], done["new_node"]) == (3, 9)
+    site.assert_converted()
+
+
+def test_the_data_does_not_move_first_if_it_would_fill_the_others(make_site, sheepctl):
+    site = make_site(hosts=4)
+    site.reports = {n: {"free": 15, "used": 85} for n in site.nodes}
+    assert "ONE COPY FEWER" in sheepctl.good("drive encrypt 3 --dry-run").out
+
+
+def test_a_disk_with_one_copy_is_not_given_up(site, sheepctl):
+    trio.run(Catalog(FakeEtcd(sheepctl.server), KEYS).vdis.create, "scratch.raw", 1 << 20, 1)
+    site.pools[1] = (3,)
+    site.publish()
+    assert "has the only copy of data of scratch.raw" in site.refusal()
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [(NodeState.DOWN, "has the state down"), (NodeState.RECOVERING, "node 2 is recovering")],
+)
+@pytest.mark.parametrize("hosts", [3, 4])
+def test_all_other_nodes_must_be_well(make_site, hosts, state, reason):
+    site = make_site(hosts)
+    site.set_state(2, state)
+    assert reason in site.refusal()
+
+
+def test_damage_elsewhere_must_be_repaired_first(site):
+    site.reports[1] = {"unrepaired_blocks": 2}
+    assert "2 corrupt blocks" in site.refusal()
+
+
+def test_a_conversion_that_was_left_unfinished_on_another_host_comes_first(site):
+    del site.nodes[2]
+    site.pools = {3: (1, 3)}
+    site.publish()
+    assert "lack copies already" in site.refusal()
+    site.set_state(3, NodeState.DOWN)
+    assert f"still has its data: systemctl start {UNIT}" in site.refusal()
+
+
+@pytest.mark.parametrize("command", ["drive encrypt", "host restart"])
+@pytest.mark.parametrize("host", ["host1", "host3"])
+def test_one_command_has_the_turn(site, host, command):
+    site.put(KEYS.restart_turn, TurnRecord(host, machine="node 1", command=command).encode())
+    assert f"`sheepctl {command}` on {host} has not finished" in site.refusal()
+
+
+def test_a_second_run_for_the_same_drive_leaves_the_first_alone(site):
+    with steps.exclusively(drive_encrypt.LOCK):
+        assert "running on this host already" in site.refusal()
+
+
+def test_only_a_working_drive_with_nothing_else_on_it_is_erased(site):
+    assert "is in host2" in site.refusal("drive encrypt 2 --yes")
+    site.files["debian.iso"] = b""
+    assert "has other files (debian.iso)" in site.refusal()
+    site.files = site.superblock_of(3)
+    site.mounts.append(site.root / "elsewhere")
+    assert "is also mounted at" in site.refusal()
+    site.files = site.superblock_of(2)
+    assert "drive replace 3 DEVICE" in site.refusal()
+    site.set_state(3, NodeState.DOWN)
+    site.put(KEYS.wish(3), NodeWish(3, failure="EIO", failure_of=3).encode())
+    assert "is broken" in site.refusal()
+
+
+def test_encryption_must_be_on(site):
+    drive_encrypt.read_encryption.return_value = Encryption()
+    assert "cluster security --encrypt" in site.refusal()
+
+
+def test_the_new_node_keeps_the_class_the_rack_and_the_daemons_settings(site, sheepctl):
+    site.put(KEYS.wish(3), NodeWish(3, weight=2.0, device_class="hdd").encode())
+    site.put(f"{KEYS.racks}3", RackRecord(3, wanted="east").encode())
+    host_disks.settings_of(site.place).write_text("STORAGED_OPTIONS=--metrics :9700\n")
+    assert "weight of 2 is not kept" in sheepctl.good("drive encrypt 3 --yes").out
+    assert "--metrics :9700 --class hdd" in host_disks.settings_of(site.place).read_text()
+    assert NodeWish.decode(sheepctl.server.keys[KEYS.wish(9)].value).device_class == "hdd"
+    assert RackRecord.decode(sheepctl.server.keys[f"{KEYS.racks}9"].value).rack == "east"
+
+
+def test_it_is_not_done_until_the_new_node_has_its_data(site, sheepctl, monkeypatch):
+    async def fetch(*_):
+        site.set_state(9, NodeState.RECOVERING)
+
+    def finish_on_note(text):
+        assert text == "waiting: node 9 is recovering"
+        site.set_state(9, NodeState.ACTIVE)
+
+    monkeypatch.setattr(drive_encrypt, "copy_to_drives", fetch)
+    monkeypatch.setattr(drive_encrypt, "say", finish_on_note)
+    sheepctl.good("drive encrypt 3 --yes")
+    assert site.nodes[9].state is NodeState.ACTIVE
+
+
+def test_a_converted_drive_is_not_erased_again_under_any_of_its_names(site, sheepctl):
+    sheepctl.good("drive encrypt 3 --yes")
+    before = site.changes_left
+    for name in (3, 9, site.device, site.place, "Shost3"):
+        assert "is now node 9" in sheepctl.good(f"drive encrypt {name}").out
+    assert site.changes_left == before
+    site.join(5, "host3", "ab" * 16)
+    assert "encrypted already" in sheepctl.good("drive encrypt 5").out
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["Ctrl-C", "kill"])
+@pytest.mark.parametrize("hosts", [3, 4], ids=["no room", "drained"])
+def test_a_second_run_finishes_after_each_change(make_site, sheepctl, hosts, is_killed):
+    for changes in count(1):
+        site = make_site(hosts)
+        site.changes_left, site.is_killed = changes, is_killed
+        if (done := sheepctl("drive encrypt 3 --yes")).code == 0:
+            break
+        assert done.code == 130, done
+        if not is_killed:
+            assert KEYS.restart_turn not in sheepctl.server.keys
+            assert 3 not in site.nodes or site.running == 3
+        site.changes_left = -1
+        sheepctl.good("drive encrypt 3 --yes")
+        site.assert_converted()
+    assert changes > 12

@@ -1,0 +1,357 @@
+"""`sheepctl drive encrypt`: remove a plain drive's node, and add the same drive again, encrypted.
+
+Always holds:
+- The drive is erased only after the cluster has removed its node.
+- A node is stopped or removed only if the cluster was found well after this command took the turn.
+- The turn is that of `sheepctl host restart`, so no other host restarts or converts meanwhile. It
+  ends with the command, or TURN_S after the command was killed.
+"""
+
+from __future__ import annotations
+
+import socket
+from argparse import Namespace
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from sheepctl.commands.drive_changes import check_storage_host, find_node, own_place, wait_admitted
+from sheepctl.output import answer, say
+from sheepctl.setup import drive_conversion, encrypted_drives, host_disks, host_plan
+from sheepctl.setup.cluster_view import ClusterView
+from sheepctl.setup.conversion_check import (
+    find_obstacles,
+    groups_short_of_copies,
+    plan_absence,
+    recovering,
+    why_no_drain,
+)
+from sheepctl.setup.drive_conversion import header_uuid
+from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
+from sheepctl.setup.guard import Plan, approve, execute
+from sheepctl.setup.known_cluster import removed_nodes
+from sheepctl.setup.metadata_copies import copy_to_drives
+from sheepctl.setup.new_drive import plan_encryption
+from sheepctl.setup.restart_check import check_restart
+from sheepctl.setup.restart_turn import Turn
+from sheepctl.setup.steps import Step, carry_out, exclusively, lock_file, run, try_to_lock
+from sheepfs.api.analysis.drives import FAILED, HANGING
+from sheepfs.api.analysis.node_groups import holding
+from sheepfs.api.classes import set_node_class
+from sheepfs.api.nodes import NodeNotFoundError, all_wishes, empty, remove
+from sheepfs.api.session import Session, open_session
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.core.racks import RackRecord
+from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.core.security_records import PLAIN
+from sheepfs.feedback import steps as counted
+from sheepfs.metadata.node_places import read_places
+from sheepfs.metadata.node_racks import change_racks
+from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.tasks import plain_errors
+
+LOCK = Path("/run/sheepctl-encrypt.lock")
+TURN_S = 60.0
+POLL_S = 2.0
+STEADY_S = 5.0
+"""How long the cluster must stay well at the end. Health may take this long to notice (I20)."""
+VOTED_OUT_S = 120.0
+NOTE_EVERY_S = 60.0
+LAST_WORD_S = 10.0
+
+
+async def drive_encrypt(arguments: Namespace) -> int:
+    check_storage_host(arguments)
+    async with open_session(arguments) as session:
+        encryption = await read_encryption(session, None)
+        if not encryption.is_required:
+            raise UsageError("turn encryption on first: sheepctl cluster security --encrypt")
+        old = await _find_old_node(session, arguments.drive)
+        if not old.encryption:
+            raise UsageError(f"an older version runs node {old.id}: sheepctl host restart")
+        if old.encryption != PLAIN:
+            content = {"node": old.id, "new_node": old.id, **Plan().content()}
+            return answer(arguments, content, f"The drive of node {old.id} is encrypted already.")
+        conversion = Conversion(session, arguments, old, encryption)
+        (plan,) = await approve(arguments, conversion.plan)
+        if arguments.dry_run:
+            await execute(arguments, plan)
+            return answer(arguments, {"node": old.id, "new_node": None, **plan.content()})
+        async with conversion.running():
+            await execute(arguments, plan)
+    new = conversion.new_node
+    done = f"The drive of node {old.id} is encrypted, and is now node {new}. No copy is missing."
+    return answer(arguments, {"node": old.id, "new_node": new, **plan.content()}, done)
+
+
+async def _find_old_node(session: Session, name: str) -> NodeRecord:
+    """Like `find_node`. For a drive whose conversion has begun, it returns the former node."""
+    places = await read_places(session.catalog.records)
+    former = {header_uuid(old).hex: old for old in places if old.host == socket.gethostname()}
+    try:
+        found = await find_node(session, name)
+    except NodeNotFoundError:
+        header = host_plan.header_of(Path(name))
+        if not (header and (old := former.get(header.uuid.replace("-", "")))):
+            raise
+        return old
+    return former.get(found.encryption, found)
+
+
+class Conversion:
+    """One run of the command. Its plan starts from wherever an earlier run has ended.
+
+    Attributes:
+        new_node: the node on the encrypted drive, once the cluster uses it.
+    """
+
+    def __init__(
+        self, session: Session, arguments: Namespace, old: NodeRecord, encryption: Encryption
+    ) -> None:
+        self._session, self._arguments = session, arguments
+        self._old, self._encryption = old, encryption
+        self._turn = Turn(session, old.host, f"node {old.id}", TURN_S, command="drive encrypt")
+        self._has_turn = trio.Event()
+        self.new_node: int | None = None
+
+    async def plan(self) -> Plan:
+        """Look at the cluster and the drive, and change nothing. Raises SheepError."""
+        session, old = self._session, self._old
+        if (holder := await self._turn.holder()) and not self._turn.is_mine(holder):
+            return Plan(refusals=[holder.unfinished])
+        take = Step("keep other hosts from restarting or converting", self._keep_turn)
+        finish = Step("wait until the new node has its data", self._finish)
+        view, removed = await ClusterView.read(session), await removed_nodes(session)
+        if new := await self._successor():
+            gone = f"the drive became node {new.id}, which was removed too"
+            return Plan([take, finish], refusals=[gone] if new.id in removed else [])
+
+        place = await own_place(session, old)
+        # Before the drive is read, because a broken one may hang.
+        if (drive := view.drives.get(old.id)) and drive.state in (FAILED, HANGING):
+            advice = f"sheepctl drive replace {old.id} DEVICE"
+            return Plan(refusals=[f"the drive of node {old.id} is broken. Replace it: {advice}"])
+        device = drive_conversion.find_device(old, place, is_removed=old.id in removed)
+        departure = Plan() if old.id in removed else await self._plan_departure(view, place)
+        erasure = self._plan_erasure(device, place)
+        start = _on_host(f"start a new node on {device}", partial(_start, device, place))
+        return replace(
+            erasure,
+            steps=[take, *departure.steps, *erasure.steps, start, finish],
+            warnings=departure.warnings,
+            notes=[*erasure.notes, *departure.notes],
+            refusals=[*departure.refusals, *erasure.refusals],
+        )
+
+    async def _successor(self) -> NodeRecord | None:
+        places = await read_places(self._session.catalog.records)
+        found = [place for place in places if place.encryption == header_uuid(self._old).hex]
+        return max(found, key=lambda place: place.id, default=None)
+
+    async def _plan_departure(self, view: ClusterView, place: Path | None) -> Plan:
+        """Return the plan for taking the old node out of the cluster."""
+        node = self._old.id
+        if place is None or node not in view.map.nodes:
+            return Plan(refusals=[f"node {node} is not in the cluster, or not set up on this host"])
+        wishes = {wish.id: wish for wish in await all_wishes(self._session)}
+        wish = wishes.get(node, NodeWish(node))
+        lasting, passing = await find_obstacles(view, node)
+        # A run that resumes must not refuse the recovery that its first run has caused.
+        is_resumed = wish.leaves or node not in view.running
+        if obstacles := lasting or ([] if is_resumed else passing):
+            return Plan(refusals=[self._not_now(view, obstacles[0])])
+
+        steps = [host_disks.set_class(place, wish.device_class)] if wish.device_class else []
+        if why_no_drain(view, node):
+            plan = await plan_absence(view, node)
+            steps.append(Step(f"stop and remove node {node}", partial(self._drop, place)))
+        else:
+            plan = Plan(warnings=["Its data moves to other drives first, which can take hours."])
+            drain = partial(empty, self._session, view.map, [node])
+            steps.append(Step(f"move the data of node {node} to other drives", drain))
+            steps.append(Step(f"remove node {node}", self._remove))
+        notes = ["The drive then joins as a new node, with another number."]
+        if wish.has_weight:
+            notes.append(f"Its weight of {wish.weight:g} is not kept: set it again afterwards.")
+        return replace(plan, steps=steps, notes=notes)
+
+    def _not_now(self, view: ClusterView, obstacle: str) -> str:
+        node = self._old.id
+        said = f"the cluster cannot spare node {node} now: {obstacle}. See `sheepctl status`"
+        if node in view.running:
+            return said
+        return f"{said}. Node {node} still has its data: systemctl start {self._old.unit}"
+
+    def _plan_erasure(self, device: Path, place: Path | None) -> Plan:
+        """Return the plan that leaves an empty, encrypted file system on the drive."""
+        header, steps = host_plan.header_of(device), []
+        if header and not encrypted_drives.is_unfinished(header):
+            return Plan()
+        what = "its encryption is unfinished" if header else f"the data of node {self._old.id}"
+        if host_plan.needs_format(device):
+            what = "it has no file system any more"
+        plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header))
+        if place:
+            steps.append(_on_host(*host_disks.stop_daemon(place)))
+        if not header:
+            give_up = partial(drive_conversion.give_up_file_system, device, self._old)
+            steps.append(_on_host(f"unmount {device}, and give it a LUKS header", give_up))
+        if place:
+            unlist = partial(host_plan.unlist, place)
+            steps.append(_on_host(f"remove its old line from {host_plan.FSTAB}", unlist))
+        steps.append(_on_host(f"overwrite and encrypt {device}", partial(self._encrypt, device)))
+        mounts = drive_conversion.other_mounts(device, place)
+        refusals = [f"{device} is also mounted at {path}: unmount that first" for path in mounts]
+        return replace(plan, steps=steps, refusals=[*plan.refusals, *refusals])
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Renew the turn once a step has taken it, and free it at the end. Raises SheepError."""
+        with lock_file(LOCK) as lock, plain_errors():
+            if not try_to_lock(lock):
+                raise TerminalError("`sheepctl drive encrypt` is running on this host already")
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._renew_turn)
+                    yield
+                    nursery.cancel_scope.cancel()
+            finally:
+                with trio.move_on_after(LAST_WORD_S, shield=True), suppress(SheepError):
+                    await self._turn.end()
+
+    async def _keep_turn(self) -> None:
+        if not await self._turn.take():
+            holder = await self._turn.holder()
+            raise TerminalError(holder.unfinished if holder else "another host was quicker")
+        self._has_turn.set()
+
+    async def _renew_turn(self) -> None:
+        await self._has_turn.wait()
+        while True:
+            await trio.sleep(TURN_S / 4)
+            # Once the node is removed, going on is the quickest way back to all copies. Until
+            # then, `_wait_until_spare` checks the turn.
+            with suppress(SheepError):
+                await self._turn.take()
+
+    async def _wait_until_spare(self) -> None:
+        """Wait for the end of any recovery. Raises TerminalError if the node is needed."""
+        node, told = self._old.id, ""
+        while True:
+            await self._keep_turn()
+            view = await ClusterView.read(self._session)
+            lasting, passing = await find_obstacles(view, node)
+            if lasting:
+                raise TerminalError(f"node {node} stays, because {lasting[0]}")
+            if not passing:
+                break
+            if not told:
+                say(told := f"waiting: {passing[0]}")
+            await trio.sleep(POLL_S)
+        # A disk with one copy may have been made since the plan was shown.
+        if refusals := (await plan_absence(view, node)).refusals:
+            raise TerminalError(refusals[0])
+
+    async def _remove(self) -> None:
+        await self._wait_until_spare()
+        await remove(self._session, self._old.id)
+
+    async def _drop(self, place: Path) -> None:
+        """Remove the node with its copies. The cluster allows that only while the node is down."""
+        unit = f"{host_plan.unit_of(place)}.service"
+        try:
+            await self._wait_until_spare()
+            await _stop(unit)
+            await self._wait_voted_out()
+            await self._remove()
+        except BaseException:
+            # Its data is intact, and another node may have failed meanwhile.
+            with suppress(TerminalError):
+                run("systemctl", "start", "--no-block", unit)
+            raise
+
+    async def _wait_voted_out(self) -> None:
+        with trio.move_on_after(VOTED_OUT_S):
+            while True:
+                node = (await self._session.cluster_map()).nodes.get(self._old.id)
+                if node is None or node.state is NodeState.DOWN:
+                    return
+                await trio.sleep(POLL_S)
+        raise TerminalError(f"node {self._old.id} stays, because no leader has noticed its stop")
+
+    def _encrypt(self, device: Path) -> None:
+        header, uuid = host_plan.header_of(device), str(header_uuid(self._old))
+        if header is None or header.uuid != uuid:
+            raise UsageError(f"{device} has other content than the plan showed, and is left alone")
+        keyring = self._encryption.keyring
+        encrypted_drives.encrypt(device, header, keyring, uuid, trio.from_thread.check_cancelled)
+
+    async def _finish(self) -> None:
+        session, new = self._session, await self._successor()
+        if new is None or (place := host_disks.place_of(new)) is None:
+            raise TerminalError("no node has started on the encrypted drive: see `sheepctl status`")
+        self.new_node = await wait_admitted(session, place)
+        if device_class := host_disks.class_of(place):
+            await set_node_class(session, new.id, device_class)
+        rack = await session.catalog.records.get(f"{session.keys.racks}{self._old.id}", RackRecord)
+        if rack and rack.wanted:
+            await change_racks(session.catalog.records, [new.id], wanted=rack.wanted)
+        host_disks.repeat_failed_export()
+        await try_to_seal(session)
+        # A site may convert all its drives between two hourly exports.
+        await copy_to_drives(self._arguments)
+        await _wait_well(session, new.id)
+
+
+def _on_host(
+    what: str, do: Callable[[], object], is_done: Callable[[], bool] = lambda: False
+) -> Step:
+    """Return a step that changes this host. It runs in a thread, so that the turn is renewed."""
+
+    def locked() -> None:
+        with exclusively():
+            do()
+
+    return Step(what, partial(trio.to_thread.run_sync, locked), is_done)
+
+
+async def _stop(unit: str) -> None:
+    """Stop a daemon, but leave it enabled: after a power cut, its node comes back by itself."""
+    await trio.to_thread.run_sync(run, "systemctl", "stop", unit)
+
+
+def _start(device: Path, former_place: Path | None) -> None:
+    """Do what `drive add` does. At its former place, the drive keeps its daemon's settings."""
+    steps = list(host_disks.disk_steps(device, preferred=former_place))
+    carry_out(steps, dry_run=False, is_quiet=True)
+
+
+async def _wait_well(session: Session, node: int) -> None:
+    """Wait until a new node has its share, and the cluster has been well for STEADY_S."""
+    well_since = next_note = trio.current_time()
+    total = 0
+    with counted("groups copied") as on_progress:
+        while True:
+            try:
+                found = await session.cluster_map()
+                held = holding(found, node)
+                total = max(total, held.total)
+                on_progress(held.sync, total)
+                troubles = recovering(found) or [*(await check_restart(session)).troubles]
+                if not troubles and (count := groups_short_of_copies(found, found.nodes)):
+                    troubles = [f"{count} groups lack copies"]
+            except NO_ANSWER as error:
+                troubles = [str(error)]
+            if troubles:
+                well_since = trio.current_time() + POLL_S
+                if trio.current_time() >= next_note:
+                    say(f"waiting: {troubles[0]}")
+                    next_note = trio.current_time() + NOTE_EVERY_S
+            elif trio.current_time() - well_since >= STEADY_S:
+                return
+            await trio.sleep(POLL_S)
