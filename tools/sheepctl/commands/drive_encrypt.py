@@ -42,7 +42,7 @@ from sheepctl.setup.steps import Step, carry_out, exclusively, lock_file, run, t
 from sheepfs.api.analysis.drives import FAILED, HANGING
 from sheepfs.api.analysis.node_groups import holding
 from sheepfs.api.classes import set_node_class
-from sheepfs.api.nodes import NodeNotFoundError, all_wishes, empty, remove
+from sheepfs.api.nodes import NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
@@ -158,8 +158,7 @@ class Conversion:
         node = self._old.id
         if place is None or node not in view.map.nodes:
             return Plan(refusals=[f"node {node} is not in the cluster, or not set up on this host"])
-        wishes = {wish.id: wish for wish in await all_wishes(self._session)}
-        wish = wishes.get(node, NodeWish(node))
+        wish = await _wish_of(self._session, node)
         lasting, passing = await find_obstacles(view, node)
         # A run that resumes must not refuse the recovery that its first run has caused.
         is_resumed = wish.leaves or node not in view.running
@@ -189,15 +188,14 @@ class Conversion:
 
     def _plan_erasure(self, device: Path, place: Path | None) -> Plan:
         """Return the plan that leaves an empty, encrypted file system on the drive."""
-        header, steps = host_plan.header_of(device), []
+        header = host_plan.header_of(device)
         if header and not encrypted_drives.is_unfinished(header):
             return Plan()
         what = "its encryption is unfinished" if header else f"the data of node {self._old.id}"
         if host_plan.needs_format(device):
             what = "it has no file system any more"
         plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header))
-        if place:
-            steps.append(_on_host(*host_disks.stop_daemon(place)))
+        steps = [_on_host(*host_disks.stop_daemon(place))] if place else []
         if not header:
             give_up = partial(drive_conversion.give_up_file_system, device, self._old)
             steps.append(_on_host(f"unmount {device}, and give it a LUKS header", give_up))
@@ -296,11 +294,7 @@ class Conversion:
         if new is None or (place := host_disks.place_of(new)) is None:
             raise TerminalError("no node has started on the encrypted drive: see `sheepctl status`")
         self.new_node = await wait_admitted(session, place)
-        if device_class := host_disks.class_of(place):
-            await set_node_class(session, new.id, device_class)
-        rack = await session.catalog.records.get(f"{session.keys.racks}{self._old.id}", RackRecord)
-        if rack and rack.wanted:
-            await change_racks(session.catalog.records, [new.id], wanted=rack.wanted)
+        await _inherit(session, self._old.id, new.id, place)
         host_disks.repeat_failed_export()
         await try_to_seal(session)
         # A site may convert all its drives between two hourly exports.
@@ -331,17 +325,36 @@ def _start(device: Path, former_place: Path | None) -> None:
     carry_out(steps, dry_run=False, is_quiet=True)
 
 
+async def _wish_of(session: Session, node: int) -> NodeWish:
+    return await session.catalog.records.get(session.keys.wish(node), NodeWish) or NodeWish(node)
+
+
+async def _wanted_rack(session: Session, node: int) -> str:
+    record = await session.catalog.records.get(f"{session.keys.racks}{node}", RackRecord)
+    return record.wanted if record else ""
+
+
+async def _inherit(session: Session, old: int, new: int, place: Path) -> None:
+    """Give a new node the class and rack that were chosen for the old one, if it has none."""
+    # etcd forgets the class of a removed node, so the plan has put it into the daemon's settings.
+    device_class = host_disks.class_of(place)
+    if device_class and not (await _wish_of(session, new)).device_class:
+        await set_node_class(session, new, device_class)
+    rack = await _wanted_rack(session, old)
+    if rack and not await _wanted_rack(session, new):
+        await change_racks(session.catalog.records, [new], wanted=rack)
+
+
 async def _wait_well(session: Session, node: int) -> None:
     """Wait until a new node has its share, and the cluster has been well for STEADY_S."""
     well_since = next_note = trio.current_time()
-    total = 0
     with counted("groups copied") as on_progress:
         while True:
             try:
                 found = await session.cluster_map()
                 held = holding(found, node)
-                total = max(total, held.total)
-                on_progress(held.sync, total)
+                if held.total:
+                    on_progress(held.sync, held.total)
                 troubles = recovering(found) or [*(await check_restart(session)).troubles]
                 if not troubles and (count := groups_short_of_copies(found, found.nodes)):
                     troubles = [f"{count} groups lack copies"]
