@@ -111,7 +111,7 @@ def test_what_cannot_be_used_is_refused_before_any_step(
 def test_no_other_command_chooses_a_place_meanwhile(
     host: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def choose(_: Path) -> Path:
+    def choose(*_: Path | None) -> Path:
         with steps.LOCK.open() as other, pytest.raises(BlockingIOError):
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return host / "lib/disk2"
