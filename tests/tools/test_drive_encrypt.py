@@ -7,10 +7,11 @@ dm-crypt.
 import shutil
 import socket
 import subprocess
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -385,6 +386,20 @@ def test_one_command_has_the_turn(site, host, command):
 def test_a_second_run_for_the_same_drive_leaves_the_first_alone(site):
     with steps.exclusively(drive_encrypt.LOCK):
         assert "running on this host already" in site.refusal()
+
+
+def test_it_waits_for_another_command_that_changes_the_host(site, sheepctl, monkeypatch):
+    with ExitStack() as other:
+        other.enter_context(steps.exclusively())
+        monkeypatch.setattr(steps, "note", waits := Mock(side_effect=lambda _: other.close()))
+        sheepctl.good("drive encrypt 3 --yes")
+    waits.assert_called_once()
+
+
+def test_ctrl_c_ends_the_overwriting_at_once(site, sheepctl, monkeypatch):
+    monkeypatch.setattr(trio.from_thread, "check_cancelled", Mock(side_effect=KeyboardInterrupt))
+    assert sheepctl("drive encrypt 3 --yes").code == 130
+    assert site.header.subsystem == encrypted_drives.UNWIPED
 
 
 def test_only_a_working_drive_with_nothing_else_on_it_is_erased(site):

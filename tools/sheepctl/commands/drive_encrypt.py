@@ -38,7 +38,7 @@ from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import plan_encryption
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.steps import Step, carry_out, exclusively, lock_file, run, try_to_lock
+from sheepctl.setup.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
 from sheepfs.api.analysis.drives import FAILED, HANGING
 from sheepfs.api.analysis.node_groups import holding
 from sheepfs.api.classes import set_node_class
@@ -307,11 +307,11 @@ def _on_host(
 ) -> Step:
     """Return a step that changes this host. It runs in a thread, so that the turn is renewed."""
 
-    def locked() -> None:
-        with exclusively():
-            do()
+    async def locked() -> None:
+        async with exclusively_async():
+            await trio.to_thread.run_sync(do)
 
-    return Step(what, partial(trio.to_thread.run_sync, locked), is_done)
+    return Step(what, locked, is_done)
 
 
 async def _stop(unit: str) -> None:

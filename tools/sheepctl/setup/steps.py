@@ -7,10 +7,12 @@ import inspect
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
+
+import trio
 
 from sheepfs import durable
 from sheepfs.core.errors import TerminalError
@@ -21,6 +23,8 @@ _ENABLED_UNITS = Path("/etc/systemd/system")
 UNITS = (_ENABLED_UNITS, Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 """Where systemd finds units: first the operator's, then those of packages."""
 LOCK = Path("/run/sheepctl-setup.lock")
+_LOCK_POLL_S = 0.2
+_WAITING = "waiting for another sheepctl command that changes this host"
 
 
 class Step(NamedTuple):
@@ -71,8 +75,19 @@ def exclusively(path: Path | None = None) -> Iterator[None]:
     """
     with lock_file(path or LOCK) as lock:
         if not try_to_lock(lock):
-            note("waiting for another sheepctl command that changes this host")
+            note(_WAITING)
             fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@asynccontextmanager
+async def exclusively_async() -> AsyncIterator[None]:
+    """Like `exclusively`, for a command whose other tasks must go on while it waits."""
+    with lock_file(LOCK) as lock:
+        if not try_to_lock(lock):
+            note(_WAITING)
+            while not try_to_lock(lock):  # noqa: ASYNC110
+                await trio.sleep(_LOCK_POLL_S)
         yield
 
 
