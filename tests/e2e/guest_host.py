@@ -15,16 +15,19 @@ import socket
 import subprocess
 import sys
 import sysconfig
+from hashlib import sha256
 from pathlib import Path
 
 from e2e import debian_hosts, guest
 
 KERNEL = guest.REPOSITORY / ".cache/user-mode-linux"
 ADDRESS = "10.0.0.1"
-COMMAND_S = 600.0
+COMMAND_S = 1800.0
+SLOWDOWN = 4
+"""How many seconds pass here during one of the guest's: see slow_clock.c."""
 PACKAGES = (
     "systemd,systemd-sysv,udev,dbus,kmod,iproute2,e2fsprogs,fuse3,python3,etcd-server,etcd-client,"
-    "cryptsetup-bin"
+    "cryptsetup-bin,qemu-utils"
 )
 AGENT = """
 import json, subprocess, tty
@@ -52,8 +55,8 @@ Restart=always
 
 def missing() -> str:
     """Say why there can be no such host here; empty when there can."""
-    if os.geteuid() != 0 or shutil.which("mmdebstrap") is None:
-        return "needs root and mmdebstrap"
+    if os.geteuid() != 0 or not (shutil.which("mmdebstrap") and shutil.which("cc")):
+        return "needs root, mmdebstrap and a C compiler"
     if Path(sys.executable).resolve().parent != Path("/usr/bin"):
         return "needs Debian's own Python"
     return "" if KERNEL.exists() else "needs User-mode Linux: tools/test --all fetches it on x86-64"
@@ -68,13 +71,16 @@ def debian_tree() -> Path:
     if suite == "bookworm":
         options.append("--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr")
     return debian_hosts._kept_tree(
-        f"{suite}-guest",
+        f"{suite}-guest-{sha256(packages.encode()).hexdigest()[:8]}",
         lambda root: debian_hosts._run_ahead("mmdebstrap", *options, suite, root, mirror),
     )
 
 
 def build_system(directory: Path) -> None:
     """Make the image of a newly installed system."""
+    source, library = Path(__file__).with_name("slow_clock.c"), directory / "slow_clock.so"
+    options = "-shared", "-fPIC", "-O2", f"-DSLOWDOWN={SLOWDOWN}"
+    subprocess.run(["cc", *options, "-o", library, source], check=True)
     root = directory / "root"
     subprocess.run(["cp", "-a", debian_tree(), root], check=True)
     (modules,) = KERNEL.glob("usr/lib/uml/modules/*")
@@ -85,6 +91,8 @@ def build_system(directory: Path) -> None:
     (units / "agent.service").write_text(UNIT)
     (units / "multi-user.target.wants/agent.service").symlink_to("../agent.service")
     (units / "multi-user.target.wants/etcd.service").unlink()
+    (units / "sheepfs-smart.timer").unlink()  # Its drives have no SMART, and each look is costly.
+    (units / "sheepfs-smart.timer").symlink_to("/dev/null")
     (root / "etc/udev/rules.d/70-drives.rules").write_text(DRIVE_NAMES)
     (root / "etc/modules").write_text("ipv6\nfuse\n")
     for generator in (root / "usr/lib/systemd/system-generators").iterdir():
@@ -150,6 +158,7 @@ class GuestHost:
         argv = [
             # Each system call switches between two processes, which is much cheaper on one core.
             *("taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))),
+            *("env", f"LD_PRELOAD={self.directory / 'slow_clock.so'}"),
             *(KERNEL / "usr/bin/linux.uml", "mem=1500M", "uml_dir=.", "quiet"),
             *("ubda=system.img", "root=/dev/ubda", "rw", "con=null", "con0=null,fd:1"),
             *("ssl=null", f"ssl0={port},{port}"),
