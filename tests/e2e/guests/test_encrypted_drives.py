@@ -14,8 +14,16 @@ from e2e.soak import in_soak
 PATTERN = "what-a-VM-has-written"
 CONTENT = f"seq -f '{PATTERN} %09.0f' 65536"
 """2 MiB, in which no two blocks are the same."""
-A, B, C = (f"/dev/drive-{name}" for name in "abc")
+A, B, C, D = (f"/dev/drive-{name}" for name in "abcd")
 INIT = f"sheepctl cluster init {guest_host.ADDRESS} --drive {A}"
+
+OWN_VOLUME = f"""(umask 077; head -c 64 /dev/urandom >/root/d.key)
+cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {D} /root/d.key
+echo "sheep-d UUID=$(cryptsetup luksUUID {D}) /root/d.key luks" >>/etc/crypttab
+cryptsetup open --key-file /root/d.key {D} sheep-d
+sync
+sheepctl drive add /dev/mapper/sheep-d --yes"""
+"""The recipe of release 0.5's manual, with a cheaper key derivation."""
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +38,7 @@ def system(tmp_path_factory):
 @pytest.fixture
 def host(system):
     host = guest_host.GuestHost(system)
-    for name in "abc":
+    for name in "abcd":
         host.drive(name).unlink()
     host.install()
     yield host
@@ -43,7 +51,8 @@ def until(host, command):
 
 def write_disk(host, copies):
     host.type(f"sheepctl vdi create vm 2M --copies {copies}")
-    host.type(f"{CONTENT} | dd of=/mnt/vdis/vm.raw bs=1M iflag=fullblock conv=notrunc,fsync")
+    write = "-c 'write -s /run/content 0 2M' -c flush"
+    host.type(f"{CONTENT} >/run/content; qemu-io -f raw --cache=none {write} /mnt/vdis/vm.raw")
 
 
 def read_disk(host):
@@ -158,4 +167,67 @@ def rescue(host):
 @in_soak
 def test_the_cluster_key_alone_brings_every_byte_back(host):
     for chapter in (create_encrypted, replace_drive, rotate, reinstall, rescue):
+        chapter(host)
+
+
+def wait_for_plan(host, node):
+    """Return the plan of a conversion, which is refused until all copies are in sync."""
+    until(host, f"sheepctl drive encrypt {node} --dry-run >/run/plan 2>&1")
+    return host.type("cat /run/plan")
+
+
+def begin_conversion(host):
+    """Three copies on three drives, so none can be drained. The power fails half way."""
+    host.boot("a", "b", "d")
+    host.type(INIT)
+    host.type(f"sheepctl drive add {B}")
+    host.type(OWN_VOLUME)
+    write_disk(host, 3)
+    host.type("sheepctl cluster security --encrypt")
+    save_key(host, "first.key")
+    # That command seals the drives of its own host. On other hosts, the upkeep does.
+    host.type(f"cryptsetup token remove --token-id 0 {D}; sheepctl host upkeep")
+    assert sealed_by(host, D) == {key_id(host, "first.key")}
+    assert findings(host) == {"drive-plain"}
+    assert "ONE COPY FEWER" in wait_for_plan(host, 1)
+    assert [is_readable(host, name) for name in "abd"] == [True, True, False]
+    said = host.type(
+        "sheepctl drive encrypt 1 --yes >/run/said 2>&1 &"
+        " until grep -q 'overwrite and encrypt' /run/said || ! kill -0 $!; do sleep 0.2; done;"
+        " cat /run/said"
+    )
+    assert "overwrite and encrypt" in said
+    host.switch_off()
+
+
+def finish_conversion(host):
+    host.boot("a", "b", "c", "d")
+    read_disk(host)
+    said = refused(host, "sheepctl drive encrypt 2 --yes")
+    assert "has not finished" in said or "cannot spare node 2" in said
+    assert "is now node 4" in host.type("sheepctl drive encrypt 1 --yes")
+    host.type(f"sheepctl drive add {C}")
+    assert "moves to other drives first" in wait_for_plan(host, B)
+    assert "is now node 6" in host.type(f"sheepctl drive encrypt {B} --yes")
+    assert findings(host) == set()
+    host.type("sheepctl cluster recovery --peer-wait 5s")  # The next boot lacks a node.
+    host.switch_off()
+    assert not any(is_readable(host, name) for name in "abcd")
+
+
+def boot_with_a_dead_drive(host):
+    host.boot("a", "b", "d")
+    # The host has come up while systemd is still looking for the drive.
+    host.type(
+        "systemctl is-active basic.target; systemctl list-jobs | grep 'uuid.*device.*running'"
+    )
+    read_disk(host)
+    drives = json.loads(host.type("sheepctl drive list --json"))
+    assert [each["node"] for each in drives if each["total"] and each["encrypted"]] == [3, 4, 6]
+    host.switch_off()
+
+
+@in_soak
+def test_a_conversion_leaves_no_plain_data_and_loses_none(host):
+    for chapter in (begin_conversion, finish_conversion, boot_with_a_dead_drive):
         chapter(host)
