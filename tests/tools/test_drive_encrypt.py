@@ -72,7 +72,7 @@ class Site:
         self.link.touch()
         self.running = 3
         (root / "fstab").write_text(f"UUID=plain {self.place} ext4 noatime,nofail 0 2\n")
-        sheepctl.server.expire = lambda: None  # Each run of trio has its own clock.
+        sheepctl.server.expire = lambda: None  # It needs trio, but the site also acts outside it.
         self.nodes, self.pools = {}, {3: (1, 2, 3)}
         for n in range(1, hosts + 1):
             self.join(n, f"host{n}", "none")
@@ -365,6 +365,40 @@ def test_all_other_nodes_must_be_well(make_site, hosts, state, reason):
 def test_damage_elsewhere_must_be_repaired_first(site):
     site.reports[1] = {"unrepaired_blocks": 2}
     assert "2 corrupt blocks" in site.refusal()
+
+
+def test_the_plan_says_that_the_quarantine_is_erased(site, sheepctl):
+    site.reports[3] = {"quarantined": 5}
+    assert "5 objects in its quarantine" in sheepctl.good("drive encrypt 3 --dry-run").out
+
+
+def test_a_removed_nodes_drive_is_kept_if_data_was_lost_meanwhile(site, sheepctl, monkeypatch):
+    async def remove_and_lose_blocks(*arguments):
+        await site.remove(*arguments)
+        site.reports[1] = {"unrepaired_blocks": 2}
+
+    monkeypatch.setattr(drive_encrypt, "remove", remove_and_lose_blocks)
+    assert "a rescue may need it" in sheepctl("drive encrypt 3 --yes").err
+    assert "a rescue may need it" in site.refusal()
+    assert site.files == site.superblock_of(3)
+    site.reports.clear()
+    sheepctl.good("drive encrypt 3 --yes")
+    site.assert_converted()
+
+
+def test_damage_that_shows_while_the_drive_is_filled_is_no_success(site, sheepctl):
+    drive_encrypt.copy_to_drives.side_effect = lambda _: site.reports.update(
+        {1: {"unrepaired_blocks": 2}}
+    )
+    done = sheepctl("drive encrypt 3 --yes")
+    assert (done.code, "2 corrupt blocks" in done.err) == (1, True)
+
+
+def test_a_refill_that_is_stuck_frees_the_turn(site, sheepctl, monkeypatch):
+    monkeypatch.setattr(drive_encrypt, "NO_PROGRESS_S", 0)
+    drive_encrypt.copy_to_drives.side_effect = lambda _: site.set_state(9, NodeState.RECOVERING)
+    assert "node 9 is recovering, and nothing" in sheepctl("drive encrypt 3 --yes").err
+    assert KEYS.restart_turn not in sheepctl.server.keys
 
 
 def test_a_conversion_that_was_left_unfinished_on_another_host_comes_first(site):

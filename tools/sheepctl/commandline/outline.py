@@ -136,7 +136,7 @@ OUTLINES = {
         sheepctl drive replace 4 /dev/sdd    4 is the old drive's number in the list
         """,
         {
-            USUAL: "list add replace remove",
+            USUAL: "list add replace remove encrypt",
             RARE: "open",
         },
     ),

@@ -1,7 +1,8 @@
 """`sheepctl drive encrypt`: remove a plain drive's node, and add the same drive again, encrypted.
 
 Always holds:
-- The drive is erased only after the cluster has removed its node.
+- The drive is erased only after the cluster has removed its node, and only if no data is lost or
+  out of reach at that moment.
 - A node is stopped or removed only if the cluster was found well after this command took the turn.
 - The turn is that of `sheepctl host restart`, so no other host restarts or converts meanwhile. It
   ends with the command, or TURN_S after the command was killed.
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import socket
 from argparse import Namespace
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -24,6 +25,7 @@ from sheepctl.output import answer, say
 from sheepctl.setup import drive_conversion, encrypted_drives, host_disks, host_plan
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.conversion_check import (
+    find_damage,
     find_obstacles,
     groups_short_of_copies,
     plan_absence,
@@ -61,8 +63,11 @@ POLL_S = 2.0
 STEADY_S = 5.0
 """How long the cluster must stay well at the end. Health may take this long to notice (I20)."""
 VOTED_OUT_S = 120.0
+NO_PROGRESS_S = 3600.0
+"""The wait for the new node's data ends after so long without progress, and frees the turn."""
 NOTE_EVERY_S = 60.0
 LAST_WORD_S = 10.0
+_SEE_STATUS = "See `sheepctl cluster status`"
 
 
 async def drive_encrypt(arguments: Namespace) -> int:
@@ -85,7 +90,7 @@ async def drive_encrypt(arguments: Namespace) -> int:
         async with conversion.running():
             await execute(arguments, plan)
     new = conversion.new_node
-    done = f"The drive of node {old.id} is encrypted, and is now node {new}. No copy is missing."
+    done = f"The drive of node {old.id} is encrypted. It is now node {new}, and has its data."
     return answer(arguments, {"node": old.id, "new_node": new, **plan.content()}, done)
 
 
@@ -137,7 +142,11 @@ class Conversion:
             advice = f"sheepctl drive replace {old.id} DEVICE"
             return Plan(refusals=[f"the drive of node {old.id} is broken. Replace it: {advice}"])
         device = drive_conversion.find_device(old, place, is_removed=old.id in removed)
-        departure = Plan() if old.id in removed else await self._plan_departure(view, place)
+        if old.id not in removed:
+            departure = await self._plan_departure(view, place)
+        else:
+            is_intact = not host_plan.header_of(device)
+            departure = Plan(refusals=await self._reasons_to_keep(view) if is_intact else [])
         erasure = self._plan_erasure(device, place)
         start = _on_host(f"start a new node on {device}", partial(_start, device, place))
         return replace(
@@ -175,13 +184,23 @@ class Conversion:
             steps.append(Step(f"move the data of node {node} to other drives", drain))
             steps.append(Step(f"remove node {node}", self._remove))
         notes = ["The drive then joins as a new node, with another number."]
+        if (report := view.statuses.get(node)) and report.quarantined:
+            notes.append(f"The {report.quarantined} objects in its quarantine are erased too.")
         if wish.has_weight:
             notes.append(f"Its weight of {wish.weight:g} is not kept: set it again afterwards.")
         return replace(plan, steps=steps, notes=notes)
 
+    async def _reasons_to_keep(self, view: ClusterView) -> list[str]:
+        kept = f"the drive of node {self._old.id} is not erased, since a rescue may need it"
+        return [f"{kept}: {damage}" for damage in (await find_damage(view))[:1]]
+
+    async def _check_unneeded(self) -> None:
+        if reasons := await self._reasons_to_keep(await ClusterView.read(self._session)):
+            raise TerminalError(reasons[0])
+
     def _not_now(self, view: ClusterView, obstacle: str) -> str:
         node = self._old.id
-        said = f"the cluster cannot spare node {node} now: {obstacle}. See `sheepctl status`"
+        said = f"the cluster cannot spare node {node} now: {obstacle}. {_SEE_STATUS}"
         if node in view.running:
             return said
         return f"{said}. Node {node} still has its data: systemctl start {self._old.unit}"
@@ -193,12 +212,13 @@ class Conversion:
             return Plan()
         what = "its encryption is unfinished" if header else f"the data of node {self._old.id}"
         if host_plan.needs_format(device):
-            what = "it has no file system any more"
+            what = "it has no file system any more, but may have other data"
         plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header))
         steps = [_on_host(*host_disks.stop_daemon(place))] if place else []
         if not header:
             give_up = partial(drive_conversion.give_up_file_system, device, self._old)
-            steps.append(_on_host(f"unmount {device}, and give it a LUKS header", give_up))
+            title = f"unmount {device}, and give it a LUKS header"
+            steps.append(_on_host(title, give_up, check=self._check_unneeded))
         if place:
             unlist = partial(host_plan.unlist, place)
             steps.append(_on_host(f"remove its old line from {host_plan.FSTAB}", unlist))
@@ -292,7 +312,7 @@ class Conversion:
     async def _finish(self) -> None:
         session, new = self._session, await self._successor()
         if new is None or (place := host_disks.place_of(new)) is None:
-            raise TerminalError("no node has started on the encrypted drive: see `sheepctl status`")
+            raise TerminalError(f"no node has started on the encrypted drive. {_SEE_STATUS}")
         self.new_node = await wait_admitted(session, place)
         await _inherit(session, self._old.id, new.id, place)
         host_disks.repeat_failed_export()
@@ -300,15 +320,25 @@ class Conversion:
         # A site may convert all its drives between two hourly exports.
         await copy_to_drives(self._arguments)
         await _wait_well(session, new.id)
+        if damage := await find_damage(await ClusterView.read(session)):
+            raise TerminalError(f"the drive is encrypted, and is node {new.id}. But {damage[0]}")
 
 
 def _on_host(
-    what: str, do: Callable[[], object], is_done: Callable[[], bool] = lambda: False
+    what: str,
+    do: Callable[[], object],
+    is_done: Callable[[], bool] = lambda: False,
+    check: Callable[[], Awaitable[None]] | None = None,
 ) -> Step:
-    """Return a step that changes this host. It runs in a thread, so that the turn is renewed."""
+    """Return a step that changes this host. It runs in a thread, so that the turn is renewed.
+
+    `check` may raise. It is called under the host's lock, because the wait for that can be long.
+    """
 
     async def locked() -> None:
         async with exclusively_async():
+            if check:
+                await check()
             await trio.to_thread.run_sync(do)
 
     return Step(what, locked, is_done)
@@ -347,7 +377,8 @@ async def _inherit(session: Session, old: int, new: int, place: Path) -> None:
 
 async def _wait_well(session: Session, node: int) -> None:
     """Wait until a new node has its share, and the cluster has been well for STEADY_S."""
-    well_since = next_note = trio.current_time()
+    well_since = next_note = moved_at = trio.current_time()
+    most_groups = 0
     with counted("groups copied") as on_progress:
         while True:
             try:
@@ -355,11 +386,18 @@ async def _wait_well(session: Session, node: int) -> None:
                 held = holding(found, node)
                 if held.total:
                     on_progress(held.sync, held.total)
+                if held.sync > most_groups:
+                    most_groups, moved_at = held.sync, trio.current_time()
                 troubles = recovering(found) or [*(await check_restart(session)).troubles]
                 if not troubles and (count := groups_short_of_copies(found, found.nodes)):
                     troubles = [f"{count} groups lack copies"]
             except NO_ANSWER as error:
                 troubles = [str(error)]
+            if troubles and trio.current_time() > moved_at + NO_PROGRESS_S:
+                raise TerminalError(
+                    f"the drive is encrypted, and is node {node}. But {troubles[0]}, and nothing"
+                    " has moved for an hour. Mend that, and run this command again to wait on"
+                )
             if troubles:
                 well_since = trio.current_time() + POLL_S
                 if trio.current_time() >= next_note:

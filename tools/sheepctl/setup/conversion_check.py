@@ -16,6 +16,7 @@ from sheepfs.api.analysis.decommission import data_objections
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.analysis.survival import LOSES_DATA
 from sheepfs.api.checks.codes import ABSENCES, DOWN
+from sheepfs.api.checks.finding import Finding
 from sheepfs.api.health import health_with
 from sheepfs.api.nodes import say_without, without_now
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -30,8 +31,13 @@ _PASSING = {
     *("groups-peering", "groups-await-leader"),
 }
 """The findings that end by themselves."""
-_DAMAGE = {"blocks-corrupt", "replicas-unrepairable", "segments-lost", "shards-damaged"}
+_DAMAGE = {
+    *("blocks-corrupt", "replicas-unrepairable", "segments-lost", "shards-damaged"),
+    *("histories-diverged", "lost-node-back", "loss-accepted", "newer-metadata", "disk-doubtful"),
+}
 """With these findings, the drive may have the only good copy of something."""
+_STUCK = {"recovery-waits", "shard-rebuild-waits"}
+_UNRELEASED = "a restore of the metadata is not released yet"
 _JUDGED_HERE = ABSENCES | {"groups-degraded", "stripes-degraded"}
 """Health also reports these for the node that the conversion itself has stopped."""
 _OTHER_WAY = "or move to another drive with `sheepctl drive replace {} DEVICE`"
@@ -58,21 +64,37 @@ async def find_obstacles(view: ClusterView, node: int) -> Obstacles:
         if drive.state in _UNRELIABLE
     ]
     if view.map.restore:
-        lasting.append("a restore of the metadata is not released yet")
+        lasting.append(_UNRELEASED)
     passing = recovering(view.map)
     health = await health_with(view.session, view.map, view.statuses, view.members)
     is_stopped = node not in view.running
     for each in health.findings:
-        if is_stopped and each.subject == str(node) and each.severity != DOWN:
+        if _is_damage(each):
+            lasting.append(each.text)
+        elif is_stopped and each.subject == str(node):
             continue
-        if each.code in _PASSING:
+        elif each.code in _PASSING:
             passing.append(each.text)
-        elif each.code in (BLOCKING | _DAMAGE) - _JUDGED_HERE or each.severity == DOWN:
+        elif each.code in (BLOCKING | _STUCK) - _JUDGED_HERE:
             lasting.append(each.text)
     spared = 1 if is_stopped else 0
     if not passing and (count := groups_short_of_copies(view.map, view.running, spared)):
         lasting.append(f"{count} groups lack copies already")
     return Obstacles(lasting, passing)
+
+
+async def find_damage(view: ClusterView) -> list[str]:
+    """Return the signs that data is lost or out of reach. Raises NO_ANSWER.
+
+    A rescue may then need even the drive of a removed node.
+    """
+    health = await health_with(view.session, view.map, view.statuses, view.members)
+    found = [each.text for each in health.findings if _is_damage(each)]
+    return [*found, _UNRELEASED] if view.map.restore else found
+
+
+def _is_damage(finding: Finding) -> bool:
+    return finding.code in _DAMAGE or (finding.severity == DOWN and finding.code not in _PASSING)
 
 
 def recovering(found: ClusterMap) -> list[str]:
