@@ -43,7 +43,11 @@ with open("/dev/ttyS0", "r+b", buffering=0) as port:
         while reply:
             reply = reply[port.write(reply) :]
 """
-DRIVE_NAMES = 'KERNEL=="ubd[b-h]", SYMLINK+="drive-$attr{serial}"\n'
+DRIVE_RULES = """
+KERNEL=="ubd[b-h]", SYMLINK+="drive-$attr{serial}"
+# This kernel takes one LUKS header in 256 for a partition table of Acorn's PowerTec.
+KERNEL=="ubd[b-h][0-9]*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"
+"""
 UNIT = f"""[Unit]
 Before=network-online.target etcd.service
 [Service]
@@ -93,7 +97,7 @@ def build_system(directory: Path) -> None:
     (units / "multi-user.target.wants/etcd.service").unlink()
     (units / "sheepfs-smart.timer").unlink()  # Its drives have no SMART, and each look is costly.
     (units / "sheepfs-smart.timer").symlink_to("/dev/null")
-    (root / "etc/udev/rules.d/70-drives.rules").write_text(DRIVE_NAMES)
+    (root / "etc/udev/rules.d/50-drives.rules").write_text(DRIVE_RULES)
     (root / "etc/modules").write_text("ipv6\nfuse\n")
     for generator in (root / "usr/lib/systemd/system-generators").iterdir():
         if not ("cryptsetup" in generator.name or "fstab" in generator.name):
