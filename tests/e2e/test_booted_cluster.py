@@ -1,6 +1,7 @@
-"""The README's "Three hosts" and a blackout, on one cluster of booted hosts.
+"""The README's "Three hosts", a restore and a blackout, on one cluster of booted hosts.
 
-These are the gate's short cases. test_three_hosts.py and test_blackout.py have the long ones.
+These are the gate's short cases. The long ones are in test_three_hosts.py, test_cluster_restore.py
+and test_blackout.py.
 A blackout here does not drop the page cache: test_torture.py has the power cuts that do.
 """
 
@@ -14,6 +15,7 @@ import pytest
 from e2e import debian_hosts, partition
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_on
 from e2e.soak import slow
+from e2e.test_cluster_restore import LOSE_ETCD, STOP
 from e2e.three_hosts import NAMES, SUITES, installed, made_of, read_steps, typed, wait_healthy
 from harness.prerequisites import needs
 from harness.scratch import SCRATCH
@@ -73,6 +75,20 @@ def test_the_commands_of_the_readme_give_all_hosts_the_same_disks(hosts):
     assert {host["name"] for host in listed if host["keeps_metadata"]} == set(NAMES)
     checksum = write_random_disk(hosts[0], "/mnt/vdis/shared.raw")
     assert_all_read(hosts, "/mnt/vdis/shared.raw", checksum)
+
+
+def test_the_cluster_is_restored_after_all_of_etcds_data_was_lost(hosts):
+    first, *others = hosts
+    checksum = write_random_disk(others[0], "/mnt/vdis/kept.raw")
+    first.type("sheepctl metadata backup")
+    for host in hosts:
+        host.type(f"{LOSE_ETCD}; {STOP}")
+    join = typed(first, "sheepctl cluster restore").splitlines()[-1]
+    for host in others:
+        typed(host, join)
+    assert_all_read(hosts, "/mnt/vdis/kept.raw", checksum)
+    typed(first, "sheepctl metadata release --yes")
+    wait_healthy(first, read_steps())
 
 
 def test_the_cluster_returns_from_a_blackout_with_every_flushed_write(hosts):

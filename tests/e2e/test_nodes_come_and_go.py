@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
-from e2e.soak import in_soak
+from e2e.soak import in_soak, slow
 from e2e.stored_copies import copies_in
 from fakes.drive import Drive
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 
-pytestmark = in_soak
+pytestmark = slow
 
 PAUSE_S = 0.01
 """Between writes: what is moved yields to who writes all the time."""
@@ -145,6 +145,7 @@ def bad_objects(path: Path, objects: int) -> list[int]:
     return bad
 
 
+@in_soak
 def test_what_is_lost_with_its_nodes_is_an_error_and_all_else_is_there(
     cluster_of: Callable[[int], Mounted],
 ) -> None:

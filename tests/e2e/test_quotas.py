@@ -11,11 +11,11 @@ import pytest
 
 import sheepfs
 from e2e.mounted_cluster import SETTLE_S, run
-from e2e.soak import in_soak
+from e2e.soak import in_soak, slow
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = [in_soak, needs("qemu-img", "qemu-io")]
+pytestmark = [slow, needs("qemu-img", "qemu-io")]
 MIB = 1 << 20
 
 
@@ -62,6 +62,7 @@ def test_programs_get_edquot_but_a_guest_does_not(mounted, admin):
     assert used(admin, "team") > 9 * MIB
 
 
+@in_soak
 def test_only_an_admin_sets_a_quota_and_exports_have_it(mounted, admin):
     limited(mounted, admin, "kept", 12345)
     cluster = mounted.cluster
@@ -77,6 +78,7 @@ def test_only_an_admin_sets_a_quota_and_exports_have_it(mounted, admin):
     assert json.loads(keys["entries/kept"])["max_size"] == 12345
 
 
+@in_soak
 def test_a_folder_larger_than_one_request_to_etcd_moves_in(mounted, admin):
     for number in range(130):
         last = admin.create_vdi(f"many/{number}", MIB)
@@ -102,6 +104,7 @@ def fill(folder):
         return error.errno
 
 
+@in_soak
 def test_two_hosts_never_exceed_a_quota_also_if_one_is_killed(mounted, admin, tmp_path):
     other = tmp_path / "other"
     for name in ("both", "killed"):

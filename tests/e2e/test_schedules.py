@@ -13,10 +13,10 @@ import pytest
 
 from e2e.conftest import SECURE
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import in_soak
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = in_soak
+pytestmark = slow
 
 WAIT_S = 240.0
 UUID = "11111111-1111-1111-1111-111111111111"
@@ -107,6 +107,7 @@ def libvirt(tmp_path):
     (tmp_path / "go").touch()
 
 
+@in_soak
 def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_killed(
     mounted: Mounted, libvirt
 ) -> None:
@@ -151,6 +152,7 @@ def test_another_service_thaws_the_guest_and_finishes_the_run_of_one_that_is_kil
     ask(mounted, "schedule remove s")
 
 
+@in_soak
 def test_a_host_with_the_role_mount_freezes_its_guests_and_runs_no_schedule(
     mounted: Mounted, libvirt
 ) -> None:

@@ -14,9 +14,9 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import in_soak
+from e2e.soak import gate_cases, in_soak, slow
 
-pytestmark = in_soak
+pytestmark = slow
 
 STANDSTILL_S = 2.0
 """QEMU aims at 0.3 s; on a machine that emulates the guest its last pages take longer."""
@@ -38,6 +38,7 @@ def machine(
     machine.kill()
 
 
+@gate_cases("raw")
 @pytest.mark.parametrize("disk_format", ["raw", "qcow2"])
 def test_a_guest_that_commits_moves_to_another_host_and_back(
     mounted: Mounted, mounts: tuple[Path, Path], machine: Machine, soak: bool, record_stall
@@ -59,6 +60,7 @@ def test_a_guest_that_commits_moves_to_another_host_and_back(
     machine.kill()
 
 
+@in_soak
 @pytest.mark.parametrize("disk_format", ["qcow2"])
 def test_a_guest_whose_move_fails_goes_on_where_it_is(
     mounted: Mounted, mounts: tuple[Path, Path], machine: Machine
@@ -86,6 +88,7 @@ def lock(file: IO[bytes], kind: int) -> None:
     fcntl.fcntl(file, fcntl.F_OFD_SETLK, request)
 
 
+@in_soak
 def test_a_host_that_takes_a_disk_knows_how_much_it_has_grown(
     mounted: Mounted, mounts: tuple[Path, Path]
 ) -> None:
