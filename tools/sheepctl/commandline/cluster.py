@@ -304,7 +304,7 @@ AREA = Area(
         programs that use this etcd.
 
         --encrypt cannot be undone. The drives that the cluster has already stay plain
-        until `sheepctl drive replace` replaces them.
+        until `sheepctl drive encrypt` converts them.
         """,
         flag("--require", "refuse programs without a certificate; fails while there are any"),
         flag("--open", "let programs without a certificate do everything"),

@@ -197,7 +197,7 @@ class Command:
         self._aliases = aliases + _SHORT_NAMES.get(name, ())
         self._module = module
         self._needs_cluster = asks_cluster and not finds_cluster_itself
-        self._parents = [where(defaults=False)] if asks_cluster else []
+        self._parents: list[Any] = [where(defaults=False)] if asks_cluster else []
 
     @property
     def _summary(self) -> str:
