@@ -1,4 +1,4 @@
-"""From the last release's packages to this checkout's, on booted hosts with certificates."""
+"""From the packages of release 0.4 to this checkout's, on booted hosts with certificates."""
 
 import os
 import shutil
@@ -12,13 +12,14 @@ from e2e.power_cycles import PATIENCE_S, Writer
 from e2e.soak import in_soak
 from e2e.three_hosts import NAMES, installed, made_of, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
-from releases import LATEST
 from sheepctl.quickstart.processes import wait_for
 from sheepctl.setup.enrollment import is_renewal_due, read_key
 from sheepctl.setup.stored_authority import stored_authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
 
+OLD = "cfac6648"
+"""Release 0.4, whose secrets are not sealed. test_repository_upgrade.py begins with 0.5."""
 GUESTS = "libvirt-guests"
 MOUNT = "sheepfs-mount@mnt-vdis"
 DAEMONS = ("etcd", "sheepfs-storaged@disk1")
@@ -27,14 +28,14 @@ INSTALL = "DEBIAN_FRONTEND=noninteractive dpkg -i --force-confold /root/new/shee
 
 @pytest.fixture
 def hosts():
-    """Hosts that have the last release installed, and this checkout's packages in /root/new."""
+    """Hosts that have release 0.4 installed, and this checkout's packages in /root/new."""
     if reason := debian_hosts.missing() or partition.missing():
         pytest.skip(reason)
-    if subprocess.run(["git", "-C", debian_hosts.REPOSITORY, "cat-file", "-e", LATEST]).returncode:
-        pytest.skip(f"not applicable: this checkout does not have {LATEST}")
+    if subprocess.run(["git", "-C", debian_hosts.REPOSITORY, "cat-file", "-e", OLD]).returncode:
+        pytest.skip(f"not applicable: this checkout does not have {OLD}")
     directory = Path(SCRATCH, f"sheepfs-package-upgrade-{os.getpid()}")
     try:
-        trees = installed(read_steps(), "bookworm", directory, release=LATEST)
+        trees = installed(read_steps(), "bookworm", directory, release=OLD)
         shutil.copytree(debian_hosts.packages("bookworm", directory / "new"), trees[0] / "root/new")
         with made_of(trees, (*NAMES, "host4")) as made:
             yield made

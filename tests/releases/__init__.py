@@ -13,6 +13,7 @@ RELEASES = {
     "31ff734b": "0.2.0",
     "64228979": "0.3",
     "cfac6648": "0.4",
+    "cf938291": "0.5",
 }
 """Commit -> how the version that it reports begins; oldest first."""
 FIRST, *_, LATEST = RELEASES
