@@ -6,7 +6,6 @@ Always holds:
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import platform
@@ -15,11 +14,12 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from e2e.partition import on_network
 from e2e.soak import SOAK
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.local_cluster import is_mounted
@@ -352,15 +352,9 @@ class System:
         inside = ["nsenter", f"--target={self._first}", "--all"]
         return [*inside, "env", "-i", f"PATH={PATH}", "HOME=/root", *argv]
 
-    @contextmanager
-    def on_its_network(self) -> Iterator[None]:
+    def on_its_network(self) -> AbstractContextManager[None]:
         """Have this thread, and what it starts in the block, use the system's loopback."""
-        with open("/proc/thread-self/ns/net") as ours, self._network.open() as its:
-            assert not ctypes.CDLL(None).setns(its.fileno(), 0)
-            try:
-                yield
-            finally:
-                assert not ctypes.CDLL(None).setns(ours.fileno(), 0)
+        return on_network(self._network)
 
     def _link(self, state: str) -> None:
         self._ip("link", "set", "eth0", state)

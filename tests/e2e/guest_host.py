@@ -1,7 +1,7 @@
 """A Debian host in a guest, for what needs a kernel of its own, such as dm-crypt.
 
-It boots with systemd and udev, runs this checkout with this machine's Python packages, and has no
-network. Its kernel is Debian's User-mode Linux: emulated by QEMU, `cluster init` takes minutes.
+It boots with systemd and udev. Its kernel is Debian's User-mode Linux: emulated by QEMU,
+`cluster init` takes minutes.
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ import socket
 import subprocess
 import sys
 import sysconfig
+import time
 from hashlib import sha256
 from pathlib import Path
 
 from e2e import debian_hosts, guest
+from e2e.partition import Hosts
 
 KERNEL = guest.REPOSITORY / ".cache/user-mode-linux"
 ADDRESS = "10.0.0.1"
@@ -48,10 +50,11 @@ KERNEL=="ubd[b-h]", SYMLINK+="drive-$attr{serial}"
 # This kernel takes one LUKS header in 256 for a partition table of Acorn's PowerTec.
 KERNEL=="ubd[b-h][0-9]*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"
 """
-UNIT = f"""[Unit]
+UNIT = """[Unit]
 Before=network-online.target etcd.service
 [Service]
-ExecStartPre=ip address add {ADDRESS}/32 dev lo
+ExecStartPre=ip address add ${GUEST_ADDRESS} dev ${GUEST_LINK}
+ExecStartPre=ip link set ${GUEST_LINK} up
 ExecStart=python3 -S /opt/agent.py
 Restart=always
 """
@@ -81,40 +84,42 @@ def debian_tree() -> Path:
 
 
 def build_system(directory: Path) -> None:
-    """Make the image of a newly installed system."""
-    source, library = Path(__file__).with_name("slow_clock.c"), directory / "slow_clock.so"
-    options = "-shared", "-fPIC", "-O2", f"-DSLOWDOWN={SLOWDOWN}"
-    subprocess.run(["cc", *options, "-o", library, source], check=True)
+    """Make the image of a system that runs this checkout, with this machine's Python packages."""
     root = directory / "root"
     subprocess.run(["cp", "-a", debian_tree(), root], check=True)
+    _install_sheepfs(root)
+    (root / "etc/systemd/system/multi-user.target.wants/etcd.service").unlink()
+    debian_hosts.run_in_tree(root, "python3 -m compileall -q /opt/sheepfs/s* /opt/sheepfs/tools")
+    make_image(root, directory)
+    shutil.rmtree(root)
+
+
+def make_image(root: Path, directory: Path, slowdown: int = SLOWDOWN) -> None:
+    """Adapt a Debian tree to this kind of guest, and make the image of a new system from it."""
+    source, library = Path(__file__).with_name("slow_clock.c"), directory / "slow_clock.so"
+    clock = f"-DSLOWDOWN={slowdown}", f"-DSTART_S={int(time.time())}"
+    subprocess.run(["cc", "-shared", "-fPIC", "-O2", *clock, "-o", library, source], check=True)
     (modules,) = KERNEL.glob("usr/lib/uml/modules/*")
     shutil.copytree(modules, root / "usr/lib/modules" / modules.name, symlinks=True)
-    _install_sheepfs(root)
     units = root / "etc/systemd/system"
     (root / "opt/agent.py").write_text(AGENT)
     (units / "agent.service").write_text(UNIT)
     (units / "multi-user.target.wants/agent.service").symlink_to("../agent.service")
-    (units / "multi-user.target.wants/etcd.service").unlink()
-    (units / "sheepfs-smart.timer").unlink()  # Its drives have no SMART, and each look is costly.
+    # Its drives have no SMART, and each look is costly.
+    (units / "sheepfs-smart.timer").unlink(missing_ok=True)
     (units / "sheepfs-smart.timer").symlink_to("/dev/null")
     (root / "etc/udev/rules.d/50-drives.rules").write_text(DRIVE_RULES)
     (root / "etc/modules").write_text("ipv6\nfuse\n")
     for generator in (root / "usr/lib/systemd/system-generators").iterdir():
         if not ("cryptsetup" in generator.name or "fstab" in generator.name):
             generator.unlink()  # Each would run at every reload of systemd.
-    (root / "etc/hostname").write_text("host1\n")
-    (root / "etc/hosts").write_text("127.0.0.1 localhost host1\n")
-    (root / "etc/default/sheepfs").write_text(
-        "SHEEPFS_PREALLOCATE_MIB=64\nSTORAGED_OPTIONS=--pgs=4\n"
-    )
-    debian_hosts.run_in_tree(
-        root,
-        f"depmod {modules.name}; python3 -m compileall -q /opt/sheepfs/s* /opt/sheepfs/tools;"
-        " touch /etc/.updated /var/.updated",
-    )
-    image = directory / "installed.img"
-    subprocess.run(["mkfs.ext4", "-q", "-d", root, image, "3G"], check=True)
-    shutil.rmtree(root)
+    (root / "etc/hosts").write_text("127.0.0.1 localhost\n127.0.1.1 host1 host2 host3\n")
+    (root / "etc/hostname").unlink(missing_ok=True)
+    (root / "etc/machine-id").write_text("")
+    with (root / "etc/default/sheepfs").open("a") as settings:
+        settings.write("SHEEPFS_PREALLOCATE_MIB=64\nSTORAGED_OPTIONS=--pgs=4\n")
+    debian_hosts.run_in_tree(root, f"depmod {modules.name}; touch /etc/.updated /var/.updated")
+    subprocess.run(["mkfs.ext4", "-q", "-d", root, directory / "installed.img", "4G"], check=True)
 
 
 def _install_sheepfs(root: Path) -> None:
@@ -135,20 +140,41 @@ def _install_sheepfs(root: Path) -> None:
         shutil.copy(unit, root / "etc/systemd/system")
 
 
-class GuestHost:
-    """The host whose system `build_system` has made in a directory. Its drives are files there."""
+def _connect_tap(network: Hosts, name: str) -> None:
+    """Bridge the link of a host's namespace to a device for its guest."""
+    commands = """
+        address flush dev eth0
+        tuntap add tap0 mode tap
+        link add bridge up type bridge forward_delay 0
+        link set eth0 master bridge
+        link set tap0 master bridge up
+    """
+    subprocess.run([*network.enter(name), "ip", "-batch", "-"], input=commands.encode(), check=True)
 
-    def __init__(self, directory: Path) -> None:
+
+class GuestHost:
+    """A host with the system whose image is in a directory. Its drives are files there.
+
+    Args:
+        network: where it takes the place of the host with its name. Without one, it has only
+            `ADDRESS`, on its loopback.
+    """
+
+    def __init__(self, directory: Path, name: str = "host1", network: Hosts | None = None) -> None:
         self.directory = directory
+        self.name = name
+        self._network = network
+        if network:
+            _connect_tap(network, name)
         self._process: subprocess.Popen[bytes] | None = None
 
     def install(self) -> None:
         """Give it a new system. Its data drives keep their content."""
-        subprocess.run(["cp", "installed.img", "system.img"], cwd=self.directory, check=True)
+        subprocess.run(["cp", "installed.img", f"{self.name}.img"], cwd=self.directory, check=True)
 
     def drive(self, name: str) -> Path:
         """Return the file of a data drive, which is blank at first."""
-        path = self.directory / f"{name}.img"
+        path = self.directory / f"{self.name}-{name}.img"
         if not path.exists():
             path.touch()
             os.truncate(path, 400 << 20)
@@ -156,24 +182,47 @@ class GuestHost:
 
     def boot(self, *drives: str) -> None:
         """Start it with these drives, which it knows as /dev/drive-NAME."""
+        self.switch_on(*drives)
+        self.wait_booted()
+
+    def switch_on(self, *drives: str) -> None:
+        """Like `boot`, without waiting."""
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(COMMAND_S)
         port, bays = f"fd:{theirs.fileno()}", zip("bcdefgh", drives, strict=False)
+        cores = sorted(os.sched_getaffinity(0))
+        core, enter, link, address, devices = cores[-1], [], "lo", f"{ADDRESS}/32", []
+        if network := self._network:
+            # The first host does most, so it shares its core last.
+            number = network.names.index(self.name)
+            core = cores[min(number, len(cores) - 1)]
+            enter, link = network.enter(self.name), "eth0"
+            address = f"{network.address(self.name)}/24"
+            devices = [f"eth0=tuntap,tap0,02:00:00:00:00:{number + 1:02x}"]
         argv = [
+            *enter,
             # Each system call switches between two processes, which is much cheaper on one core.
-            *("taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))),
+            *("taskset", "--cpu-list", str(core)),
             *("env", f"LD_PRELOAD={self.directory / 'slow_clock.so'}"),
-            *(KERNEL / "usr/bin/linux.uml", "mem=1500M", "uml_dir=.", "quiet"),
-            *("ubda=system.img", "root=/dev/ubda", "rw", "con=null", "con0=null,fd:1"),
-            *("ssl=null", f"ssl0={port},{port}"),
+            *(KERNEL / "usr/bin/linux.uml", "mem=2500M", "uml_dir=.", "quiet", *devices),
+            *(f"ubda={self.name}.img", "root=/dev/ubda", "rw", "con=null", "con0=null,fd:1"),
+            *("ssl=null", f"ssl0={port},{port}", f"systemd.hostname={self.name}"),
+            *(f"systemd.setenv=GUEST_LINK={link}", f"systemd.setenv=GUEST_ADDRESS={address}"),
             *(f"ubd{bay}={self.drive(name).name},,{name}" for bay, name in bays),
         ]
-        with theirs, (self.directory / "console").open("wb") as console:
+        with theirs, self._console.open("wb") as console:
             self._process = subprocess.Popen(
                 argv, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=console, stderr=console,
                 pass_fds=[theirs.fileno()], start_new_session=True,
             )  # fmt: skip
-        assert self._socket.recv(100) == b"ready\n", (self.directory / "console").read_text()
+
+    def wait_booted(self) -> None:
+        """Wait until it takes commands."""
+        assert self._socket.recv(100) == b"ready\n", self._console.read_text()
+
+    @property
+    def _console(self) -> Path:
+        return self.directory / f"{self.name}.console"
 
     def switch_off(self) -> None:
         """End it as a power cut does: what its kernel has not written to a drive is lost."""
@@ -185,7 +234,7 @@ class GuestHost:
 
     def attempt(self, command: str) -> tuple[int, str]:
         """Run what a person would type as root. Returns its exit code, and what it prints."""
-        print(f"# {command}", flush=True)
+        print(f"{self.name}# {command}", flush=True)
         self._socket.sendall(json.dumps(command).encode() + b"\n")
         with self._socket.makefile("rb") as replies:
             code, said = json.loads(replies.readline())

@@ -10,12 +10,13 @@ Always holds:
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from e2e.mounted_cluster import QuickCluster
@@ -44,6 +45,17 @@ def missing() -> str:
         check=False,
     )
     return "this kernel has no iptables" if done.returncode else ""
+
+
+@contextmanager
+def on_network(namespace: Path) -> Iterator[None]:
+    """Move this thread, and what it starts in the block, into a network namespace."""
+    with open("/proc/thread-self/ns/net") as ours, namespace.open() as its:
+        assert not ctypes.CDLL(None).setns(its.fileno(), 0)
+        try:
+            yield
+        finally:
+            assert not ctypes.CDLL(None).setns(ours.fileno(), 0)
 
 
 class Hosts:

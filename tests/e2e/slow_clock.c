@@ -2,6 +2,7 @@
  *
  * Such a guest computes many times slower than its host. With the real clock, leases and timeouts
  * in it would end on a busy machine, and its periodic work would leave no time for anything else.
+ * The date is slowed too, from the time START_S on. So guests agree on it, whenever they boot.
  * Source: Linux, arch/um/os-Linux/time.c, which uses only relative timers.
  */
 #define _GNU_SOURCE
@@ -27,6 +28,11 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = real_gettime(clock, now);
     if (result == 0 && clock == CLOCK_MONOTONIC)
         *now = scaled(*now, 1, SLOWDOWN);
+    if (result == 0 && clock == CLOCK_REALTIME) {
+        now->tv_sec -= START_S;
+        *now = scaled(*now, 1, SLOWDOWN);
+        now->tv_sec += START_S;
+    }
     return result;
 }
 

@@ -18,9 +18,9 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 class _Server(socketserver.ThreadingTCPServer):
     daemon_threads = True
 
-    def __init__(self, handler):
-        super().__init__(("127.0.0.1", 0), handler)
-        self.address = f"127.0.0.1:{self.server_address[1]}"
+    def __init__(self, handler, host):
+        super().__init__((host, 0), handler)
+        self.address = f"{host}:{self.server_address[1]}"
         self.status = 200
         self.paths = []
         self.messages = []
@@ -64,8 +64,8 @@ class _Mail(socketserver.StreamRequestHandler):
 
 
 @contextmanager
-def _serving(handler, tls=None):
-    with _Server(handler) as server:
+def _serving(handler, tls=None, host="127.0.0.1"):
+    with _Server(handler, host) as server:
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
@@ -89,5 +89,6 @@ def webhook(tls=None):
     return _serving(_Webhook, tls)
 
 
-def mail_server():
-    return _serving(_Mail)
+def mail_server(host="127.0.0.1"):
+    """Another host than the default is for a network namespace of the test's own."""
+    return _serving(_Mail, host=host)
