@@ -32,7 +32,7 @@ class Code(NamedTuple):
 
 
 _WAIT = "wait: this ends by itself"
-_BRING_BACK = "bring back or replace the nodes that are down, and wait for recovery"
+_BRING_BACK = "wait for recovery. If a node is down, bring it back or replace it"
 _CHECK_PATH = "check that path's cable, switch port, firewall and MTU"
 
 BACKUP_CODES: dict[str, Code] = {
