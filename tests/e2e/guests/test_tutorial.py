@@ -17,7 +17,7 @@ import pytest
 from e2e import debian_hosts, guest_host, partition
 from e2e.debian_hosts import REPOSITORY, Layer
 from e2e.guest_host import GuestHost
-from e2e.soak import only_at_full_length
+from e2e.soak import in_soak
 from e2e.three_hosts import NAMES, Steps, installed
 from fakes.alert_receivers import mail_server
 from harness.scratch import SCRATCH
@@ -221,7 +221,8 @@ def restore_vm(reader, host, noted):
     assert host.type("virsh domuuid vm1") == identity
 
 
-@only_at_full_length
+@in_soak
+@pytest.mark.timeout(3 * 3600)
 def test_the_tutorial_works_to_the_letter(site):
     hosts, mail = site
     reader = Reader()
