@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Hashable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
@@ -64,19 +73,10 @@ async def back_up(
     if not outcome.may_start(_OPENING):
         return
 
-    def is_in_step(snapshot: SnapshotInfo) -> bool:
-        """Slow disks of one VM would otherwise send alternate runs, and complete no set."""
-        vm_set = VmSet.of(snapshot.record.attributes)
-        if not (vm_set and vm_set.vm) or vm_set in outcome.busy:
-            return True
-        return all(map(outcome.may_start, based.intersection(vm_set.data_disks)))
-
     def reserve(some: Sequence[SnapshotInfo]) -> list[_Reserved]:
-        some = list(filter(is_in_step, some))
         return [
             (each, stack.enter_context(outcome.reserve(*_work_of(each))))
-            for each in sorted(some, key=lambda each: (each.vdi_id not in based, each.allocated))
-            if each.record.attributes.get(BACKED_UP) != target and outcome.may_start(each.vdi_id)
+            for each in _snapshots_to_send(some, target, based, outcome)
         ]
 
     async def send(reserved: _Reserved) -> None:
@@ -113,6 +113,28 @@ async def back_up(
                         nursery.start_soon(outcome.transfers.each, send, reserve(late))
         opened.shares_listing = False
         await _publish_and_prune(client, opened, upkeep, outcome, step)
+
+
+def _snapshots_to_send(
+    snapshots: Sequence[SnapshotInfo], target: str, based: set[int], outcome: Outcome
+) -> Iterator[SnapshotInfo]:
+    """Yield those that may start now. Reserve each one before asking for the next.
+
+    Args:
+        based: the ids of the disks that have a backup at the target. These go first.
+    """
+
+    def is_in_step(snapshot: SnapshotInfo) -> bool:
+        """Slow disks of one VM would otherwise send alternate runs, and complete no set."""
+        vm_set = VmSet.of(snapshot.record.attributes)
+        if not (vm_set and vm_set.vm) or vm_set in outcome.busy:
+            return True
+        return all(map(outcome.may_start, based.intersection(vm_set.data_disks)))
+
+    in_step = filter(is_in_step, snapshots)
+    for each in sorted(in_step, key=lambda each: (each.vdi_id not in based, each.allocated)):
+        if each.record.attributes.get(BACKED_UP) != target and outcome.may_start(each.vdi_id):
+            yield each
 
 
 def _work_of(snapshot: SnapshotInfo) -> list[Hashable]:
@@ -184,11 +206,8 @@ async def apply(
             await restoring.update(client, repository, point, deep=False, of_set=marks[disk])
             current[disk] = point.created
             vdi = (await vdis.get(client, disk)).id
-            new = members.Member(name, vdi, target, point.created, point=point.id)
-            if (old := known.get(vdi)) and old.received == new.received:
-                new = replace(new, is_released=old.is_released)
-            if name and old != new:
-                await members.change(client, [new])
+            received = members.Member(name, vdi, target, point.created, point=point.id)
+            await _record_received(client, received, known.get(vdi))
         releases[disk](*work[disk], marks[disk])
         _free_if_failed(outcome, disk)
 
@@ -201,10 +220,7 @@ async def apply(
         based: set[str] = set()
         follower = None
         with outcome.step(step):
-            with trio.move_on_after(list_s) as opening:
-                repository = await stack.enter_async_context(targets.opened(client, target))
-            if opening.cancelled_caught:
-                raise UnreachableError(f"no answer within {list_s:.0f} s")
+            repository = await _open_within(list_s, stack, client, target)
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
@@ -215,15 +231,11 @@ async def apply(
             repository.check_not_archived()
         # Also by its original: an earlier run may be fetching it under its former name.
         work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
-        due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
-        # Slow disks of one set would otherwise fetch alternate runs, and complete none.
-        slow = based.intersection(work).difference(due)
-        waiting = {marks[disk] for disk in slow if not is_state_disk(disk)} - {""}
-        due = [disk for disk in due if marks[disk] not in waiting]
+        due = _disks_to_update(work, marks, based, outcome)
         releases = {
             disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
         }
-        await outcome.transfers.each(update, sorted(due, key=lambda disk: disk not in based))
+        await outcome.transfers.each(update, due)
         ended = await follower.delete_replaced(current) if follower else []
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
@@ -232,6 +244,39 @@ async def apply(
             await received.delete_outdated(outcome.busy)
             await received.forget_sets(ended)
     _summarize(outcome, target, current, has_matches=bool(points))
+
+
+async def _open_within(
+    limit_s: float, stack: AsyncExitStack, client: Client, target: str
+) -> Repository:
+    with trio.move_on_after(limit_s):
+        return await stack.enter_async_context(targets.opened(client, target))
+    raise UnreachableError(f"no answer within {limit_s:.0f} s")
+
+
+def _disks_to_update(
+    work: Mapping[str, Sequence[Hashable]], marks: dict[str, str], based: set[str], outcome: Outcome
+) -> list[str]:
+    """Return those that may start now.
+
+    Args:
+        work: what the update of each disk reserves.
+        marks: of each disk's set.
+        based: the disks that exist here already. These go first.
+    """
+    due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
+    # Slow disks of one set would otherwise fetch alternate runs, and complete none.
+    slow = based.intersection(work).difference(due)
+    waiting = {marks[disk] for disk in slow if not is_state_disk(disk)} - {""}
+    due = [disk for disk in due if marks[disk] not in waiting]
+    return sorted(due, key=lambda disk: disk not in based)
+
+
+async def _record_received(client: Client, new: members.Member, old: members.Member | None) -> None:
+    if old and old.received == new.received:
+        new = replace(new, is_released=old.is_released)
+    if new.schedule and old != new:
+        await members.change(client, [new])
 
 
 async def _follow_catalogue(
