@@ -1,11 +1,9 @@
 """The hardware guide's routed mesh, run from the page on three hosts in network namespaces."""
 
-import ctypes
 import re
 import socket
 import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import combinations, permutations
 
@@ -72,15 +70,9 @@ class Mesh:
         self.stack.callback(bird.kill)
 
     def call(self, host, function, *arguments):
-        """Call a function in a thread that is on a host. A socket that it makes stays there."""
-
-        def on_host():
-            with self.hosts.network(host).open() as network:
-                assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0
+        """Call a function on a host. A socket that it makes stays there."""
+        with partition.on_network(self.hosts.network(host)):
             return function(*arguments)
-
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(on_host).result()
 
     def connect(self, source, target):
         with self.call(target, socket.create_server, (f"10.1.0.{target}", 0)) as server:

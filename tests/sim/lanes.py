@@ -48,6 +48,8 @@ EXPECTED += ("mount lane writes", "mount lane commits", "mount lane commits give
 EXPECTED += "node lane writes", "node lane flushes"
 RING_BATCHES = 8
 """So few that a ring is sometimes full."""
+_Patches = list[tuple[Any, dict[str, Any]]]
+"""Modules or classes, each with the attributes that are replaced in it."""
 
 
 class SimPoller:
@@ -198,15 +200,59 @@ def _counting_commits(seen: Counter[str]) -> dict[str, Any]:
     return {"settle": settling, "_flush": flushing}
 
 
-@contextmanager
-def installed(world: World, seen: Counter[str]) -> Iterator[None]:
-    """Give lanes to the mounts and nodes that start in the block, and count `EXPECTED`."""
+def _clocks(world: World) -> _Patches:
+    def now_s() -> float:
+        return world.network.now
 
+    def now_ns() -> int:
+        return int(world.network.now * 1e9)
+
+    return [
+        (lane, {"monotonic": now_s}),
+        (lane_switch, {"monotonic": now_s}),
+        (mount_lane, {"monotonic_ns": now_ns}),
+        (mount_commits, {"monotonic_ns": now_ns}),
+        (commit_lane, {"monotonic_ns": now_ns}),
+        (reading, {"monotonic_ns": now_ns}),
+        (node_lane, {"monotonic_ns": now_ns}),
+        (node_commits, {"perf_counter_ns": now_ns}),
+    ]
+
+
+def _mount_lanes(seen: Counter[str]) -> _Patches:
+    return [
+        (lane, {"os": _Os()}),
+        (mount_lane, {"os": _Os()}),
+        (commit_lane.CommitLane, _counting_commits(seen)),
+        (mount_side, {"_serve": mount_lane.serve}),
+        (mount_side.ReadLane, _counting(seen, "mount", mount_side.ReadLane, "_take_over")),
+    ]
+
+
+def _node_read_lanes(world: World, seen: Counter[str]) -> _Patches:
     def open_ring() -> SimRing:
         """The third node has no io_uring, so that reading in threads stays tested."""
         if HOST.get().name == "n3":
             raise OSError(errno.ENOSYS, "this host has no io_uring")
         return SimRing(next(node for node in world.nodes if node.host is HOST.get()))
+
+    def node_poller() -> SimPoller | None:
+        host = HOST.get()
+        return SimPoller(host) if any(node.host is host for node in world.nodes) else None
+
+    poller = SimpleNamespace(
+        current=node_poller,
+        while_readable=lambda fd, handler: HOST.get().descriptors[fd].while_readable(handler),
+    )
+    return [
+        (node_side, {"_serve": node_lane.serve}),
+        (node_side.ReadLane, _counting(seen, "node", node_side.ReadLane, "hand_over")),
+        (batched_reads, {"FileDisk": ProcessDisk, "_Ring": open_ring, "poller": poller}),
+    ]
+
+
+def _node_commit_lanes(world: World, seen: Counter[str]) -> _Patches:
+    writers: dict[SimHost, SimWriter] = {}
 
     def open_writer(disk: Any) -> SimWriter | None:
         """The second node has no direct I/O, and so no commit lane."""
@@ -221,47 +267,29 @@ def installed(world: World, seen: Counter[str]) -> Iterator[None]:
         seen["node lane flushes"] += len(self.shared.flushed)
         return settle(self, lease)
 
-    def node_poller() -> SimPoller | None:
-        host = HOST.get()
-        return SimPoller(host) if any(node.host is host for node in world.nodes) else None
-
-    def now_s() -> float:
-        return world.network.now
-
-    def now_ns() -> int:
-        return int(world.network.now * 1e9)
-
     poller = SimpleNamespace(
-        current=node_poller,
-        while_readable=lambda fd, handler: HOST.get().descriptors[fd].while_readable(handler),
-    )
-    writers: dict[SimHost, SimWriter] = {}
-    stores_poller = SimpleNamespace(
         sleep_until=store.poller.sleep_until,
         while_readable=lambda fd, handler: writers[HOST.get()].while_readable(handler),
     )
-    replaced: dict[Any, dict[str, Any]] = {
-        world: {"has_lanes": True},
-        lane: {"os": _Os(), "monotonic": now_s},
-        lane_switch: {"monotonic": now_s},
-        mount_lane: {"os": _Os(), "monotonic_ns": now_ns},
-        mount_commits: {"monotonic_ns": now_ns},
-        commit_lane: {"monotonic_ns": now_ns},
-        commit_lane.CommitLane: _counting_commits(seen),
-        reading: {"monotonic_ns": now_ns},
-        mount_side: {"_serve": mount_lane.serve},
-        mount_side.ReadLane: _counting(seen, "mount", mount_side.ReadLane, "_take_over"),
-        node_lane: {"monotonic_ns": now_ns},
-        node_side: {"_serve": node_lane.serve},
-        node_side.ReadLane: _counting(seen, "node", node_side.ReadLane, "hand_over"),
-        batched_reads: {"FileDisk": ProcessDisk, "_Ring": open_ring, "poller": poller},
-        node_commits: {"perf_counter_ns": now_ns},
-        CommitLane: {"settle": count_commits},
-        opening: {"_direct_writer": open_writer},
-        store: {"poller": stores_poller},
-        journal: {"has_direct_io": lambda fd: False},
-    }
+    return [
+        (CommitLane, {"settle": count_commits}),
+        (opening, {"_direct_writer": open_writer}),
+        (store, {"poller": poller}),
+        (journal, {"has_direct_io": lambda fd: False}),
+    ]
+
+
+@contextmanager
+def installed(world: World, seen: Counter[str]) -> Iterator[None]:
+    """Give lanes to the mounts and nodes that start in the block, and count `EXPECTED`."""
+    patches = [
+        (world, {"has_lanes": True}),
+        *_clocks(world),
+        *_mount_lanes(seen),
+        *_node_read_lanes(world, seen),
+        *_node_commit_lanes(world, seen),
+    ]
     with ExitStack() as stack:
-        for owner, values in replaced.items():
+        for owner, values in patches:
             stack.enter_context(patch.multiple(owner, **values))
         yield

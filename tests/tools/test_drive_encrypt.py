@@ -49,6 +49,7 @@ from storaged.store import superblock
 pytestmark = slow
 PLAIN_DATA = b"what a VM has written"
 UNIT = "sheepfs-storaged@disk1.service"
+END_TURN = Turn.end
 
 
 class Site:
@@ -233,9 +234,73 @@ class Site:
         return done.err
 
 
+def host_stand_ins(site, root):
+    """Replace the host's programs, mounts and system files."""
+    return {
+        socket: {"gethostname": lambda: "host3"},
+        subprocess: {"run": site.run},
+        shutil: {"chown": lambda *_: None},
+        mountinfo: {"read": site.mount_table},
+        steps: {"LOCK": root / "lock", "durable": QuickFiles, "_ENABLED_UNITS": root},
+        departure: {"ENABLED": root / "units"},
+        restart_check: {"own_address": lambda _: None},
+        drive_content: {"TEMPORARY_MOUNTS": root / "sheepctl-"},
+        host_disks: {"SETTINGS": root, "ENABLED": root / "units"},
+        host_plan: {
+            "DISK": site.place,
+            "FSTAB": root / "fstab",
+            "_is_device": lambda path: path == site.device,
+            "is_used": lambda disk, place: disk == site.device and place in site.mounts,
+        },
+    }
+
+
+def encryption_stand_ins(site, root):
+    """Replace cryptsetup and the drive's keys."""
+    return {
+        crypttab: {"CRYPTTAB": root / "crypttab"},
+        drive_keys: {"store": lambda *_: None, "key_of": lambda *_: b"key"},
+        encrypted_drives: {"check_host": lambda: None, "UPKEEP_DROP_IN": root},
+        new_drive: {"SMALLEST_BYTES": 0, "_LUKS_HEADER_BYTES": 0},
+        luks: {
+            "create": site.create,
+            "relabel": site.relabel,
+            "read_header": lambda _: site.header,
+            "mapping_of": lambda _: None,
+            "open_as": lambda _device, name, _key: luks.MAPPER / name,
+            "close": lambda _: None,
+        },
+    }
+
+
+def command_stand_ins(site, root):
+    """Replace what the command asks of the administrator and of the other nodes."""
+
+    async def end(turn):
+        if not site.is_dead:
+            await END_TURN(turn)
+
+    return {
+        Session: {"ask": site.ask},
+        Turn: {"end": end},
+        drive_encrypt.drive_conversion: {"identify_drive": lambda _: {"serial": "Shost3"}},
+        drive_encrypt: {
+            "LOCK": root / "own-lock",
+            "POLL_S": 0,
+            "STEADY_S": 0,
+            "check_storage_host": lambda _: None,
+            "read_encryption": AsyncMock(return_value=Encryption(is_required=True)),
+            "copy_to_drives": AsyncMock(),
+            "try_to_seal": AsyncMock(),
+            "empty": site.empty,
+            "remove": site.remove,
+        },
+    }
+
+
 @pytest.fixture
 def make_site(sheepctl, tmp_path, monkeypatch):
-    numbers, end_turn = count(), Turn.end
+    numbers = count()
 
     def make_site(hosts=3):
         root = tmp_path / str(next(numbers))
@@ -243,57 +308,10 @@ def make_site(sheepctl, tmp_path, monkeypatch):
         for key in [key for key in sheepctl.server.keys if key != KEYS.config]:
             del sheepctl.server.keys[key]
         site = Site(sheepctl, root, hosts)
-
-        async def end(turn):
-            if not site.is_dead:
-                await end_turn(turn)
-
-        stand_ins = {
-            socket: {"gethostname": lambda: "host3"},
-            subprocess: {"run": site.run},
-            shutil: {"chown": lambda *_: None},
-            mountinfo: {"read": site.mount_table},
-            Session: {"ask": site.ask},
-            Turn: {"end": end},
-            steps: {"LOCK": root / "lock", "durable": QuickFiles, "_ENABLED_UNITS": root},
-            crypttab: {"CRYPTTAB": root / "crypttab"},
-            departure: {"ENABLED": root / "units"},
-            restart_check: {"own_address": lambda _: None},
-            drive_content: {"TEMPORARY_MOUNTS": root / "sheepctl-"},
-            drive_keys: {"store": lambda *_: None, "key_of": lambda *_: b"key"},
-            encrypted_drives: {"check_host": lambda: None, "UPKEEP_DROP_IN": root},
-            new_drive: {"SMALLEST_BYTES": 0, "_LUKS_HEADER_BYTES": 0},
-            host_disks: {"SETTINGS": root, "ENABLED": root / "units"},
-            host_plan: {
-                "DISK": site.place,
-                "FSTAB": root / "fstab",
-                "_is_device": lambda path: path == site.device,
-                "is_used": lambda disk, place: disk == site.device and place in site.mounts,
-            },
-            luks: {
-                "create": site.create,
-                "relabel": site.relabel,
-                "read_header": lambda _: site.header,
-                "mapping_of": lambda _: None,
-                "open_as": lambda _device, name, _key: luks.MAPPER / name,
-                "close": lambda _: None,
-            },
-            drive_encrypt.drive_conversion: {"identify_drive": lambda _: {"serial": "Shost3"}},
-            drive_encrypt: {
-                "LOCK": root / "own-lock",
-                "POLL_S": 0,
-                "STEADY_S": 0,
-                "check_storage_host": lambda _: None,
-                "read_encryption": AsyncMock(return_value=Encryption(is_required=True)),
-                "copy_to_drives": AsyncMock(),
-                "try_to_seal": AsyncMock(),
-                "empty": site.empty,
-                "remove": site.remove,
-            },
-        }
-        for owner, values in stand_ins.items():
-            for name, value in values.items():
-                monkeypatch.setattr(owner, name, value)
+        for stand_ins in host_stand_ins, encryption_stand_ins, command_stand_ins:
+            for owner, values in stand_ins(site, root).items():
+                for name, value in values.items():
+                    monkeypatch.setattr(owner, name, value)
         return site
 
     return make_site
