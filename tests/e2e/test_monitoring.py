@@ -215,6 +215,24 @@ def test_watch_on_a_terminal_begins_each_time_at_its_top(mounted: Mounted) -> No
     assert b"Traceback" not in seen
 
 
+def test_the_history_names_the_node_that_a_disk_waited_for(mounted):
+    cluster = mounted.cluster
+    mounted.wait_healthy()
+    with mounted.create("db", "64M").open("r+b", buffering=0) as disk:
+        cluster.nodes[3].signal(signal.SIGSTOP)
+        disk.write(b"x" * 4096)
+        os.fsync(disk.fileno())  # Returns once the cluster goes on without node 3.
+    cluster.nodes[3].kill()
+
+    def blamed_nodes():
+        found = json.loads(cluster.sheepctl("cluster", "history", "--disk", "db", "--json").stdout)
+        return {cause["node"] for each in found["episodes"] for cause in each["causes"]} - {None}
+
+    wait_for(blamed_nodes, DEADLINE_S, "the wait to be recorded")
+    assert blamed_nodes() == {3}
+    assert "db.raw was slow" in cluster.sheepctl("cluster", "history", "--disk", "db").stdout
+
+
 def test_events_tell_in_the_morning_that_a_node_died_at_night(mounted: Mounted) -> None:
     cluster = mounted.cluster
     mounted.create("vm", "64M").write_bytes(b"x")
@@ -231,9 +249,12 @@ def test_events_tell_in_the_morning_that_a_node_died_at_night(mounted: Mounted) 
             e["event"] == event and details.items() <= e["details"].items() for e in events()
         )
 
+    def has_caught_up() -> bool:
+        return any((e["event"], e["source"]) == ("recovery-ended", "node 2") for e in events())
+
     wait_for(lambda: told("node", node="2", state="down"), 30, "node 2 to be voted out")
     cluster.start_node(2)
-    wait_for(lambda: told("recovery-ended"), 60, "node 2 to catch up")
+    wait_for(has_caught_up, 60, "node 2 to catch up")
     assert {e["source"] for e in events() if e["event"] == "started"} == {
         *("node 1", "node 2", "node 3")
     }
