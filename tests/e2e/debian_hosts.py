@@ -317,6 +317,15 @@ class System:
         """Give it an IP address."""
         self._ip("address", "add", address, "dev", "eth0")
 
+    @contextmanager
+    def without_cable(self) -> Iterator[None]:
+        """Cut it off from all other hosts during the block."""
+        self._link("down")
+        try:
+            yield
+        finally:
+            self._link("up")
+
     def switch_off(self) -> None:
         """End it as a power cut does: nothing that ran there says goodbye."""
         if self._process is not None:

@@ -1,7 +1,7 @@
-"""The README's "Three hosts", a restore and a blackout, on one cluster of booted hosts.
+"""The README's "Three hosts", a restore, a mistaken recovery and a blackout, on booted hosts.
 
-These are the gate's short cases. The long ones are in test_three_hosts.py, test_cluster_restore.py
-and test_blackout.py.
+These are the gate's short cases, which share one cluster. The long ones are in test_three_hosts.py,
+test_cluster_restore.py, test_mistaken_recovery.py and test_blackout.py.
 A blackout here does not drop the page cache: test_torture.py has the power cuts that do.
 """
 
@@ -13,6 +13,7 @@ import shutil
 import pytest
 
 from e2e import debian_hosts, partition
+from e2e.administrator import follow_advice, obey, wait_until
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_on
 from e2e.soak import slow
 from e2e.test_cluster_restore import LOSE_ETCD, STOP
@@ -88,6 +89,18 @@ def test_the_cluster_is_restored_after_all_of_etcds_data_was_lost(hosts):
         typed(host, join)
     assert_all_read(hosts, "/mnt/vdis/kept.raw", checksum)
     typed(first, "sheepctl metadata release --yes")
+    wait_healthy(first, read_steps())
+
+
+def test_the_side_that_ran_on_is_kept_after_a_recovery_on_a_cut_off_host(hosts):
+    first, second, third = hosts
+    with third.without_cable():
+        checksum = write_random_disk(first, "/mnt/vdis/meanwhile.raw")
+        obey(third, "sheepctl metadata recover --lost 10.0.0.1 10.0.0.2")
+    for host in first, second:
+        wait_until(host, "journalctl -b -u etcd | grep 'permanently removed'")
+    assert follow_advice(hosts, first) == ["systemctl stop etcd", "sheepctl metadata rejoin"]
+    assert_all_read(hosts, "/mnt/vdis/meanwhile.raw", checksum)
     wait_healthy(first, read_steps())
 
 

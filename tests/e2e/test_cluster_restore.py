@@ -9,10 +9,11 @@ import re
 
 import pytest
 
+from e2e.administrator import refused, wait_until
 from e2e.empty_hosts import empty_hosts
 from e2e.power_cycles import power_on
 from e2e.soak import in_soak
-from e2e.test_host_jobs import refused, trees, wait_until  # noqa: F401
+from e2e.test_host_jobs import trees  # noqa: F401
 from e2e.three_hosts import read_steps, typed, wait_healthy
 
 pytestmark = in_soak

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e import debian_hosts, partition
+from e2e.administrator import refused, wait_until
 from e2e.empty_hosts import STORAGE_NETWORK, empty_hosts
 from e2e.power_cycles import PATIENCE_S, Writer, power_on
 from e2e.soak import in_soak
@@ -57,15 +58,6 @@ def trees():
         yield installed(read_steps(), "bookworm", directory)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-
-
-def refused(system, command):
-    return typed(system, f"! {command} </dev/null")
-
-
-def wait_until(system, command):
-    line = f"if {{ {command}; }} >/dev/null 2>&1; then echo yes; fi"
-    wait_for(lambda: system.type(line), PATIENCE_S, f"{system.name}: {command}")
 
 
 def after_its_question(system, command):

@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from e2e import debian_hosts, partition
+from e2e.administrator import refused, wait_until
 from e2e.empty_hosts import empty_hosts
 from e2e.power_cycles import Writer, power_on
 from e2e.soak import in_soak
-from e2e.test_host_jobs import GUEST, assert_well, refused, wait_until
+from e2e.test_host_jobs import GUEST, assert_well
 from e2e.three_hosts import installed, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
 

@@ -3,23 +3,21 @@
 Run with -s to see their output.
 """
 
-import json
 import re
 
 import pytest
 
+from e2e.administrator import STATUS, follow_advice, obey, refused, wait_until
 from e2e.empty_hosts import empty_hosts
 from e2e.power_cycles import Writer, power_on
 from e2e.soak import in_soak
 from e2e.test_cluster_restore import INIT, write
-from e2e.test_host_jobs import GUEST, assert_well, refused, trees, wait_until  # noqa: F401
+from e2e.test_host_jobs import GUEST, assert_well, trees  # noqa: F401
 from e2e.three_hosts import read_steps, typed, wait_healthy
 
 pytestmark = in_soak
 
-STATUS = "sheepctl metadata status"
 RECOVER = "sheepctl metadata recover --lost 10.0.0.1 10.0.0.2"
-MOST_STEPS = 12
 
 
 @pytest.fixture
@@ -58,46 +56,6 @@ def work_without(system, node):
     fill(system, "vm2")
     wait_until(system, f"{{ {STATUS} || true; }} | grep -E 'copy .*disks: '$(ls /mnt/vdis | wc -l)")
     return digests(system)
-
-
-def obey(system, command):
-    """Run a command, and add each flag that it asks for."""
-    while True:
-        said = typed(system, f"{command} </dev/null || echo FAILED")
-        if not said.rstrip().endswith("FAILED"):
-            return said
-        flag = re.search(r"add (--yes|--accept-loss)", said)
-        assert flag, said
-        assert flag[1] not in command, said
-        command += f" {flag[1]}"
-
-
-def follow_advice(systems, asked):
-    """Do as `metadata status` says on one host, until it is content. Returns the commands."""
-    by_name = {"this host": asked}
-    for system in systems:
-        by_name |= {system.name: system, system.name.replace("host", "10.0.0."): system}
-    commands = []
-    for _ in range(MOST_STEPS):
-        typed(asked, f"{STATUS} || true")
-        advice = json.loads(asked.type(f"{STATUS} --json 2>/dev/null || true"))["next"]
-        if advice is None:
-            return commands
-        commands.append(advice["command"])
-        why = "\n".join(advice["why"])
-        for stop in re.findall(r"run on each host: (systemctl stop .*)", why):
-            for system in systems:
-                typed(system, stop)
-        for host in map(by_name.get, advice["hosts"]):
-            said = obey(host, advice["command"])
-            for join in re.findall(r"(?m)^sheepctl join \S+$", said):
-                for other in (system for system in systems if system is not host):
-                    obey(other, join)
-        for start in re.findall(r"run on the other hosts: (.*)", why):
-            for other in set(systems).difference(map(by_name.get, advice["hosts"])):
-                typed(other, f"set +e; journalctl -u etcd -n 5; {start}")
-        wait_until(asked, "sheepctl node list")
-    raise AssertionError(f"the advice does not end: {commands}")
 
 
 def assert_whole(systems, expected):
