@@ -121,6 +121,7 @@ def test_examples_are_accepted_and_use_advertised_spellings():
         ("take a snapshot", "vdi", "snapshot"),
         ("roll it back", "vdi", "rollback"),
         ("is all well", "cluster", "status"),
+        ("slow", "cluster", "history"),
         ("add a host", "cluster", "token"),
         ("replace a drive", "drive", "replace"),
         ("back up", "backup", "run"),

@@ -28,7 +28,11 @@ AREA = Area(
         mailto://, slack://, ntfy:// and many more. With `-` it is read from standard
         input, which keeps its password out of the shell's history and the process list.
 
-        The service sheepfs-alerts sends the alerts. Try the URL with `sheepctl alert test`.
+        For mail, mailtos:// uses TLS and mailto:// does not. If the mail server has
+        another name than the domain, add it to the URL: &smtp=mail.example.com
+
+        Alerts are sent once you enable the service sheepfs-alerts, best on each
+        host. Try the URL with `sheepctl alert test`.
         """,
         Argument("url", metavar="URL", help="where alerts go, or - for standard input"),
         Argument("--name", metavar="NAME", help="its name (default: mail, webhook, slack, …)"),

@@ -28,11 +28,19 @@ S3_OPTIONS = (
         "--access-key",
         metavar="ID",
         default="",
-        help="its secret is read from standard input (default: as for the AWS tools)",
+        help="for S3; its secret is read from standard input (default: as for the AWS tools)",
     ),
     Argument("--ca", metavar="FILE", completer=files, help="CA certificates (PEM) of the server"),
 )
-KEY_FILE = Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location")
+KEY_FILE = Argument(
+    "--key-file",
+    metavar="FILE",
+    completer=files,
+    help="the backups' encryption key; needed if the target is given by its location",
+)
+AT = Argument(
+    "--at", metavar="TIME", help="take the newest backup up to this time, like '2027-01-31 02:00'"
+)
 _TARGET = (
     Argument("target", metavar="TARGET", help="its name, or its location", completer=TARGETS),
     KEY_FILE,
@@ -84,7 +92,13 @@ _TARGETS = Area(
         """,
         Argument("name", metavar="NAME", help="its name in this cluster"),
         Argument("url", metavar="LOCATION", help="a directory or s3://…", completer=files),
-        Argument("--key-file", metavar="FILE", required=True, completer=files, help="its key"),
+        Argument(
+            "--key-file",
+            metavar="FILE",
+            required=True,
+            completer=files,
+            help="the key that encrypts its backups",
+        ),
         *S3_OPTIONS,
         module="backup_target",
     ),
@@ -180,7 +194,7 @@ AREA = Area(
             generation=5,
         ),
         flag("--skip-deleted", "with --all, leave out the disks that were deleted", generation=2),
-        Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
+        AT,
         Argument("--name", metavar="NAME", help="another name for the disk"),
         Argument(
             "--copies",

@@ -107,10 +107,11 @@ AREA = Area(
           sheepctl cluster status --watch 5
 
         Findings are listed with causes first. Each ends with its code and subject.
-        The manual's page Findings explains the codes; see also `alert mute`.
+        docs/reference/findings.md explains the codes; see also `alert mute`.
 
         Exits with 1 if some placement group or cold data is not served. Trouble of
         single disks or mounts also makes the verdict `down`, but exits with 0.
+        So a script that watches health should read `verdict` from --json.
         """,
         WATCH,
     ),

@@ -13,7 +13,7 @@ HOST = Argument(
     completer=existing("host list --names"),
     help="its name or address in `sheepctl host list`",
 )
-WAIT = flag("--wait", "wait until other hosts have the data, too")
+WAIT = flag("--wait", "if other hosts are still catching up on its data, wait for that")
 
 AREA = Area(
     "host",
@@ -54,6 +54,8 @@ AREA = Area(
           sheepctl host maintenance host2 --wait && ssh host2 poweroff
           sheepctl host maintenance host2 --for 2d     waiting for a spare part
 
+        Move the host's VMs away first.
+
         Normally a node is given up after 10 minutes down, and its data is copied to
         hosts that have no copy of it, if there are any. In maintenance the cluster
         waits for it instead, until the host is back or you use --end.
@@ -63,7 +65,13 @@ AREA = Area(
         host's nodes are down already.
         """,
         HOST,
-        Argument("--for", dest="length", metavar="TIME", default="2h", help="like 30m, 2h, 1d"),
+        Argument(
+            "--for",
+            dest="length",
+            metavar="TIME",
+            default="2h",
+            help="how long the cluster waits for the host, like 30m or 1d (default 2h)",
+        ),
         WAIT,
         flag("--end", "end the maintenance: the host stays on, or will not return"),
     ),
@@ -108,7 +116,8 @@ AREA = Area(
         the line with which a new host takes its place.
 
         It refuses if the host still runs (see `sheepctl leave`), or has data that no
-        other host has, and asks otherwise. After a failure, run it again to resume.
+        other host has. It asks before it changes anything. After a failure, run it
+        again to resume.
         """,
         HOST,
         DRY_RUN,

@@ -41,17 +41,18 @@ DUPLICATES = {
 OUTLINES = {
     "": Outline(
         """
-        sheepctl cluster status             is all well?
-        sheepctl vdi create vm1 20G         create a disk
-        sheepctl vdi resize vm1 40G         resize it
-        sheepctl vdi snapshot vm1@daily     take a snapshot of it
-        sheepctl vdi rollback vm1@daily     roll it back to that snapshot
-        sheepctl backup run offsite --all   back up all disks to the target offsite
-        sheepctl vm restore offsite db      restore a VM from there
-        sheepctl cluster token              add a host: prints what to run on it
-        sheepctl drive replace 4 /dev/sdd   replace a drive
-        sheepctl host restart               upgrade this host, after apt-get install
-        sheepctl host maintenance host2     prepare to reboot or switch off a host
+        sheepctl cluster status               is all well?
+        sheepctl cluster history --disk vm1   when was vm1 slow, and why?
+        sheepctl vdi create vm1 20G           create a disk
+        sheepctl vdi resize vm1 40G           resize it
+        sheepctl vdi snapshot vm1@daily       take a snapshot of it
+        sheepctl vdi rollback vm1@daily       roll it back to that snapshot
+        sheepctl backup run offsite --all     back up all disks to the target offsite
+        sheepctl vm restore offsite db        restore a VM from there
+        sheepctl cluster token                add a host: prints what to run on it
+        sheepctl drive replace 4 /dev/sdd     replace a drive
+        sheepctl host restart                 finish the upgrade of this host
+        sheepctl host maintenance host2       prepare to reboot or switch off a host
         """,
         {
             "daily use": "vdi snapshot trash cluster top events alert settings",
@@ -119,7 +120,7 @@ OUTLINES = {
         """
         sheepctl host list
         sheepctl host maintenance host2 --wait && ssh host2 reboot
-        sheepctl host restart     upgrade this host, after apt-get install
+        sheepctl host restart     finish the upgrade of this host
         sheepctl cluster token    add a host: prints what to run on it
         sheepctl leave            take this host out of the cluster while it works
         """,
@@ -180,6 +181,7 @@ OUTLINES = {
     "schedule": Outline(
         """
         sheepctl schedule add often vm1 vm2 --every 15m --keep-last 8
+        sheepctl backup target add offsite s3://bucket/site1 --key-file offsite.key
         sheepctl schedule add nightly '*' --at 02:00 --keep-daily 7 --backup offsite
         sheepctl schedule list
         """,

@@ -54,6 +54,9 @@ EPILOG = """\
 environment:
   Unless SHEEPFS_ETCD is set, /etc/default/sheepfs sets these three variables.
 
+manual:
+  The Debian packages install it in /usr/share/doc/sheepctl/docs.
+
 exit status:
   0: done   1: failed, or found a problem   2: wrong usage   130: interrupted
 """

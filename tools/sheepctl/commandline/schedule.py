@@ -38,9 +38,11 @@ AREA = Area(
           sheepctl schedule add weekly '*' --at 03:00 --on sun --freeze
           sheepctl schedule add dr '*' --every 5m --standby offsite
 
-        Quote the patterns; each run matches them anew. The --keep options apply to
-        this schedule's snapshots and backups only; without any, it keeps all.
-        The service sheepfs-scheduler runs the schedules.
+        Quote the patterns; each run matches them anew. '*' covers all disks, also
+        those in folders. The --keep options apply to this schedule's snapshots and
+        backups only; without any, it keeps all.
+
+        Schedules run once you enable the service sheepfs-scheduler on each host.
         """,
         Argument("name", metavar="NAME"),
         Argument("patterns", metavar="PATTERN", nargs="+", help="names of disks", completer=VDIS),
@@ -60,7 +62,12 @@ AREA = Area(
             help="with --backup: keep only the last N snapshots; the rules above are for backups",
             generation=5,
         ),
-        Argument("--backup", metavar="TARGET", default="", help="also back the snapshots up"),
+        Argument(
+            "--backup",
+            metavar="TARGET",
+            default="",
+            help="also back the snapshots up, to a target from `backup target add`",
+        ),
         Argument(
             "--verify-every",
             metavar="TIME",
@@ -72,7 +79,8 @@ AREA = Area(
         Argument(
             "--max-lag",
             metavar="TIME",
-            help="tolerated age of a disk's last good backup (default: by its times; standby: 26h)",
+            help="report a disk whose last good backup is older than this"
+            " (default: once a backup is late; on a standby 26h)",
         ),
         flag("--replace", "change the schedule of that name, if there is one"),
     ),

@@ -99,7 +99,11 @@ AREA = Area(
         It uses no space until something is written to it.
         """,
         Argument("name", metavar="NAME"),
-        Argument("size", metavar="SIZE", help="like 20G or 10TiB; a plain number is bytes"),
+        Argument(
+            "size",
+            metavar="SIZE",
+            help="like 20G or 10TiB, where G means GiB; a plain number is bytes",
+        ),
         COPIES,
         class_option(),
         Argument(
@@ -143,7 +147,8 @@ AREA = Area(
           sheepctl vdi resize vm1 +10G
           sheepctl vdi resize vm1 10G --shrink
 
-        The disk may be in use, on any host. Tell QEMU with its block_resize.
+        The disk may be in use, on any host. A running VM sees the new size after
+        `virsh blockresize`, or QEMU's own block_resize.
         """,
         vdi(),
         Argument("size", metavar="SIZE", help="the new size, like 40G, or a change, like +10G"),
@@ -235,9 +240,9 @@ AREA = Area(
           sheepctl vdi snapshot vm1 --tag daily --freeze /run/vm1-agent.sock
 
         It takes milliseconds and no space. A VM may write meanwhile, on any
-        host. The snapshot is like a disk after a power failure. With --freeze,
-        the guest agent of a QEMU on this host flushes and freezes the guest's
-        file systems first.
+        host. The snapshot is crash-consistent, like a disk after a power failure.
+        With --freeze, the guest agent of a QEMU on this host flushes and freezes
+        the guest's file systems first.
 
         Under Proxmox VE, --freeze needs no socket. libvirt occupies the agent's
         socket, so there leave --freeze out, and take the snapshot between

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.backup import AS_OF, KEY_FILE, S3_OPTIONS, TARGETS
+from sheepctl.commandline.backup import AS_OF, AT, KEY_FILE, S3_OPTIONS, TARGETS
 from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag
 
 _VMS = existing("vm list --names")
@@ -52,9 +52,9 @@ AREA = Area(
             "vm", metavar="VM", help="its name, UUID or VMID, or a backup's id", completer=_VMS
         ),
         *_LOCATION,
-        Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
+        AT,
         Argument("--name", metavar="NAME", help="make a copy with this name or VMID"),
-        flag("--overwrite", "replace the VM's disks; a snapshot of each keeps its changes"),
+        flag("--overwrite", "replace the VM's disks; their later changes are kept in snapshots"),
     ),
     Command(
         "define",
