@@ -74,6 +74,12 @@ CASES = {
         [],
         [("stalled", None)],
     ),
+    "stall beside a slower drive": (
+        [FAST._replace(waited_us=10**7), held(3)],
+        [drive(1, flush_us=4 * FAST.flush_us)],
+        [],
+        [("node", 3)],
+    ),
     "always busy": ([PAUSED], [BUSY, drive(3, PAUSED)], [BUSY], [("drive", 3)]),
     "shares nothing": ([SLOW], [BUSY._replace(pool=HDDS)], [], [("unknown", None)]),
     "shares the host": ([SLOW, BUSY._replace(pool=HDDS)], [], [], [("neighbour", 2)]),

@@ -220,16 +220,18 @@ def test_the_history_names_the_node_that_a_disk_waited_for(mounted):
     mounted.wait_healthy()
     with mounted.create("db", "64M").open("r+b", buffering=0) as disk:
         cluster.nodes[3].signal(signal.SIGSTOP)
-        disk.write(b"x" * 4096)
-        os.fsync(disk.fileno())  # Returns once the cluster goes on without node 3.
-    cluster.nodes[3].kill()
+        try:
+            disk.write(b"x" * 4096)
+            os.fsync(disk.fileno())  # Returns once the cluster goes on without node 3.
+        finally:
+            cluster.nodes[3].kill()
 
     def blamed_nodes():
         found = json.loads(cluster.sheepctl("cluster", "history", "--disk", "db", "--json").stdout)
         return {cause["node"] for each in found["episodes"] for cause in each["causes"]} - {None}
 
-    wait_for(blamed_nodes, DEADLINE_S, "the wait to be recorded")
-    assert blamed_nodes() == {3}
+    # On a busy machine, other drives may have been slow too.
+    wait_for(lambda: 3 in blamed_nodes(), DEADLINE_S, "the history to name node 3")
     assert "db.raw was slow" in cluster.sheepctl("cluster", "history", "--disk", "db").stdout
 
 

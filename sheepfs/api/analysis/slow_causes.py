@@ -120,8 +120,7 @@ class Causes:
             yield Cause("limit", "its own limit of requests or bandwidth held it back")
         nodes, overloaded = list(self._slow_nodes(step, disk)), self._overloaded(step, disk)
         yield from (cause for cause in nodes if cause.node not in overloaded)
-        is_unanswered = disk.waited_us and disk.worst_us < LONG_US
-        if not nodes and not disk.limited_us and (is_unanswered or disk.worst_us > STALL_US):
+        if not nodes and not disk.limited_us and (_still_waits(disk) or disk.worst_us > STALL_US):
             yield Cause("stalled", "it was stalled: `sheepctl events --since 7d` may say why")
         if disk.limited_us > step.seconds * 1e6 / 2:
             return  # That is reason enough, whoever else was busy.
@@ -194,6 +193,11 @@ class Causes:
                 yield Cause("neighbour", f"its neighbour {name} was busy, with {load}", vdi=one.id)
 
 
+def _still_waits(disk: Tally) -> bool:
+    """Return whether its long request had no answer yet when the step ended."""
+    return bool(disk.waited_us) and disk.worst_us < LONG_US
+
+
 def _has_risen(per_s: float, calm_per_s: Iterable[float]) -> bool:
     return per_s >= max(BUSY_BYTES_PER_S, 2 * min(calm_per_s, default=0.0))
 
@@ -211,6 +215,8 @@ def _slow_drives(drives: Mapping[int, Tally], disk: Tally) -> Iterator[tuple[int
     """Yield the drives that were far slower than the others, and slow enough to explain a disk."""
     delays = {node: _delays_us(one) for node, one in drives.items()}
     disk_mean_us = max(took_us / max(1, count) for count, took_us in disk.times)
+    if _still_waits(disk):
+        disk_mean_us = 0  # The answered requests are not what it has waited for.
     # One slow request explains only a disk that has had one too.
     disk_worst_us = max(LONG_US, disk.worst_us) if disk.waited_us else 0
     to_explain = (disk_worst_us, disk_mean_us, disk_mean_us if disk.reads else 0)
