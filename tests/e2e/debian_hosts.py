@@ -256,10 +256,14 @@ class System:
         self._last_line: list[str] = []
         self._repeat_at = 0.0
         if disk is not None:
-            disk.mkdir(exist_ok=True)
-            self._argv.append(f"--bind={disk}:/var/lib/sheepfs/disk1")
+            self.bind(disk, "/var/lib/sheepfs/disk1")
         (root / "etc/hostname").write_text(f"{name}\n")
         (root / "etc/machine-id").write_text("")
+
+    def bind(self, directory: Path, place: str) -> None:
+        """From its next boot on, have it find a directory of this machine mounted at a place."""
+        directory.mkdir(exist_ok=True)
+        self._argv.append(f"--bind={directory}:{place}")
 
     def boot(self) -> None:
         """Start it, and wait until all its services are."""

@@ -18,11 +18,13 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 class _Server(socketserver.ThreadingTCPServer):
     daemon_threads = True
 
-    def __init__(self, handler, host):
-        super().__init__((host, 0), handler)
+    def __init__(self, handler, host, port):
+        super().__init__((host, port), handler)
         self.address = f"{host}:{self.server_address[1]}"
         self.status = 200
         self.paths = []
+        self.starttls = None
+        """For mail: a TLS context, to which a client must switch before it logs in."""
         self.messages = []
         """(title, body) of all that were accepted."""
 
@@ -47,10 +49,17 @@ class _Webhook(BaseHTTPRequestHandler):
 class _Mail(socketserver.StreamRequestHandler):
     def handle(self):
         self.wfile.write(b"220 hello\r\n")
-        for line in self.rfile:
+        needs_tls = self.server.starttls is not None
+        while line := self.rfile.readline():
             verb, reply = line[:4].upper(), b"250 ok"
             if verb == b"EHLO":
-                reply = b"250-hello\r\n250 AUTH PLAIN"
+                reply = b"250-hello\r\n250 " + (b"STARTTLS" if needs_tls else b"AUTH PLAIN")
+            elif needs_tls and verb == b"STAR":
+                self.start_tls()
+                needs_tls = False
+                continue
+            elif needs_tls and verb != b"QUIT":
+                reply = b"530 use STARTTLS first"
             elif verb == b"AUTH":
                 reply = b"235 ok" if self.server.status == 200 else b"535 wrong: " + line.strip()
             elif verb == b"DATA":
@@ -62,10 +71,21 @@ class _Mail(socketserver.StreamRequestHandler):
                 reply = b"221 bye"
             self.wfile.write(reply + b"\r\n")
 
+    def start_tls(self):
+        self.wfile.write(b"220 go on\r\n")
+        self.finish()
+        self.request = self.server.starttls.wrap_socket(self.request, server_side=True)
+        self.setup()
+
+    def finish(self):
+        super().finish()
+        if isinstance(self.request, ssl.SSLSocket):
+            self.request.close()  # The server knows only the plain socket.
+
 
 @contextmanager
-def _serving(handler, tls=None, host="127.0.0.1"):
-    with _Server(handler, host) as server:
+def _serving(handler, tls=None, host="127.0.0.1", port=0):
+    with _Server(handler, host, port) as server:
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
@@ -89,6 +109,6 @@ def webhook(tls=None):
     return _serving(_Webhook, tls)
 
 
-def mail_server(host="127.0.0.1"):
+def mail_server(host="127.0.0.1", port=0):
     """Another host than the default is for a network namespace of the test's own."""
-    return _serving(_Mail, host=host)
+    return _serving(_Mail, host=host, port=port)
