@@ -14,7 +14,7 @@ from e2e.power import missing
 from e2e.soak import in_soak, slow
 from storaged.store.disk import FileDisk
 from storaged.store.rows import NOTHING
-from storaged.store.segments.files import TABLES, extents
+from storaged.store.segments.files import TABLES
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.space import Space
 
@@ -92,8 +92,9 @@ def test_rotating_snapshots_leave_whole_room(rig, turns, overwritten):
 def test_a_store_recovers_from_a_version_that_punched_each_block(rig, monkeypatch):
     def punch_each(space, freed, wanted=0, release=Space.release):
         if space is rig.state.data:
-            for start, end in extents(at for at in freed if at < TABLES):
-                rig.state.files.punch(start, end)
+            for start, end in freed:
+                if start < TABLES:
+                    rig.state.files.punch(start, end)
         return release(space, freed)
 
     with closing(rig.store), monkeypatch.context() as patch:
