@@ -124,7 +124,7 @@ class Access:
         self._cluster = cluster
         self._client = Client.over(cluster)
         self._catalog = cluster.catalog
-        self.cluster = cluster.router.map.cluster
+        self.cluster: str = cluster.router.map.cluster
         """Its unique id."""
 
     @property
