@@ -190,14 +190,19 @@ want_slow_test_tools() {
     want chromium-driver has_command chromedriver
 }
 
-# install_for_tests quick|all. Only the virtual environment is a must: a test names what it lacks.
+# install_for_tests quick|all|soak
+# Only the virtual environment is a must: a test names what it lacks.
 install_for_tests() {
     local step steps=(fetch_guest_kernel fetch_guest_agent fetch_prometheus fetch_seaweedfs fetch_minio)
     want_runtime
     want_test_tools
-    if [ "$1" = all ]; then
+    if [ "$1" != quick ]; then
         want_slow_test_tools
         steps+=(fetch_kubernetes fetch_nfs_server fetch_mesh_tools fetch_user_mode_linux)
+    fi
+    if [ "$1" = soak ]; then
+        want qemu-block-extra has_package qemu-block-extra
+        steps+=(fetch_ceph)
     fi
     if [ "$(id -u)" = 0 ] || has_command sudo; then
         (install_missing) || say "Going on without: ${missing[*]}"

@@ -124,7 +124,7 @@ def test_one_node_is_local_to_one_mount_and_each_program_has_a_memory_limit(tmp_
 @pytest.mark.parametrize("other", ["file", "ceph"])
 def test_every_job_runs(tmp_path, as_root, other):
     if other == "ceph" and not ceph.is_unpacked():
-        pytest.skip("tools/bench workloads --profile vm --beside-ceph fetches it")
+        pytest.skip("needs Ceph: tools/test -m soak fetches it")
     arguments = parse(f"--size 8M --turns 1 --runtime 0.05 --no-calls --beside-{other}")
     jobs = bench_workloads.measure(arguments, tmp_path)["jobs"]
     assert [job["name"] for job in jobs if job["ratios"][0] > 0] == list(JOBS)

@@ -212,7 +212,7 @@ def test_a_cluster_takes_turns_with_a_local_file(tmp_path):
 
 
 @in_soak
-@pytest.mark.skipif(not ceph.is_unpacked(), reason="tools/bench workloads --beside-ceph fetches it")
+@pytest.mark.skipif(not ceph.is_unpacked(), reason="needs Ceph: tools/test -m soak fetches it")
 def test_a_cluster_takes_turns_with_ceph_and_a_local_file(tmp_path):
     results = measure(tmp_path, "--beside-ceph --beside-file --only cold-reads first-fill")
     assert [other["name"][:4] for other in results["others"]] == ["Ceph", "a lo"]
