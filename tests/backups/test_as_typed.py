@@ -1,6 +1,7 @@
 """Times and locations as people copy and type them, and drives that are not mounted."""
 
 import json
+import random
 import time
 from datetime import UTC, datetime
 
@@ -51,6 +52,16 @@ def test_every_printed_time_selects_its_point():
         for text in printed:
             assert points.choose_at(made, ["db"], text) == [point], text
             assert points.choose_at(made, [], text) == [point], text
+
+
+def test_a_printed_fraction_selects_its_point_and_not_the_one_before():
+    rng = random.Random(1)
+    for _ in range(200):
+        at = EVENING + round(rng.uniform(0.2, 0.8), rng.choice([6, 9]))
+        made = taken_at(EVENING + 0.1, at, EVENING + 0.9)
+        listed = points.listed_times(made)[made[1].id]
+        for text in listed, json.dumps(at), f"{at:.6f}", f"{at:.9f}"[:-3]:
+            assert points.choose_at(made, ["db"], text) == [made[1]], text
 
 
 def test_a_day_means_its_start_and_the_time_in_a_tag_finds_that_one():

@@ -186,7 +186,8 @@ def choose_at(points: Sequence[Point], texts: Sequence[str], at: str) -> list[Po
         UsageError: this is no time, or a future one that no point has.
     """
     start, end = parse_period(at, "--at")
-    # A fraction of a second may have been rounded up.
+    # A printed microsecond may have been rounded either way, and a float holds it only roughly.
+    end = max(end, start + 2e-6)
     meant = [point for point in points if start - 1e-6 <= point.created < end]
     if re.fullmatch(r"\d{4}-\d\d-\d\d-\d{6}", stamp := at.strip()):
         # The time in a tag is before the snapshot's, and may be in another zone.
