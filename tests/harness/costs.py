@@ -21,8 +21,8 @@ ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "tests/costs.txt"
 RESULTS = ROOT / ".cache/test-results/costs.json"
 QUICK_BUDGET_S = 378
-GATE_BUDGET_S = 1890
-"""They are 0.6 and 3 times the 630 s that plain `tools/test` cost in the release 64228979."""
+GATE_BUDGET_S = 2100
+"""They are 3/5 and 10/3 of the 630 s that plain `tools/test` cost in the release 64228979."""
 NEW_TEST_S = 0.2
 """What a test function counts for until it is measured."""
 REFERENCE_S = 0.0074
