@@ -19,7 +19,7 @@ from sheepfs.core.clustermap import NodeState
 pytestmark = in_soak
 
 NODES = 20
-LEAST_ROUNDS, MOST_ROUNDS = 6, 40
+LEAST_ROUNDS, MOST_ROUNDS = 6, 30
 
 
 def starve(processes, seconds):
@@ -36,7 +36,8 @@ def starve(processes, seconds):
 def overload(cluster):
     """Starve etcd for longer than a lease, again and again, until most nodes have been out.
 
-    In the short time that etcd gets in between, some of the daemons are starved instead.
+    In the time that etcd gets in between, some of the daemons are starved instead. That time
+    grows with each round, because it depends on the machine how soon a node is voted out.
     """
     random, voted_out = Random(0), set()
     for rounds in range(1, MOST_ROUNDS + 1):
@@ -46,10 +47,11 @@ def overload(cluster):
                 daemon.signal(signal.SIGSTOP)
             starve([cluster.etcd], random.uniform(6, 10))
         finally:
-            starve(daemons, random.uniform(1, 3))
+            starve(daemons, rounds + random.uniform(0, 2))
         nodes = cluster.map().nodes.values()
         voted_out |= {node.id for node in nodes if node.state is not NodeState.ACTIVE}
         if rounds >= LEAST_ROUNDS and len(voted_out) > NODES // 2:
+            starve([cluster.etcd], 10)  # So that the recovery begins without any lease.
             return
     pytest.fail(f"the overload is too mild: it has cost only the nodes {voted_out}")
 
