@@ -78,6 +78,8 @@ _QUOTED = r""""[^"]*"?|'[^']*'?"""
 _WORD = rf"(?:\\.|{_QUOTED}|\S)+"
 _UNUSUAL_SPACE = r"[^\S \t]"
 """Such as the no-break space in a line that was copied from a web page."""
+_UNDECODABLE = "\ufffd"
+"""Stands for bytes that are not UTF-8. They do no harm in a comment."""
 
 
 @dataclass
@@ -102,15 +104,17 @@ def read_file(path: str | Path) -> SettingsFile:
     """Read a settings file, and collect its mistakes. A missing file sets nothing."""
     found = SettingsFile()
     try:
-        text = Path(path).read_text(encoding="utf-8")
+        text = Path(path).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
         return found
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         return SettingsFile(errors=[f"cannot read {path}: {error}"])
-    for saved in text.replace("\\\n", "").splitlines():
+    for saved in text.replace("\\\n", "").split("\n"):
         line = saved.removeprefix(BYTE_ORDER_MARK).strip()
         if not line or line[0] in "#;":
             continue
+        if _UNDECODABLE in _without_comment(line):
+            return SettingsFile(errors=[f"cannot read {path}: {excerpt(line)} is not UTF-8"])
         match = re.fullmatch(r"""(\w+)\s*=\s*(["']?)(.*)\2""", _without_comment(line))
         if match is None:
             found.errors.append(f"{path}: {excerpt(line)} is not of the form NAME=VALUE")

@@ -49,7 +49,8 @@ class Hardware:
 def etcd_directory(settings: Path = ETCD_SETTINGS) -> Path:
     """Return where this host's member of etcd has its data, or would have it."""
     with suppress(OSError, ValueError):
-        if named := re.findall(r"^ETCD_DATA_DIR=(.+)", settings.read_text(), re.MULTILINE):
+        text = settings.read_text(errors="surrogateescape")
+        if named := re.findall(r"^ETCD_DATA_DIR=(.+)", text, re.MULTILINE):
             return Path(named[-1].strip("\"' "))
     return ETCD_DATA
 

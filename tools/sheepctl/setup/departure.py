@@ -9,12 +9,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from sheepctl.setup import host_etcd
+from sheepctl.setup import config_files, host_etcd
 from sheepctl.setup.enrollment import NEW
 from sheepctl.setup.guard import Erasure
 from sheepctl.setup.host_plan import DISK, EXPORT, FOLLOW, IDENTITY
 from sheepctl.setup.node_files import erasure_of
-from sheepctl.setup.steps import Step, run, sync, without_settings, write
+from sheepctl.setup.steps import Step, run, sync
 from sheepfs.core.errors import TerminalError
 from sheepfs.host_settings import CLUSTER_SETTINGS
 from sheepfs.mount import openers
@@ -100,7 +100,7 @@ def _forget() -> None:
     path = Path(SETTINGS_FILE)
     if path.exists():
         ours = (*CLUSTER_SETTINGS, "SHEEPFS_RACK", "SHEEPFS_NETWORK")
-        write(path, without_settings(path.read_text(), ours))
+        config_files.save(path, config_files.without_settings(config_files.read(path), ours))
     # Last, because these directories show that `sheepctl leave` still has work to do.
     for directory in filter(Path.exists, (NEW, IDENTITY)):
         shutil.rmtree(directory)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import NAMESPACE_OID, UUID, uuid5
 
-from sheepctl.setup import devices, encrypted_drives, host_plan
+from sheepctl.setup import config_files, devices, encrypted_drives, host_plan
 from sheepctl.setup.drive_content import TEMPORARY_MOUNTS, has_data_of
 from sheepctl.setup.steps import run
 from sheepfs import mountinfo
@@ -57,9 +57,8 @@ def find_device(old: NodeRecord, place: Path | None, *, is_removed: bool) -> Pat
 def _device_at(place: Path) -> Path | None:
     if mount := mountinfo.at(place):
         return Path(mount.source)
-    table = host_plan.FSTAB.read_text() if host_plan.FSTAB.exists() else ""
-    lines = (line.split() for line in table.splitlines() if not line.lstrip().startswith("#"))
-    return next((_resolve(words[0]) for words in lines if words[1:2] == [str(place)]), None)
+    rows = config_files.rows(host_plan.FSTAB)
+    return next((_resolve(words[0]) for words in rows if words[1:2] == [str(place)]), None)
 
 
 def _resolve(source: str) -> Path | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from sheepctl.setup import config_files
 from sheepctl.setup.host_etcd import READY_S, SETTINGS
 from sheepctl.setup.steps import run
 from sheepfs.api.session import Session
@@ -38,7 +39,7 @@ class EtcdRestart:
     @staticmethod
     def is_needed(identity: Path) -> bool:
         """Return whether this host's etcd uses the authorities in an identity's directory."""
-        return SETTINGS.exists() and str(identity / AUTHORITY) in SETTINGS.read_text()
+        return str(identity / AUTHORITY) in config_files.read(SETTINGS)
 
     async def do(self) -> None:
         """Wait for this host's turn, restart etcd, and wait until it answers.

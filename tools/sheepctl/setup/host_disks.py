@@ -9,12 +9,13 @@ import socket
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain, count, pairwise
 from pathlib import Path
 
-from sheepctl.setup import departure, devices, host_plan
+from sheepctl.setup import config_files, departure, devices, host_plan
 from sheepctl.setup.guard import Plan, get_consent
-from sheepctl.setup.steps import Step, carry_out, exclusively, run, sync, with_settings, write
+from sheepctl.setup.steps import Step, carry_out, exclusively, run, sync
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
 from sheepfs.host_settings import read_file
@@ -105,15 +106,17 @@ def stop_daemon(place: Path) -> Step:
     )
 
 
-def release_place(place: Path) -> Step:
+def release_place(place: Path, *, keeps_settings: bool = False) -> Step:
     """Return the step that frees the data directory of a stopped daemon. It erases nothing."""
-    return Step(f"remove {place}, with its mount and its settings", lambda: _release(place))
+    what = f"remove {place}, with its mount and its settings"
+    return Step(what, lambda: _release(place, keeps_settings))
 
 
-def _release(place: Path) -> None:
+def _release(place: Path, keeps_settings: bool) -> None:
     # A pattern, because the unit may not be loaded.
     run("systemctl", "reset-failed", f"{host_plan.unit_of(place)}.service*")
-    _drop_settings(settings_of(place))
+    if not keeps_settings:
+        _drop_settings(settings_of(place))
     host_plan.unmount(place)
     host_plan.unlist(place)
     if place.is_symlink():
@@ -127,7 +130,7 @@ def _drop_settings(settings: Path) -> None:
     """Delete a daemon's settings. The last daemon leaves its zone and address for the next one."""
     placing = " ".join(f"{name} {shlex.quote(value)}" for name, value in _options(settings).items())
     if placing and not _enabled():
-        write(settings, f"{_OPTIONS}={placing}\n")
+        config_files.save(settings, f"{_OPTIONS}={placing}\n")
     else:
         settings.unlink(missing_ok=True)
 
@@ -143,10 +146,11 @@ def note_replacement(place: Path, old: int) -> Step:
     A later `drive replace` can then tell its own unfinished work from a mistyped device.
     """
     settings, line = settings_of(place), f"# This drive replaces node {old}."
+    read = partial(config_files.read, settings)
     return Step(
         f"note that it replaces node {old}",
-        lambda: write(settings, "\n".join([*_read(settings).splitlines(), line, ""])),
-        lambda: line in _read(settings).splitlines(),
+        lambda: config_files.save(settings, config_files.with_line(read(), line)),
+        lambda: line in read().splitlines(),
     )
 
 
@@ -228,14 +232,14 @@ def _give_port(settings: Path) -> None:
     mine = _options(settings)
     words = [f"{name} {value}" for name, value in new.items() if name not in mine]
     line = f"{' '.join(words)} {_setting(settings, _OPTIONS)}".strip()
-    write(settings, with_settings(_read(settings), {_OPTIONS: line}))
+    _set_options(settings, line)
 
 
 def _give_class(settings: Path, device_class: str) -> None:
     options = _setting(settings, _OPTIONS) or _setting(SETTINGS / "sheepfs", _OPTIONS)
     others = re.sub(r"\s*--class[= ]\s*\S+", "", options)
     line = f"{others} --class {device_class}".strip()
-    write(settings, with_settings(_read(settings), {_OPTIONS: line}))
+    _set_options(settings, line)
 
 
 def _options(file: Path) -> dict[str, str]:
@@ -253,9 +257,9 @@ def _setting(file: Path, name: str) -> str:
     return read_file(file).checked().get(name, "")
 
 
-def _read(file: Path) -> str:
-    """Return a settings file with its continued lines joined."""
-    return file.read_text().replace("\\\n", "") if file.exists() else ""
+def _set_options(file: Path, options: str) -> None:
+    text = config_files.with_settings(config_files.read(file), {_OPTIONS: options})
+    config_files.save(file, text)
 
 
 def _is_unused(port: int) -> bool:

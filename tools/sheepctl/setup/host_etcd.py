@@ -24,7 +24,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from sheepctl.setup.steps import UNITS, run, sync, with_settings, without_settings, write
+from sheepctl.setup import config_files
+from sheepctl.setup.config_files import with_settings, without_settings
+from sheepctl.setup.steps import UNITS, run, sync, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
@@ -100,18 +102,19 @@ class HostEtcd:
     def settle(cls) -> None:
         """Keep it from ever starting without data. The package's postinst does the same."""
         if cls.is_ours() and not _is_settled():
-            write(SETTINGS, _settled(SETTINGS.read_text()))
+            config_files.save(SETTINGS, _settled(config_files.read(SETTINGS)))
 
     @staticmethod
     def is_ours() -> bool:
         """Return whether its settings are those that `begin` or `join` wrote."""
-        return SETTINGS.exists() and MARK in SETTINGS.read_text()
+        return MARK.strip() in config_files.read(SETTINGS)
 
     @classmethod
     def here(cls, identity: Path) -> HostEtcd | None:
         """Return the member configured on this host, running or not; None if there is none."""
-        lines = SETTINGS.read_text().splitlines() if cls.is_ours() else []
-        settings = {name: value for name, _, value in (line.partition("=") for line in lines)}
+        lines = config_files.lines(config_files.read(SETTINGS)) if cls.is_ours() else []
+        pairs = (line.strip().partition("=") for line in lines)
+        settings = {name: value for name, _, value in pairs}
         if "ETCD_ADVERTISE_CLIENT_URLS" not in settings:
             return None
         clients, peers = (
@@ -130,8 +133,9 @@ class HostEtcd:
         """Raise UsageError if etcd on this host is in use for something else."""
         if self.is_ours():
             return
-        text = SETTINGS.read_text() if SETTINGS.exists() else ""
-        if any(line.strip().startswith("ETCD_") for line in text.splitlines()):
+        text = config_files.read(SETTINGS)
+        # Debian's unit passes DAEMON_ARGS to etcd, where they would compete with our settings.
+        if _names_for_etcd(text) or re.search(r"(?m)^\s*DAEMON_ARGS=[\"' ]*-", text):
             raise UsageError(
                 f"{SETTINGS} has settings: this host has an etcd for something else. If it is not"
                 " needed, remove them and its data; or use another host"
@@ -307,7 +311,7 @@ class HostEtcd:
         run("systemctl", "disable", "--now", "etcd")
         _remove_drop_in()
         shutil.rmtree(DATA, ignore_errors=True)
-        SETTINGS.unlink(missing_ok=True)
+        _remove_settings()
         sync(DATA.parent, SETTINGS.parent)
 
     def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
@@ -344,9 +348,12 @@ class HostEtcd:
             **{f"PEER_{name}": str(self._identity / file) for name, file in files.items()},
         }
         # The operator may have added settings, such as a larger quota.
-        text = SETTINGS.read_text() if self.is_ours() else MARK
+        text = config_files.read(SETTINGS)
+        if not self.is_ours():
+            text = config_files.with_line(text, MARK.strip())
+        text = with_settings(text, {f"ETCD_{name}": value for name, value in settings.items()})
         try:
-            write(SETTINGS, with_settings(text, {f"ETCD_{n}": v for n, v in settings.items()}))
+            config_files.save(SETTINGS, text)
             run("systemctl", "enable", "etcd")
             run("systemctl", "start", "etcd")
         finally:
@@ -468,14 +475,29 @@ def place_for_former_data() -> Path:
 def _settled(text: str) -> str:
     """Return settings with which etcd may only join, and knows nobody whom it could join."""
     changes = {"ETCD_INITIAL_CLUSTER_STATE": "existing"}
-    if "ETCD_SNAPSHOT_COUNT=" not in text:
+    if "ETCD_SNAPSHOT_COUNT" not in _names_for_etcd(text):
         changes["ETCD_SNAPSHOT_COUNT"] = _SNAPSHOT_COUNT
     return with_settings(without_settings(text, ["ETCD_INITIAL_CLUSTER"]), changes)
 
 
 def _is_settled() -> bool:
-    text = SETTINGS.read_text()
+    text = config_files.read(SETTINGS)
     return text == _settled(text)
+
+
+def _names_for_etcd(text: str) -> set[str]:
+    return {name for name in config_files.setting_names(text) if name.startswith("ETCD_")}
+
+
+def _remove_settings() -> None:
+    """Remove the member's settings and our mark. Other lines stay, such as Debian's comments."""
+    text = config_files.read(SETTINGS)
+    lines = config_files.lines(without_settings(text, _names_for_etcd(text)))
+    left = "".join(line for line in lines if MARK.strip() not in line)
+    if left or SETTINGS.is_symlink():
+        config_files.save(SETTINGS, left)
+    else:
+        SETTINGS.unlink(missing_ok=True)
 
 
 def check_unit() -> None:
@@ -517,7 +539,7 @@ def add_drop_in() -> None:
 def _remove_drop_in() -> None:
     """Undo `add_drop_in`, unless the operator has changed the file."""
     path = UNITS[0] / DROP_IN
-    if path.exists() and path.read_text() == _DROP_IN_SOURCE.read_text():
+    if config_files.read(path) == _DROP_IN_SOURCE.read_text():
         path.unlink()
         run("systemctl", "daemon-reload")
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from sheepctl.setup import devices, encrypted_drives, luks, node_files
+from sheepctl.setup import config_files, devices, encrypted_drives, luks, node_files
 from sheepctl.setup.encrypted_drives import LABEL as LABEL
 from sheepctl.setup.host_etcd import (
     CLIENTS,
@@ -27,7 +27,7 @@ from sheepctl.setup.host_etcd import (
     endpoints,
     has_drop_in,
 )
-from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync, with_settings, write
+from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync
 from sheepfs import mountinfo
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.quoting import excerpt, quoted
@@ -308,9 +308,8 @@ def _settings(plan: HostPlan) -> dict[str, str]:
 
 
 def _is_set(plan: HostPlan) -> bool:
-    path = Path(SETTINGS_FILE)
-    lines = path.read_text().splitlines() if path.exists() else []
-    return all(f"{name}={value}" in lines for name, value in _settings(plan).items())
+    text = config_files.read(Path(SETTINGS_FILE))
+    return text == config_files.with_settings(text, _settings(plan))
 
 
 def _set(plan: HostPlan) -> None:
@@ -320,8 +319,7 @@ def _set(plan: HostPlan) -> None:
 def change_settings(settings: Mapping[str, str]) -> None:
     """Change some settings of this host's programs; the rest stays. Raises TerminalError."""
     path = Path(SETTINGS_FILE)
-    text = path.read_text() if path.exists() else ""
-    write(path, with_settings(text, settings))
+    config_files.save(path, config_files.with_settings(config_files.read(path), settings))
 
 
 def is_used(disk: Path, place: Path) -> bool:
@@ -374,27 +372,22 @@ def unmount(place: Path) -> None:
 
 def unlist(place: Path) -> None:
     """Remove the lines of a mount point from fstab, and lock its drive. Raises TerminalError."""
-    lines = FSTAB.read_text().splitlines(keepends=True) if FSTAB.exists() else []
-    kept = [
-        line
-        for line in lines
-        if line.lstrip().startswith("#") or list(map(Path, line.split()[1:2])) != [place]
-    ]
+    lines = config_files.lines(config_files.read(FSTAB))
+    kept = [line for line in lines if list(map(Path, config_files.fields(line)[1:2])) != [place]]
     for line in set(lines).difference(kept):
-        encrypted_drives.detach(line.split()[0])
+        encrypted_drives.detach(config_files.fields(line)[0])
     if kept != lines:
-        write(FSTAB, "".join(kept), stat.S_IMODE(FSTAB.stat().st_mode))
+        config_files.save(FSTAB, "".join(kept))
     run("systemctl", "daemon-reload")
 
 
 def listed_places(disk: Path) -> dict[Path, bool]:
     """Return the mount points in fstab, and for each whether it is this disk's."""
-    table = FSTAB.read_text() if FSTAB.exists() else ""
-    lines = [words for line in table.splitlines() if len(words := line.split()) > 1]
+    rows = [words for words in config_files.rows(FSTAB) if len(words) > 1]
     # The name of an encrypted drive's mapping has the UUID of its header.
     disk = encrypted_drives.drive_below(disk)
     uuid = _uuid(disk) if is_formatted(disk) else ""
-    return {Path(at): bool(uuid) and uuid in what for what, at, *_ in lines if what[0] != "#"}
+    return {Path(at): bool(uuid) and uuid in what for what, at, *_ in rows}
 
 
 def check_disk(disk: Path, place: Path) -> None:
@@ -487,9 +480,8 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
     source = encrypted_drives.attach(disk) if header_of(disk) else f"UUID={_uuid(disk)}"
     place.mkdir(exist_ok=True)
     if place not in listed_places(disk):
-        table = FSTAB.read_text() if FSTAB.exists() else ""
         line = f"{source} {place} ext4 noatime,nofail 0 2"
-        write(FSTAB, f"{table.rstrip()}\n{line}\n".lstrip())
+        config_files.save(FSTAB, config_files.with_line(config_files.read(FSTAB), line))
     run("systemctl", "daemon-reload")
     run("mount", place)
 

@@ -17,11 +17,18 @@ from functools import partial
 from pathlib import Path
 
 from sheepctl.output import say
-from sheepctl.setup import devices, encrypted_drives, host_disks, host_plan, node_files
+from sheepctl.setup import (
+    config_files,
+    devices,
+    encrypted_drives,
+    host_disks,
+    host_plan,
+    node_files,
+)
 from sheepctl.setup.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
 from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.guard import Erasure, Plan
-from sheepctl.setup.steps import Step, write
+from sheepctl.setup.steps import Step
 from sheepfs.api.text import some_of
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
@@ -159,7 +166,7 @@ class _Attempt:
     def __init__(self, drive: Path, place: Path) -> None:
         self._drive, self._place = drive, place
         settings = host_disks.settings_of(place)
-        self._settings = settings.read_text() if settings.exists() else None
+        self._settings = config_files.read(settings) if settings.exists() else None
         self._directory = drive.stat() if drive.is_dir() else None
         self._was_empty = drive.is_dir() and set(os.listdir(drive)) <= {"lost+found"}
         self._was_enabled = host_disks.is_enabled(place)
@@ -178,11 +185,11 @@ class _Attempt:
         if self._directory:
             os.chown(drive, self._directory.st_uid, self._directory.st_gid)
         if not self._was_prepared:
-            host_disks.release_place(place).do()
+            host_disks.release_place(place, keeps_settings=True).do()
         if self._settings is None:
             host_disks.settings_of(place).unlink(missing_ok=True)
         else:
-            write(host_disks.settings_of(place), self._settings)
+            config_files.save(host_disks.settings_of(place), self._settings)
         say(f"the attempt is undone: this host does not use {drive}")
         if self._was_prepared:
             say(f"{place} was there before. To take it away: sheepctl drive remove {place}")

@@ -7,17 +7,18 @@ import inspect
 import os
 import shutil
 import subprocess
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
+from sheepctl.setup.config_files import with_settings as with_settings
+from sheepctl.setup.config_files import without_settings as without_settings
 from sheepfs import durable
 from sheepfs.core.errors import TerminalError
 from sheepfs.feedback import note
-from sheepfs.host_settings import BYTE_ORDER_MARK
 
 _ENABLED_UNITS = Path("/etc/systemd/system")
 UNITS = (_ENABLED_UNITS, Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
@@ -142,7 +143,10 @@ def sync(*paths: Path) -> None:
 
 
 def write(path: Path, text: str, mode: int = 0o644) -> None:
-    """Replace a file atomically and durably. Raises TerminalError."""
+    """Replace a file of our own atomically and durably. Raises TerminalError.
+
+    For a file that the administrator edits too, use `config_files.save`.
+    """
     new = path.with_name(f".{path.name}.new")
     try:
         durable.make_directories(path.parent)
@@ -151,26 +155,6 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
         durable.replace(new, path)
     except OSError as error:
         raise TerminalError(f"cannot write {path}: {error.strerror}") from error
-
-
-def with_settings(text: str, settings: Mapping[str, str]) -> str:
-    """Return a file of NAME=VALUE lines with some values changed, and the rest as it was."""
-    lines = []
-    left = dict(settings)
-    for line in text.removeprefix(BYTE_ORDER_MARK).splitlines():
-        name = line.partition("=")[0].strip()
-        if name in settings:
-            if name in left:
-                lines.append(f"{name}={left.pop(name)}")
-        else:
-            lines.append(line)
-    return "\n".join([*lines, *(f"{name}={value}" for name, value in left.items())]) + "\n"
-
-
-def without_settings(text: str, names: Collection[str]) -> str:
-    """Return a file of NAME=VALUE lines without some of them."""
-    lines = text.removeprefix(BYTE_ORDER_MARK).splitlines(keepends=True)
-    return "".join(line for line in lines if line.partition("=")[0].strip() not in names)
 
 
 def missing_programs(*names: str) -> list[str]:
